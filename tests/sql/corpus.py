@@ -37,7 +37,7 @@ from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.scan import record_columns
 from z4sql.sql.scan.column_cache import CopyView, SegmentCache
-from z4sql.sql.scan.record_columns import FewRows, Rows
+from z4sql.sql.scan.record_columns import Rows, SmallRowBatch
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.sql.statements.server import Front
 from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
@@ -232,18 +232,18 @@ def recorded_tasks(directory: Path, rows: Iterable[Row]) -> Iterator[Store]:
         held.enter_context(patch.dict(types, {name: types[stored] for name, stored in STORED_AS.items()}))
         held.enter_context(patch.object(TaskSource, "_find", find))
         held.enter_context(patch.object(Rows, "column", _recorded(Rows.column)))
-        held.enter_context(patch.object(FewRows, "values", _recorded(FewRows.values)))
+        held.enter_context(patch.object(SmallRowBatch, "values", _recorded(SmallRowBatch.values)))
         # Cached struct types must not be shared between the recorded table and the real one. Reading a column
         # with the wrong type reads past the end of its buffer.
-        record_columns.struct_of.cache_clear()
-        held.callback(record_columns.struct_of.cache_clear)
+        record_columns.struct_type.cache_clear()
+        held.callback(record_columns.struct_type.cache_clear)
         yield store
 
 
 def _recorded(read: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a column reader so that it accepts the column names of the recorded table."""
 
-    def column(rows: Rows | FewRows, name: str, *payloads: Sequence[bytes]) -> Any:
+    def column(rows: Rows | SmallRowBatch, name: str, *payloads: Sequence[bytes]) -> Any:
         return read(rows, STORED_AS.get(name, name), *payloads)
 
     return column

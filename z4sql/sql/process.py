@@ -51,10 +51,10 @@ _OOM_SCORE: Final = 300
 The peer then restarts the process. See proc(5).
 """
 _OOM_SCORE_MAX: Final = 1000
-_OWN_BYTES: Final = 768 << 20
+_OVERHEAD_BYTES: Final = 768 << 20
 """Allowance for everything but queries: the copy's write buffers, caches, connections and thread stacks."""
-_GRACE_S: Final = 2.0
-_REPORT_S: Final = 1.0
+_SHUTDOWN_GRACE_S: Final = 2.0
+_REPORT_INTERVAL_S: Final = 1.0
 _PR_SET_PDEATHSIG: Final = 1
 
 _log = structlog.get_logger()
@@ -148,12 +148,12 @@ async def _serve(options: ProcessOptions) -> int:
     following = asyncio.create_task(copy.run(), name="follower copy")
     following.add_done_callback(lambda _: stopping.set())
     parent = asyncio.create_task(_watch_parent(stopping), name="parent watch")
-    _tell_parent({"event": "sql_ready", "port": port})
+    _notify_parent({"event": "sql_ready", "port": port})
     reporting = asyncio.create_task(_report(front.meter, connections, port)) if options.reporting else None
     _log.info("sql_started", port=port)
     await stopping.wait()
     await json_queries.stop()
-    await server.stop(_GRACE_S)
+    await server.stop(_SHUTDOWN_GRACE_S)
     for task in filter(None, (parent, following, reporting)):
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -164,7 +164,7 @@ async def _serve(options: ProcessOptions) -> int:
     return 0
 
 
-def _tell_parent(event: Mapping[str, object]) -> None:
+def _notify_parent(event: Mapping[str, object]) -> None:
     """Send an event to the parent as a line of JSON on standard output. Logs use standard error."""
     # If the parent has exited, `_watch_parent` detects that on standard input.
     with contextlib.suppress(BrokenPipeError):
@@ -173,14 +173,17 @@ def _tell_parent(event: Mapping[str, object]) -> None:
 
 async def _report(meter: Meter, connections: ConnectionRegistry, port: int) -> None:
     """Report query and connection counts to the parent once per second, unless nothing changed."""
-    told = 0
+    reported_connections = 0
     while True:
-        await asyncio.sleep(_REPORT_S)
-        taken, open_now = meter.take(), sum(one.user is not None for one in connections)
-        if taken is not None or open_now != told:
-            told = open_now
-            report = {"event": "sql_counts", "port": port, "connections": open_now, **(taken or {})}
-            _tell_parent(report)
+        await asyncio.sleep(_REPORT_INTERVAL_S)
+        counts, open_connections = (
+            meter.take(),
+            sum(connection.user is not None for connection in connections),
+        )
+        if counts is not None or open_connections != reported_connections:
+            reported_connections = open_connections
+            report = {"event": "sql_counts", "port": port, "connections": open_connections, **(counts or {})}
+            _notify_parent(report)
 
 
 async def _watch_parent(stopping: asyncio.Event) -> None:
@@ -225,8 +228,8 @@ def _limit_memory(query_limit_mb: int) -> None:
     _, data_bytes = process_memory()
     if not data_bytes:
         return
-    wanted = data_bytes + _OWN_BYTES + (query_limit_mb << 20)
+    desired_bytes = data_bytes + _OVERHEAD_BYTES + (query_limit_mb << 20)
     with contextlib.suppress(OSError, ValueError):
         _, hard = resource.getrlimit(resource.RLIMIT_DATA)
-        limit = wanted if hard == resource.RLIM_INFINITY else min(hard, wanted)
+        limit = desired_bytes if hard == resource.RLIM_INFINITY else min(hard, desired_bytes)
         resource.setrlimit(resource.RLIMIT_DATA, (limit, hard))

@@ -26,13 +26,13 @@ from z4sql.sql.errors import Unbounded
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.planner.plan import Plan, Planner
-from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, TimeRange
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
 from z4sql.tasks.model import NewTask
 
 NAMES = ("a", "b", "ab")
 HOUR = 3_600_000_000
 DAY = us("2022-04-16")
-EVERYTHING = tuple(TimeRange(name, INSTANT_MIN, INSTANT_MAX) for name in NAMES)
+EVERYTHING = tuple(TimeRange(name, MIN_TIMESTAMP_US, MAX_TIMESTAMP_US) for name in NAMES)
 
 
 class Unplanned(Planner):

@@ -13,7 +13,7 @@ from tests.sql.service import answer
 from z4sql.sql.context import StatementContext
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.parser.grammar import parse
-from z4sql.sql.planner.fold import Folder, Moment, Null, Number, Text
+from z4sql.sql.planner.fold import ConstantFolder, DateTime, Null, Number, Text
 from z4sql.sql.values.temporal import EPOCH
 
 pytestmark = pytest.mark.fast
@@ -66,10 +66,10 @@ async def test_folded_constants_match_the_engine(service: QueryService, zone: tz
     for expression in EXPRESSIONS:
         select = parse(f"SELECT {expression}")
         assert isinstance(select, exp.Select)
-        folder = Folder(context)
+        folder = ConstantFolder(context)
         folded = folder.fold(select.expressions[0])
         assert folded is not None and not isinstance(folded, Null), expression
-        moment = isinstance(folded, (Moment, Text))
+        moment = isinstance(folded, (DateTime, Text))
         shown = f"CAST({expression} AS DATETIME(6))" if moment else expression
         ((computed,),) = await answer(service, f"SELECT {shown}", context)
         if moment:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.sql.planner_tables import NOW_US, planned
 from z4sql.sql.context import StatementContext
-from z4sql.sql.planner.plan import explained
+from z4sql.sql.planner.plan import explain_plan
 
 pytestmark = pytest.mark.fast
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.fast
 def test_explain_describes_scan_bounds(where: str, scanned: str) -> None:
     sql = f"SELECT * FROM tasks WHERE namespace = 'a' AND {where}"
     made, _ = planned(sql)
-    steps = explained(made, StatementContext(NOW_US))
+    steps = explain_plan(made, StatementContext(NOW_US))
     assert [step for step in steps if step[0] == "scan tasks"] == [
         ("scan tasks", f"namespace = 'a', {scanned}")
     ]

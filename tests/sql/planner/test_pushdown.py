@@ -7,7 +7,7 @@ import pytest
 from tests.sql.planner_tables import Tables, only, planned
 from z4sql.sql.binder.bind import bind
 from z4sql.sql.parser.grammar import parse
-from z4sql.sql.planner.plan import Fact
+from z4sql.sql.planner.plan import KeyAggregate
 
 pytestmark = pytest.mark.fast
 
@@ -112,8 +112,11 @@ def test_a_limit_without_order_reads_a_small_first_batch() -> None:
 @pytest.mark.parametrize(
     ("shown", "facts"),
     [
-        ("COUNT(*)", (Fact.COUNT,)),
-        ("COUNT(1) AS n, MAX(deliver_at), MIN(tasks.deliver_at)", (Fact.COUNT, Fact.LAST, Fact.FIRST)),
+        ("COUNT(*)", (KeyAggregate.COUNT,)),
+        (
+            "COUNT(1) AS n, MAX(deliver_at), MIN(tasks.deliver_at)",
+            (KeyAggregate.COUNT, KeyAggregate.LAST, KeyAggregate.FIRST),
+        ),
         ("COUNT(id)", None),
         ("COUNT(DISTINCT deliver_at)", None),
         ("COUNT(NULL)", None),
@@ -123,7 +126,7 @@ def test_a_limit_without_order_reads_a_small_first_batch() -> None:
         ("1", None),
     ],
 )
-def test_count_min_and_max_are_computed_from_keys(shown: str, facts: tuple[Fact, ...] | None) -> None:
+def test_count_min_and_max_are_computed_from_keys(shown: str, facts: tuple[KeyAggregate, ...] | None) -> None:
     made, _ = planned(f"SELECT {shown} FROM tasks {WHERE}")
     assert (made.shortcut.facts if made.shortcut else None) == facts
 

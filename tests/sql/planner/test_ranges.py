@@ -9,7 +9,7 @@ import pytest
 
 from tests.sql.planner_tables import NOW_US, every_range, only, ranges, us
 from z4sql.sql.errors import BadTemporal, Unbounded
-from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US
 
 pytestmark = pytest.mark.fast
 
@@ -30,14 +30,14 @@ SELECT = "SELECT * FROM tasks WHERE namespace = 'a' AND "
         ("deliver_at = '2022-04-16'", [(A, A + 1)]),
         ("deliver_at <=> '2022-04-16'", [(A, A + 1)]),
         ("deliver_at IN ('2022-04-16', '2022-04-17')", [(A, A + 1), (B, B + 1)]),
-        ("deliver_at < '2022-04-16'", [(INSTANT_MIN, A)]),
-        ("deliver_at >= '2022-04-16'", [(A, INSTANT_MAX)]),
-        ("deliver_at NOT BETWEEN '2022-04-16' AND '2022-04-17'", [(INSTANT_MIN, A), (B + 1, INSTANT_MAX)]),
+        ("deliver_at < '2022-04-16'", [(MIN_TIMESTAMP_US, A)]),
+        ("deliver_at >= '2022-04-16'", [(A, MAX_TIMESTAMP_US)]),
+        ("deliver_at NOT BETWEEN '2022-04-16' AND '2022-04-17'", [(MIN_TIMESTAMP_US, A), (B + 1, MAX_TIMESTAMP_US)]),
         ("NOT (deliver_at < '2022-04-16' OR deliver_at >= '2022-04-17')", [(A, B)]),
         ("NOT (NOT (deliver_at BETWEEN '2022-04-16' AND '2022-04-17'))", [(A, B + 1)]),
         ("((deliver_at BETWEEN '2022-04-16' AND '2022-04-17')) IS TRUE", [(A, B + 1)]),
         ("(deliver_at < '2022-04-16' OR deliver_at > '2022-04-17') AND deliver_at < '2022-04-18'",
-         [(INSTANT_MIN, A), (B + 1, B + DAY)]),
+         [(MIN_TIMESTAMP_US, A), (B + 1, B + DAY)]),
         ("deliver_at >= 20220416 AND deliver_at < 20220417000000", [(A, B)]),
         ("deliver_at >= '20220416' AND deliver_at < '2022-04-17 00:00:00.000000'", [(A, B)]),
         ("deliver_at >= TIMESTAMP'2022-04-16 00:00:00' AND deliver_at < DATE'2022-04-17'", [(A, B)]),
@@ -74,7 +74,7 @@ SELECT = "SELECT * FROM tasks WHERE namespace = 'a' AND "
         ("deliver_at BETWEEN '2022-04-17' AND '2022-04-16'", []),
         ("deliver_at < '2022-04-17' AND deliver_at > NULL", []),
         ("deliver_at < '2022-04-17' AND 1 = 0", []),
-        ("deliver_at < '2022-04-17' AND 1 = 1", [(INSTANT_MIN, B)]),
+        ("deliver_at < '2022-04-17' AND 1 = 1", [(MIN_TIMESTAMP_US, B)]),
     ],
 )  # fmt: skip
 def test_time_bounds_are_exact_to_the_microsecond(predicate: str, expected: list[tuple[int, int]]) -> None:
@@ -126,7 +126,7 @@ def test_time_bounds_are_exact_to_the_microsecond(predicate: str, expected: list
         ("TIMESTAMPDIFF(DAY, '2022-04-16', deliver_at) = 0 AND deliver_at >= '2022-04-16'", [(A, B)]),
         ("deliver_at >= CONVERT_TZ('2022-04-16', '+02:00', '+00:00') AND deliver_at < CONCAT(CURDATE(), '')",
          [(A - DAY // 12, TODAY)]),
-        ("deliver_at >= CURDATE() - INTERVAL WEEKDAY(CURDATE()) DAY", [(us("2022-04-18"), INSTANT_MAX)]),
+        ("deliver_at >= CURDATE() - INTERVAL WEEKDAY(CURDATE()) DAY", [(us("2022-04-18"), MAX_TIMESTAMP_US)]),
         ("deliver_at BETWEEN FROM_UNIXTIME(1650067200000/1000) AND FROM_UNIXTIME(1650153600000 DIV 1000)",
          [(A, B + 1)]),
     ],
@@ -172,7 +172,7 @@ def test_each_branch_of_or_keeps_its_own_time() -> None:
     assert ranges(
         "SELECT 1 FROM tasks WHERE (namespace = 'a' AND deliver_at < '2022-04-16') OR "
         "(namespace = 'b' AND deliver_at >= '2022-04-17') OR (namespace = 'a' AND deliver_at = '2022-04-17')"
-    ) == [("a", INSTANT_MIN, A), ("a", B, B + 1), ("b", B, INSTANT_MAX)]
+    ) == [("a", MIN_TIMESTAMP_US, A), ("a", B, B + 1), ("b", B, MAX_TIMESTAMP_US)]
 
 
 def test_literal_is_interpreted_in_the_session_time_zone() -> None:
@@ -204,7 +204,7 @@ def test_every_reference_has_its_own_ranges() -> None:
     assert every_range(
         "SELECT * FROM tasks x JOIN tasks y ON x.id = y.id AND y.namespace = 'b' "
         "WHERE x.namespace = 'a' AND x.deliver_at < '2022-04-16' AND y.deliver_at < '2022-04-17'"
-    ) == {"x": [("a", INSTANT_MIN, A)], "y": [("b", INSTANT_MIN, B)]}
+    ) == {"x": [("a", MIN_TIMESTAMP_US, A)], "y": [("b", MIN_TIMESTAMP_US, B)]}
 
 
 def test_equal_columns_share_their_bounds() -> None:
@@ -235,7 +235,7 @@ MINUTES = 300_000_000
         (
             "SELECT (SELECT MAX(y.deliver_at) FROM tasks y WHERE y.namespace = x.namespace AND "
             "y.deliver_at < x.deliver_at) FROM tasks x WHERE {x}",
-            [("a", INSTANT_MIN, B + MINUTES)],
+            [("a", MIN_TIMESTAMP_US, B + MINUTES)],
         ),
         (
             "SELECT 1 FROM tasks y JOIN (SELECT namespace, MAX(deliver_at) AS last FROM tasks x WHERE {x} "
@@ -266,13 +266,13 @@ def test_ranges_propagate_from_other_tables(sql: str, expected: list[tuple[str, 
 
 def test_namespace_bound_propagates_through_a_join() -> None:
     sql = "SELECT 1 FROM tasks t JOIN namespaces n ON n.name = t.namespace WHERE n.name = 'a' AND "
-    assert ranges(sql + "deliver_at < '2022-04-16'") == [("a", INSTANT_MIN, A)]
+    assert ranges(sql + "deliver_at < '2022-04-16'") == [("a", MIN_TIMESTAMP_US, A)]
 
 
 def test_outer_join_condition_bounds_only_the_nullable_side() -> None:
     bound = "namespace = 'a' AND {0}.deliver_at < '2022-04-16'"
     x, y = "x." + bound.format("x"), "y." + bound.format("y")
-    both = {"x": [("a", INSTANT_MIN, A)], "y": [("a", INSTANT_MIN, A)]}
+    both = {"x": [("a", MIN_TIMESTAMP_US, A)], "y": [("a", MIN_TIMESTAMP_US, A)]}
     assert every_range(f"SELECT 1 FROM tasks x LEFT JOIN tasks y ON {y} WHERE {x}") == both
     assert every_range(f"SELECT 1 FROM tasks x LEFT JOIN tasks y ON 1 WHERE {x} AND {y}") == both
     assert every_range(f"SELECT 1 FROM tasks x RIGHT JOIN tasks y ON {x} WHERE {y}") == both
@@ -284,7 +284,7 @@ def test_outer_join_condition_bounds_only_the_nullable_side() -> None:
 
 BOUND = "namespace = 'a' AND deliver_at < '2022-04-16'"
 RENAMED = "n = 'a' AND at < '2022-04-16'"
-READ = [("a", INSTANT_MIN, A)]
+READ = [("a", MIN_TIMESTAMP_US, A)]
 
 
 @pytest.mark.parametrize(

@@ -18,11 +18,17 @@ from hypothesis import strategies as st
 from tests.sql.service import DirectCopy, service_over
 from tests.tasks.stores import add_tasks
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange, member_column
+from z4sql.sql.planner.requests import (
+    MAX_TIMESTAMP_US,
+    MIN_TIMESTAMP_US,
+    ScanRequest,
+    TimeRange,
+    member_column,
+)
 from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import CopyView, SegmentCache, SegmentSettings
-from z4sql.sql.scan.store_scan import rows_with
+from z4sql.sql.scan.store_scan import find_matching_rows
 from z4sql.tasks.keys import time_bytes
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
@@ -31,7 +37,7 @@ ROWS = 3_000
 HOUR_US = 3_600 * 10**6
 WAIT_S = 20.0
 SETTLED = BuilderSettings(settled_s=0)
-EVERYTHING = (TimeRange("shop", INSTANT_MIN, INSTANT_MAX),)
+EVERYTHING = (TimeRange("shop", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),)
 
 
 @pytest.fixture(scope="module")
@@ -115,7 +121,7 @@ def test_recently_written_tasks_are_not_prefetched(tmp_path: Path, engine: Engin
 
 
 def test_only_recently_changed_buckets_are_skipped(tmp_path: Path, engine: Engine) -> None:
-    cache = SegmentCache(SegmentSettings(rows_max=256, small_rows=16, kept_rows_min=16))
+    cache = SegmentCache(SegmentSettings(max_rows=256, small_rows=16, min_cached_rows=16))
     filled(tmp_path, SegmentCache()).close()
     machine = TaskMachine(tmp_path, with_due_index=False, observer=cache)
     machine.open()
@@ -127,11 +133,11 @@ def test_only_recently_changed_buckets_are_skipped(tmp_path: Path, engine: Engin
     machine.close()
 
 
-@pytest.mark.parametrize("bytes_max", [0, 20_000, 60_000])
+@pytest.mark.parametrize("max_bytes", [0, 20_000, 60_000])
 def test_prefetch_respects_the_memory_limit_and_evicts_nothing(
-    tmp_path: Path, engine: Engine, bytes_max: int
+    tmp_path: Path, engine: Engine, max_bytes: int
 ) -> None:
-    cache = SegmentCache(SegmentSettings(bytes_max=bytes_max, rows_max=64, small_rows=8, kept_rows_min=16))
+    cache = SegmentCache(SegmentSettings(max_bytes=max_bytes, max_rows=64, small_rows=8, min_cached_rows=16))
     machine = filled(tmp_path, cache)
     source = CachedSource(machine.store, None, cache, engine)
     asked = TimeRange("shop", 10**15, 10**15 + 2 * HOUR_US)
@@ -139,16 +145,16 @@ def test_prefetch_respects_the_memory_limit_and_evicts_nothing(
     left = cache.segments
     built(builder_over(machine, engine))
     most_of_a_segment = 64 * 100 + 1_000
-    assert cache.held_bytes <= bytes_max // 2 + most_of_a_segment
-    assert not bytes_max or cache.held_bytes >= bytes_max // 2
-    assert all(segment in cache.segments for segment in left if bytes_max)
+    assert cache.size_bytes <= max_bytes // 2 + most_of_a_segment
+    assert not max_bytes or cache.size_bytes >= max_bytes // 2
+    assert all(segment in cache.segments for segment in left if max_bytes)
     machine.close()
 
 
 def test_one_visit_reads_a_bounded_number_of_rows_newest_first(tmp_path: Path, engine: Engine) -> None:
-    cache = SegmentCache(SegmentSettings(rows_max=128, small_rows=8, kept_rows_min=16))
+    cache = SegmentCache(SegmentSettings(max_rows=128, small_rows=8, min_cached_rows=16))
     machine = filled(tmp_path, cache)
-    builder = builder_over(machine, engine, BuilderSettings(settled_s=0, rows_max=256))
+    builder = builder_over(machine, engine, BuilderSettings(settled_s=0, max_rows=256))
     assert builder.visit()
     assert 256 <= sum(segment.rows for segment in cache.segments) < 512
     read_first = min(segment.lo for segment in cache.segments)
@@ -159,10 +165,10 @@ def test_one_visit_reads_a_bounded_number_of_rows_newest_first(tmp_path: Path, e
 
 def test_builder_waits_while_a_query_runs(tmp_path: Path, engine: Engine) -> None:
     machine = filled(tmp_path, SegmentCache())
-    builder = builder_over(machine, engine, BuilderSettings(settled_s=0, quiet_s=0.01, patience_s=WAIT_S))
+    builder = builder_over(machine, engine, BuilderSettings(settled_s=0, quiet_s=0.01, max_wait_s=WAIT_S))
     cache = machine.observer
     assert isinstance(cache, SegmentCache)
-    with builder.turn.query():
+    with builder.activity.query():
         builder.start()
         time.sleep(0.2)
         assert len(cache) == 0
@@ -173,10 +179,10 @@ def test_builder_waits_while_a_query_runs(tmp_path: Path, engine: Engine) -> Non
 
 def test_long_running_query_does_not_block_the_builder_forever(tmp_path: Path, engine: Engine) -> None:
     machine = filled(tmp_path, SegmentCache())
-    builder = builder_over(machine, engine, BuilderSettings(settled_s=0, patience_s=0.01))
+    builder = builder_over(machine, engine, BuilderSettings(settled_s=0, max_wait_s=0.01))
     cache = machine.observer
     assert isinstance(cache, SegmentCache)
-    with builder.turn.query():
+    with builder.activity.query():
         builder.start()
         await_segments(cache)
     builder.stop()
@@ -212,7 +218,7 @@ def test_nothing_is_cached_for_a_replaced_store(tmp_path: Path, engine: Engine) 
     cache.retire()
     assert not builder.visit()
     assert len(cache) == 0
-    assert cache.held_bytes == 0
+    assert cache.size_bytes == 0
     machine.close()
 
 
@@ -241,21 +247,21 @@ def test_filtered_rows_are_cached_on_the_second_scan(tmp_path: Path, engine: Eng
 )
 def test_a_needle_is_found_in_whole_records_only(records: list[bytes], needle: bytes) -> None:
     expected = [row for row, record in enumerate(records) if needle in record]
-    assert list(rows_with([needle], records)) == expected
+    assert list(find_matching_rows([needle], records)) == expected
 
 
 def test_scans_are_complete_under_concurrent_writes_and_prefetching(tmp_path: Path, engine: Engine) -> None:
     """With concurrent queries, writes and prefetching, every result contains each task once."""
-    cache = SegmentCache(SegmentSettings(rows_max=256, small_rows=16, kept_rows_min=16))
+    cache = SegmentCache(SegmentSettings(max_rows=256, small_rows=16, min_cached_rows=16))
     machine = filled(tmp_path, cache)
-    builder = builder_over(machine, engine, BuilderSettings(settled_s=0, quiet_s=0, patience_s=0.01))
+    builder = builder_over(machine, engine, BuilderSettings(settled_s=0, quiet_s=0, max_wait_s=0.01))
     failures: list[BaseException] = []
     stopped = threading.Event()
 
     def query() -> None:
         try:
             while not stopped.is_set():
-                with builder.turn.query():
+                with builder.activity.query():
                     table, _ = read(machine, engine, member_column("order"), "state")
                 found = table.column(0).to_pylist()
                 assert found == [f"{n:08d}" for n in range(len(found))]
@@ -287,7 +293,7 @@ def test_cached_counts_are_exact_for_full_and_partial_ranges(
     machine = filled(tmp_path, SegmentCache())
     add(machine, range(7), "other")
     from_us, to_us = (10**15 + number * HOUR_US // 60 for number in bounds)
-    ranges = (TimeRange("nobody", INSTANT_MIN, INSTANT_MAX), TimeRange("other", from_us, to_us))
+    ranges = (TimeRange("nobody", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US), TimeRange("other", from_us, to_us))
     request = ScanRequest((*ranges, TimeRange("shop", from_us, to_us)), ())
     assert isinstance(machine.observer, SegmentCache)
     source = CachedSource(machine.store, None, machine.observer, engine)

@@ -10,14 +10,20 @@ import pytest
 
 from tests.tasks.stores import add_tasks
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange, member_column
+from z4sql.sql.planner.requests import (
+    MAX_TIMESTAMP_US,
+    MIN_TIMESTAMP_US,
+    ScanRequest,
+    TimeRange,
+    member_column,
+)
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
 ROWS = 2_000
-EVERYTHING = (TimeRange("shop", INSTANT_MIN, INSTANT_MAX),)
+EVERYTHING = (TimeRange("shop", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),)
 
 
 @pytest.fixture
@@ -69,6 +75,6 @@ def test_high_cardinality_member_is_cached_only_when_queried(
 
 
 def test_cache_without_memory_reports_no_free_space(machine: TaskMachine) -> None:
-    scarce = SegmentCache(SegmentSettings(bytes_max=0))
+    scarce = SegmentCache(SegmentSettings(max_bytes=0))
     read(machine, scarce, member_column("region"))
-    assert not scarce.has_room
+    assert not scarce.has_spare_capacity

@@ -31,8 +31,8 @@ from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.planner.requests import (
-    INSTANT_MAX,
-    INSTANT_MIN,
+    MAX_TIMESTAMP_US,
+    MIN_TIMESTAMP_US,
     ROWS,
     ScanRequest,
     TimeRange,
@@ -40,10 +40,10 @@ from z4sql.sql.planner.requests import (
     member_column,
 )
 from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
-from z4sql.sql.scan.cached_scan import CachedSource, picks
+from z4sql.sql.scan.cached_scan import CachedSource, is_selective
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
-from z4sql.sql.scan.record_columns import KEY_COLUMNS, leg_of
+from z4sql.sql.scan.record_columns import KEY_COLUMNS, member_key
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.machine import TaskMachine
@@ -86,7 +86,14 @@ def observed(directory: Path, cache: SegmentCache) -> TaskMachine:
 
 def random_request(choose: random.Random, now_us: int) -> tuple[ScanRequest, list[tuple[str, str]]]:
     """Return a random scan request and the (key, value) pairs that its needles filter on."""
-    bounds = (INSTANT_MIN, START_US, now_us - 3 * SECOND_US, now_us, now_us + 3 * SECOND_US, INSTANT_MAX)
+    bounds = (
+        MIN_TIMESTAMP_US,
+        START_US,
+        now_us - 3 * SECOND_US,
+        now_us,
+        now_us + 3 * SECOND_US,
+        MAX_TIMESTAMP_US,
+    )
     ranges = []
     for namespace in sorted(choose.sample(NAMESPACES, choose.choice((1, 1, 2)))):
         lo, hi = sorted(choose.sample(bounds, 2))
@@ -103,7 +110,7 @@ def random_request(choose: random.Random, now_us: int) -> tuple[ScanRequest, lis
         descending=choose.random() < 0.3,
         batch_rows=choose.choice((1, 5, 16_384, 16_384)),
     )
-    if picks(request):
+    if is_selective(request):
         columns = (*columns, "metadata")
     else:
         members = {key for key, _ in needles} | set(choose.sample(KEYS, choose.choice((0, 1, 2))))
@@ -143,7 +150,7 @@ def begin(
             document = json.loads(str(row["metadata"]))
             expected.append(
                 {
-                    name: document.get(leg_of(name)) if is_member(name) else row[name]
+                    name: document.get(member_key(name)) if is_member(name) else row[name]
                     for name in request.columns
                 }
             )
@@ -159,8 +166,8 @@ def finish(pending: Pending) -> None:
     assert found == expected, f"{pending.request}"
 
 
-def held_bytes(cache: SegmentCache) -> int:
-    return sum(segment.held_bytes for segment in cache.segments)
+def size_bytes(cache: SegmentCache) -> int:
+    return sum(segment.size_bytes for segment in cache.segments)
 
 
 @pytest.mark.parametrize("seed", sampled(range(12), 5))
@@ -179,9 +186,9 @@ def test_cached_scans_see_a_snapshot_in_many_long_histories(
 
 def check_history(directory: Path, engine: Engine, seed: int, steps: int) -> None:
     choose = random.Random(seed)
-    bytes_max = choose.choice((5_000, 40_000, 1 << 20))
+    max_bytes = choose.choice((5_000, 40_000, 1 << 20))
     cache = SegmentCache(
-        SegmentSettings(bytes_max, choose.choice((4, 16)), choose.choice((1, 3)), 1, choose.choice((1, 8)))
+        SegmentSettings(max_bytes, choose.choice((4, 16)), choose.choice((1, 3)), 1, choose.choice((1, 8)))
     )
     witness, machine = opened(directory / "witness"), observed(directory / "copy", cache)
     history = History(seed, witness)
@@ -193,7 +200,7 @@ def check_history(directory: Path, engine: Engine, seed: int, steps: int) -> Non
     builder = SegmentBuilder(
         DirectCopy(machine),
         engine,
-        BuilderSettings(settled_s=0, rows_max=choose.choice((1, 20, 1_000)), busy_changes_s=math.inf),
+        BuilderSettings(settled_s=0, max_rows=choose.choice((1, 20, 1_000)), busy_writes_per_s=math.inf),
     )
     ahead: list[Iterator[int]] = []
     for _ in range(steps):
@@ -215,11 +222,11 @@ def check_history(directory: Path, engine: Engine, seed: int, steps: int) -> Non
         if choose.random() < 0.2:
             request, _ = random_request(choose, history.log.now_us)
             narrow = [name for name in request.columns if is_narrow(name) and name not in KEY_COLUMNS]
-            ahead.append(cached.read_ahead(request.ranges, ("state", *narrow)))
+            ahead.append(cached.prefetch(request.ranges, ("state", *narrow)))
         ahead = [slices for slices in ahead if choose.random() < 0.5 or next(slices, None) is not None]
         while under_way and (len(under_way) > 4 or choose.random() < 0.5):
             finish(under_way.pop(choose.randrange(len(under_way))))
-        assert cache.held_bytes == held_bytes(cache) <= bytes_max
+        assert cache.size_bytes == size_bytes(cache) <= max_bytes
         assert_counts(choose, plain, cached, history.log.now_us)
     for pending in under_way:
         finish(pending)
@@ -287,7 +294,7 @@ def test_concurrent_scans_each_see_a_snapshot_while_tasks_change(tmp_path: Path,
 
 
 def test_clock_change_applies_atomically_to_cache_and_store(tmp_path: Path, engine: Engine) -> None:
-    request = ScanRequest((TimeRange("a", INSTANT_MIN, INSTANT_MAX),), ("next_attempt_at",))
+    request = ScanRequest((TimeRange("a", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),), ("next_attempt_at",))
     seen: list[list[Row]] = []
 
     class ReadAtOnce(SegmentCache):
@@ -301,7 +308,7 @@ def test_clock_change_applies_atomically_to_cache_and_store(tmp_path: Path, engi
             assert found == expected
             seen.append(found)
 
-    cache = ReadAtOnce(SegmentSettings(kept_rows_min=1))
+    cache = ReadAtOnce(SegmentSettings(min_cached_rows=1))
     machine, log = observed(tmp_path, cache), TaskLog()
     plain, cached = TaskSource(machine.store), CachedSource(machine.store, None, cache, engine)
     log.create(machine, [NewTask("a", tts_ms=delay_ms) for delay_ms in (5_000, 6_000)])
@@ -348,7 +355,7 @@ QUERIES = (
 @pytest.mark.parametrize("seed", range(2))
 async def test_query_results_are_identical_with_and_without_the_cache(tmp_path: Path, seed: int) -> None:
     choose = random.Random(seed)
-    cache = SegmentCache(SegmentSettings(rows_max=64, small_rows=8, kept_rows_min=1, picked_rows_max=4))
+    cache = SegmentCache(SegmentSettings(max_rows=64, small_rows=8, min_cached_rows=1, max_selected_rows=4))
     machine = observed(tmp_path / "state", cache)
     odd = ("x ", "x", '"', "\\", "\n", "é", "😀", "</x>", "a/b", "\x01", "", " ", "null", "1", "ß")
 

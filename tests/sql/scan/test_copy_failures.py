@@ -32,7 +32,7 @@ class LoggedPeer(FeedingPeer):
 
     log_reads = 0
 
-    def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
+    def entries(self, lo: Index, max_bytes: int) -> list[Entry] | None:
         self.log_reads += 1
         return self.log[lo - 1 : lo + 9]
 

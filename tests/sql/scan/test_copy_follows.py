@@ -16,7 +16,7 @@ from raftcore.core.types import Entry, EntryKind, Index, Term
 from z4sql.changefeed import ChangeFeed
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import CopyUnavailable, SqlError
-from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest, TimeRange
 from z4sql.sql.scan import follower
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import CopyView
@@ -42,7 +42,7 @@ class Peer:
         self.replica = 1
         self.reachable = True
         self.last_contact_ms = 0
-        self.told = "[]"
+        self.table_rows = "[]"
         self._builder = CommandBuilder(
             lambda: time.time_ns() // 1000, lambda: self.machine.clock_us, lambda: NEWEST
         )
@@ -67,14 +67,14 @@ class Peer:
     def applied(self) -> int:
         return self.machine.applied_index
 
-    def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
+    def entries(self, lo: Index, max_bytes: int) -> list[Entry] | None:
         return self.log[lo - 1 : lo + 3]
 
     async def checkpoint(self, path: Path) -> Index:
         return self.machine.checkpoint(path)
 
     async def rows(self, table: str) -> str:
-        return self.told
+        return self.table_rows
 
     def silence_ms(self) -> int:
         return self.last_contact_ms
@@ -139,7 +139,7 @@ async def test_lag_includes_the_time_since_the_peer_had_cluster_contact(tmp_path
 async def test_unavailable_peer_table_is_an_error_not_an_empty_result(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
         assert await copy.ask("consumers", WAIT_S) == []
-        peer.told = ""
+        peer.table_rows = ""
         with pytest.raises(CopyUnavailable, match="'consumers'.*leader"):
             await copy.ask("consumers", WAIT_S)
 
@@ -246,7 +246,7 @@ async def test_new_replica_replaces_the_copy_without_affecting_running_queries(t
 
 async def test_segments_are_invalidated_by_writes_and_by_a_new_copy(tmp_path: Path) -> None:
     engine = Engine()
-    whole = ScanRequest((TimeRange("many", INSTANT_MIN, INSTANT_MAX),), ("state",))
+    whole = ScanRequest((TimeRange("many", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),), ("state",))
 
     def count(view: CopyView) -> int:
         source = CachedSource(view.store, None, view.segments, engine)
@@ -321,7 +321,7 @@ class TestTheNextProcess:
         """Scan the tasks in `many` and return how many came from the column cache."""
         before = view.segments.rows_found
         source = CachedSource(view.store, None, view.segments, self)
-        request = ScanRequest((TimeRange("many", INSTANT_MIN, INSTANT_MAX),), ("state", "attempts"))
+        request = ScanRequest((TimeRange("many", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),), ("state", "attempts"))
         assert sum(batch.num_rows for batch in source.scan(request)) == TaskReader(view.store).count("many")
         return view.segments.rows_found - before
 
@@ -407,7 +407,9 @@ class TestTheNextProcess:
                 with copy.acquire() as view:
                     assert view.store.path == path
                     source = TaskSource(view.store)
-                    everything = ScanRequest((TimeRange("many", INSTANT_MIN, INSTANT_MAX),), ("metadata",))
+                    everything = ScanRequest(
+                        (TimeRange("many", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),), ("metadata",)
+                    )
                     with pytest.raises(SqlError, match="1030|engine"):
                         list(source.scan(everything))
                 await until(lambda: not path.exists())

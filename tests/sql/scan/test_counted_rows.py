@@ -62,7 +62,7 @@ QUERIES = (
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[TaskMachine, QueryService]]:
-    settings = SegmentSettings(rows_max=64, small_rows=8, kept_rows_min=4)
+    settings = SegmentSettings(max_rows=64, small_rows=8, min_cached_rows=4)
     path = Path(tmp_path_factory.mktemp("state"))
     machine = TaskMachine(path / "state", with_due_index=False, observer=SegmentCache(settings))
     machine.open()

@@ -7,7 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.samples import examples
-from z4sql.sql.scan.record_columns import FEW_ROWS_MAX, TYPES, FewRows, JoinedRecords, Rows, joined_places
+from z4sql.sql.scan.record_columns import (
+    MAX_SMALL_BATCH_ROWS,
+    TYPES,
+    JoinedRecords,
+    Rows,
+    SmallRowBatch,
+    join_key_suffixes,
+)
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.keys import task_key
 from z4sql.tasks.record import (
@@ -85,17 +92,17 @@ def _clock(draw: st.DrawFn) -> ClockSteps:
 
 
 @examples(150)
-@given(st.lists(_task(), min_size=1, max_size=FEW_ROWS_MAX), _clock())
+@given(st.lists(_task(), min_size=1, max_size=MAX_SMALL_BATCH_ROWS), _clock())
 def test_row_by_row_decoding_matches_bulk_decoding(
     tasks: list[tuple[bytes, bytes, bytes | None]], clock: ClockSteps
 ) -> None:
     keys, records = [key for key, _, _ in tasks], [record for _, record, _ in tasks]
-    bulk = Rows("shop", joined_places(keys), JoinedRecords.of(records), clock)
-    few = FewRows("shop", list(zip(keys, records, strict=True)), clock)
-    assert few.has_payloads_apart == bool(len(bulk.payloads_apart))
+    bulk = Rows("shop", join_key_suffixes(keys), JoinedRecords.of(records), clock)
+    few = SmallRowBatch("shop", list(zip(keys, records, strict=True)), clock)
+    assert few.has_external_payloads == bool(len(bulk.external_payload_rows))
     assert few.states.equals(bulk.states)
     for name, kind in TYPES.items():
-        if name == "payload" and few.has_payloads_apart:
+        if name == "payload" and few.has_external_payloads:
             continue
         one, other = few.column(name), bulk.column(name)
         assert one.type == other.type == kind

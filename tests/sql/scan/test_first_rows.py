@@ -26,7 +26,7 @@ VALUES = ["", "a", "a ", "b", "B", "é", "10", "9", " ", "z" * 30, "zz", None]
 
 @pytest.fixture
 def world(tmp_path: Path) -> Iterator[tuple[TaskMachine, QueryService]]:
-    settings = SegmentSettings(rows_max=64, small_rows=16, kept_rows_min=8, picked_rows_max=64)
+    settings = SegmentSettings(max_rows=64, small_rows=16, min_cached_rows=8, max_selected_rows=64)
     machine = TaskMachine(tmp_path / "state", with_due_index=False, observer=SegmentCache(settings))
     machine.open()
     service, _ = service_over(machine)

@@ -22,7 +22,13 @@ from tests.tasks.life_history import SECOND_US, History
 from tests.tasks.stores import add_tasks
 from tests.tasks.task_log import START_US, opened
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange, member_column
+from z4sql.sql.planner.requests import (
+    MAX_TIMESTAMP_US,
+    MIN_TIMESTAMP_US,
+    ScanRequest,
+    TimeRange,
+    member_column,
+)
 from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
@@ -31,8 +37,8 @@ from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
-SMALL = SegmentSettings(1 << 20, rows_max=16, small_rows=3, kept_rows_min=1, picked_rows_max=4)
-WHOLE = ScanRequest((TimeRange("n", INSTANT_MIN, INSTANT_MAX),), ("state", member_column("k")))
+SMALL = SegmentSettings(1 << 20, max_rows=16, small_rows=3, min_cached_rows=1, max_selected_rows=4)
+WHOLE = ScanRequest((TimeRange("n", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),), ("state", member_column("k")))
 
 
 @pytest.fixture(scope="module")
@@ -97,7 +103,7 @@ def check_lives(directory: Path, engine: Engine, seed: int, steps: int) -> None:
             pending: Pending = begin(plain, cached, request, needles)
             finish(pending)
         if choose.random() < 0.3:
-            settings = BuilderSettings(settled_s=0, standing_s=math.inf, busy_changes_s=math.inf)
+            settings = BuilderSettings(settled_s=0, save_after_s=math.inf, busy_writes_per_s=math.inf)
             SegmentBuilder(DirectCopy(machine), engine, settings).visit()
         if choose.random() < 0.5:
             cache.save(0, choose.choice((1, 10, 1_000)))
@@ -177,9 +183,9 @@ def test_saved_columns_are_trimmed_to_the_memory_limit(tmp_path: Path, engine: E
     scanned(machine, cache, engine)
     cache.save(0, 1_000_000)
     machine.close()
-    few = SegmentSettings(bytes_max=500_000)
+    few = SegmentSettings(max_bytes=500_000)
     machine, cache = begun(tmp_path, few)
-    assert len(cache) > 0 and cache.held_bytes <= 500_000
+    assert len(cache) > 0 and cache.size_bytes <= 500_000
     left = len(cache)
     add_tasks(machine, [NewTask("other")])
     machine.close()

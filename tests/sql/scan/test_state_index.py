@@ -46,7 +46,7 @@ def test_full_index_retains_the_newest_and_all_running_tasks(
     assert 20 <= len(sequences) <= 40
     assert sequences == list(range(99, 99 - len(sequences), -1))
     assert found(index, "running") == [999]
-    assert index.is_cut
+    assert index.is_truncated
 
 
 def test_task_leaves_its_view_when_it_changes_state_or_is_deleted() -> None:

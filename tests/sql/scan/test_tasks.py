@@ -18,10 +18,10 @@ from tests.tasks.stores import CREATED_US, add_tasks, open_machine
 from z4sql.sql.catalog.z4_tables import LANES, SCHEDULES
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
-from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest, TimeRange
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import TYPES
-from z4sql.sql.scan.store_scan import EventSource, TaskSource, lanes_table, schedules_table
+from z4sql.sql.scan.store_scan import EventSource, TaskSource, build_lanes_table, build_schedules_table
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifeCommands
@@ -46,7 +46,7 @@ def machine(tmp_path: Path) -> Iterator[TaskMachine]:
 
 
 def whole(*namespaces: str) -> tuple[TimeRange, ...]:
-    return tuple(TimeRange(name, INSTANT_MIN, INSTANT_MAX) for name in namespaces)
+    return tuple(TimeRange(name, MIN_TIMESTAMP_US, MAX_TIMESTAMP_US) for name in namespaces)
 
 
 def rows(source: TaskSource, request: ScanRequest) -> list[dict[str, object]]:
@@ -109,7 +109,7 @@ def test_lanes_appear_in_the_lanes_table_and_task_columns(machine: TaskMachine) 
         {"priority": 9, "group_name": "g", "limit_key": None},
         {"priority": 0, "group_name": "g", "limit_key": None},
     ]
-    assert [tuple(row.values())[:6] for row in lanes_table(LANES, machine.store).to_pylist()] == [
+    assert [tuple(row.values())[:6] for row in build_lanes_table(LANES, machine.store).to_pylist()] == [
         ("a", "group", "g", 0, 2, 1),
         ("b", "limit_key", "k", 0, 1, None),
     ]
@@ -125,7 +125,7 @@ def test_schedules_table_lists_next_run_times(machine: TaskMachine) -> None:
         command = ScheduleCommands(build).set("n", name, checked_plan(plan, None, CREATED_US))
         index = Index(machine.applied_index + 1)
         machine.apply([Entry(Term(1), index, EntryKind.COMMANDS, encode_group([command]))])
-    first, second = schedules_table(SCHEDULES, machine.store).to_pylist()
+    first, second = build_schedules_table(SCHEDULES, machine.store).to_pylist()
     assert (first["cron"], first["every_seconds"]) == ("0 9 * * MON", None)
     assert (second["cron"], second["every_seconds"]) == (None, 1.5)
     times = json.loads(first["next_times"])
@@ -188,10 +188,10 @@ def test_a_moved_task_keeps_its_id_and_is_found_by_it(machine: TaskMachine) -> N
     columns = ("id", "deliver_at", "payload")
     assert rows(source, ScanRequest(whole("a"), columns)) == expected
     assert rows(source, ScanRequest(whole("a"), columns, ids=frozenset({task_id}))) == expected
-    early = (TimeRange("a", INSTANT_MIN, 9_000),)
+    early = (TimeRange("a", MIN_TIMESTAMP_US, 9_000),)
     assert rows(source, ScanRequest(early, columns, ids=frozenset({task_id}))) == []
-    assert source.any_moved(ScanRequest(whole("a"), columns))
-    assert not source.any_moved(ScanRequest(whole("b"), columns))
+    assert source.has_rescheduled_tasks(ScanRequest(whole("a"), columns))
+    assert not source.has_rescheduled_tasks(ScanRequest(whole("b"), columns))
 
 
 def test_payload_of_a_rescheduled_task_is_found_by_its_id(machine: TaskMachine) -> None:
@@ -218,7 +218,7 @@ def test_invalid_ids_match_no_rows(machine: TaskMachine) -> None:
 def test_ranges_are_half_open_and_scan_in_both_directions(machine: TaskMachine) -> None:
     add_tasks(machine, [NewTask(name, deliver_at_us=at) for name in ("a", "ab", "b") for at in range(10)])
     source = TaskSource(machine.store)
-    wanted = (TimeRange("a", 2, 4), TimeRange("a", 8, 9), TimeRange("b", 9, INSTANT_MAX))
+    wanted = (TimeRange("a", 2, 4), TimeRange("a", 8, 9), TimeRange("b", 9, MAX_TIMESTAMP_US))
     request = ScanRequest(wanted, ("namespace", "deliver_at"), batch_rows=1)
     expected = [("a", 2), ("a", 3), ("a", 8), ("b", 9)]
     found = [(row["namespace"], row["deliver_at"].microsecond) for row in rows(source, request)]  # type: ignore[attr-defined]

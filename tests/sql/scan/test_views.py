@@ -41,16 +41,16 @@ NAMING = {
 
 
 @pytest.mark.parametrize("seed", sampled(range(1, 9), 2))
-@pytest.mark.parametrize("rows_max", [5, 2_000])
+@pytest.mark.parametrize("max_rows", [5, 2_000])
 @pytest.mark.parametrize("observed", [True, False])
 @pytest.mark.long_after(2)
 async def test_view_matches_its_query_over_all_namespaces(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, rows_max: int, observed: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, max_rows: int, observed: bool
 ) -> None:
-    monkeypatch.setattr(nearest, "_PARTS_MAX", 10_000)
+    monkeypatch.setattr(nearest, "_MAX_INDEX_CHUNKS", 10_000)
     for module in (z4_tables, nearest, state_index):
-        monkeypatch.setattr(module, "VIEW_ROWS_MAX", rows_max)
-    monkeypatch.setattr(state_index, "_READ_AT_ONCE", 7)
+        monkeypatch.setattr(module, "VIEW_ROWS_MAX", max_rows)
+    monkeypatch.setattr(state_index, "_READ_CHUNK_ROWS", 7)
     witness = opened(tmp_path / "witness")
     history = History(seed, witness)
     history.grow(150)
@@ -94,7 +94,7 @@ async def test_view_matches_its_query_over_all_namespaces(
 async def test_view_is_correct_before_the_state_index_is_built(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nearest, "_PARTS_MAX", 0)
+    monkeypatch.setattr(nearest, "_MAX_INDEX_CHUNKS", 0)
     witness = opened(tmp_path / "witness")
     history = History(3, witness)
     history.grow(200)
@@ -116,13 +116,13 @@ async def test_view_is_correct_before_the_state_index_is_built(
 def looked(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Record every cursor movement in any store."""
     steps: list[object] = []
-    moved = StoreCursor._moved
+    moved = StoreCursor._progress
 
-    def counting(cursor: StoreCursor, move: Callable[[], None]) -> Item | None:
+    def grouping(cursor: StoreCursor, move: Callable[[], None]) -> Item | None:
         steps.append(move)
         return moved(cursor, move)
 
-    monkeypatch.setattr(StoreCursor, "_moved", counting)
+    monkeypatch.setattr(StoreCursor, "_progress", grouping)
     return steps
 
 

@@ -27,7 +27,7 @@ from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded, Evaluator
 from z4sql.sql.planner.plan import Plan, Planner
 from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
 from z4sql.sql.planner.requests import ScanRequest, TimeRange
-from z4sql.sql.scan.cached_scan import CachedSource, picks
+from z4sql.sql.scan.cached_scan import CachedSource, is_selective
 from z4sql.sql.values.temporal import EPOCH, MICROSECOND, fixed_offset_us
 from z4sql.sql.values.types import TableDefinition
 from z4sql.tasks.model import NAMESPACE_BYTES_MAX
@@ -381,7 +381,7 @@ def _runnable(
     if picked is None and len(scans) == len(lowered.sources) == 1:
         ((name, scan),) = scans.items()
         is_alone = len(list(query.find_all(exp.Query))) == 1
-        if planned.references[name].table.name == "tasks" and is_alone and CachedSource.serves(scan):
+        if planned.references[name].table.name == "tasks" and is_alone and CachedSource.can_serve(scan):
             node, scan = _with_members(cheaper(node), scan)
             counted = of_counted_rows(query, node, scan.columns, zone) if lowered.steady else None
             if counted is not None:
@@ -397,6 +397,6 @@ def _with_members(query: Node, scan: ScanRequest) -> tuple[Node, ScanRequest]:
     changed, members, metadata = with_member_columns(query)
     kept = [name for name in scan.columns if metadata or name != "metadata"]
     wanted = scan.of((*kept, *members))
-    if not members or picks(wanted) or not CachedSource.serves(wanted):
+    if not members or is_selective(wanted) or not CachedSource.can_serve(wanted):
         return query, scan
     return changed, wanted

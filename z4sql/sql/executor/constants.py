@@ -15,7 +15,7 @@ from z4sql.sql.errors import NoDatabase, SqlError, UnknownColumn, UnknownDatabas
 from z4sql.sql.lowering.statement import Lowered, lower
 from z4sql.sql.memory import stopping
 from z4sql.sql.planner.enclosure import FIRST, LAST, PERIOD
-from z4sql.sql.planner.fold import Constant, Period, constant_of
+from z4sql.sql.planner.fold import Constant, Period, to_constant
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.values.types import ColumnDefinition, Kind, SqlType, TableDefinition
 from z4sql.sql.values.warnings import Warnings, collecting
@@ -71,9 +71,9 @@ class Evaluation:
         if not lowered.steady or lowered.sources or lowered.columns[0].type.kind in _WITHOUT_VALUE:
             return None
         found = [value for batch in self._batches(lowered, {}) for value in batch.column(0).to_pylist()]
-        return [constant_of(value) for value in found]
+        return [to_constant(value) for value in found]
 
-    def during(
+    def compile_period_test(
         self, condition: exp.Expression, context: StatementContext
     ) -> Callable[[Sequence[Period]], list[bool]] | None:
         """Return a function that reports, for each given period, whether ``condition`` is not FALSE.

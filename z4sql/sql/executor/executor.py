@@ -30,7 +30,7 @@ from z4sql.sql.executor.result import BriefResult, ResultSet, batch_of
 from z4sql.sql.executor.statement_cache import KnownText, StatementCache
 from z4sql.sql.lowering.statement import Lowered, lower
 from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded
-from z4sql.sql.planner.plan import Fact, Plan, Shortcut, explained
+from z4sql.sql.planner.plan import KeyAggregate, Plan, Shortcut, explain_plan
 from z4sql.sql.planner.requests import ScanRequest, TableSource
 from z4sql.sql.scan.builder import CopySource, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
@@ -40,10 +40,10 @@ from z4sql.sql.scan.nearest import NearestSource
 from z4sql.sql.scan.store_scan import (
     EventSource,
     TaskSource,
-    lanes_table,
-    namespaces_table,
-    schedules_table,
-    table_of_rows,
+    build_lanes_table,
+    build_namespaces_table,
+    build_schedules_table,
+    build_table,
 )
 from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us
 from z4sql.sql.values.types import ResultColumn, TableDefinition
@@ -249,7 +249,7 @@ class QueryService:
         """Wait for a query slot and start the query. Return None if it must be recompiled."""
         context, limits = request.context, request.limits
         with ExitStack() as held:
-            held.enter_context(self._builder.turn.query())
+            held.enter_context(self._builder.activity.query())
             await self._turns.take(context.user, limits.remaining_s)
             held.callback(self._turns.release, context.user)
             view = None
@@ -290,7 +290,7 @@ class QueryService:
         copied = await unhurried(text, limits, query.copy)
         planned = (await self._compiled(copied, text, context, limits)).first.plan
         require_granted(planned.ranges, context)
-        steps = explained(planned, context)
+        steps = explain_plan(planned, context)
         if analyze:
             started_s = time.perf_counter()
             run, _ = await self._begun(query, text, context)
@@ -379,7 +379,7 @@ class QueryService:
             if picked is None:
                 return None
             # Without substring filters, a projection reads from the store as fast as from the cache.
-            through_cache = picked.needles and CachedSource.serves(picked.request)
+            through_cache = picked.needles and CachedSource.can_serve(picked.request)
             read = self._cached(view, limits) if through_cache else source
             run = QueryRun(
                 lowered.columns, limits, context, lambda: picked.batches(read), brief=picked.is_brief
@@ -416,7 +416,7 @@ class QueryService:
                 scan = scans[name]
                 if use.table.name != "tasks":
                     reads = EventSource(source)
-                elif cached.serves(scan):
+                elif cached.can_serve(scan):
                     reads = cached
             relation = relations[name] = ScannedRelation(reads, scan, failures)
             held.callback(relation.close)
@@ -496,10 +496,10 @@ def _whole_table(table: TableDefinition, view: CopyView, request: _Request) -> p
     if table.database == "z4":
         told = request.live_rows.get(table.name)
         if table.name == LANES.name:
-            return lanes_table(table, view.store)
+            return build_lanes_table(table, view.store)
         if table.name == SCHEDULES.name:
-            return schedules_table(table, view.store)
-        return namespaces_table(table, view.store) if told is None else table_of_rows(table, told)
+            return build_schedules_table(table, view.store)
+        return build_namespaces_table(table, view.store) if told is None else build_table(table, told)
     return _system_table(table, request)
 
 
@@ -510,7 +510,7 @@ def _system_table(table: TableDefinition, request: _Request) -> pa.Table:
 
 
 def _any_moved(source: TaskSource, planned: Plan) -> bool:
-    return any(source.any_moved(table.request(())) for table in planned.references.values())
+    return any(source.has_rescheduled_tasks(table.request(())) for table in planned.references.values())
 
 
 def _from_keys(
@@ -520,12 +520,12 @@ def _from_keys(
 
     def batch() -> pa.RecordBatch:
         arrays = []
-        ends = source.first_and_last(request) if set(shortcut.facts) - {Fact.COUNT} else None
+        ends = source.first_and_last(request) if set(shortcut.facts) - {KeyAggregate.COUNT} else None
         for fact in shortcut.facts:
-            if fact is Fact.COUNT:
+            if fact is KeyAggregate.COUNT:
                 arrays.append(pa.array([source.count(request)], pa.int64()))
             else:
-                us = None if ends is None else ends[0 if fact is Fact.FIRST else 1]
+                us = None if ends is None else ends[0 if fact is KeyAggregate.FIRST else 1]
                 local = None if us is None else from_utc_us(us, context.time_zone)
                 arrays.append(pa.array([local], pa.timestamp("us")))
         return pa.RecordBatch.from_arrays(arrays, names=[column.name for column in lowered.columns])

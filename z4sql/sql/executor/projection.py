@@ -19,7 +19,7 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.lowering.statement import Lowered
 from z4sql.sql.planner.plan import Plan, TablePlan
 from z4sql.sql.planner.requests import ScanRequest, TimeRange
-from z4sql.sql.scan.record_columns import FewRows
+from z4sql.sql.scan.record_columns import SmallRowBatch
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.sql.values.temporal import fixed_offset_us
 from z4sql.sql.values.types import Kind
@@ -79,8 +79,8 @@ class Projection:
         """Read a small result synchronously, without using Arrow or a thread.
 
         Returns:
-            One list of values per column, in the format of `FewRows.values`. The result is None if there are
-            more than `BRIEF_ROWS` rows or if the query selects large payloads.
+            One list of values per column, in the format of `SmallRowBatch.values`. The result is None if
+            there are more than `BRIEF_ROWS` rows or if the query selects large payloads.
         """
         found: list[list[object]] = [[] for _ in self.columns]
         left, clock = BRIEF_ROWS if self.stop is None else self.stop, read_clock(store)
@@ -100,8 +100,8 @@ class Projection:
             if not items:
                 continue
             left -= len(items)
-            rows = FewRows(one.namespace, items, clock)
-            if rows.has_payloads_apart and "payload" in self.columns:
+            rows = SmallRowBatch(one.namespace, items, clock)
+            if rows.has_external_payloads and "payload" in self.columns:
                 return None
             for cells, name in zip(found, self.columns, strict=True):
                 cells.extend(rows.values(name))

@@ -25,7 +25,16 @@ from sqlglot import exp
 
 from z4sql.sql.binder.bind import BoundColumn, TableReference, column_of, origins, standing_alone
 from z4sql.sql.parser.nodes import all_of, bare, call_of, called, is_closed
-from z4sql.sql.planner.fold import EVER_SHOWN, Constant, Folder, Moment, Number, Text, computed, written
+from z4sql.sql.planner.fold import (
+    FULL_PERIOD,
+    Constant,
+    ConstantFolder,
+    DateTime,
+    Number,
+    Text,
+    computed,
+    to_expression,
+)
 from z4sql.sql.planner.requests import TimeRange
 from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us, transitions, zone_of
 
@@ -73,7 +82,7 @@ class Enclosure:
 
 
 @dataclass(slots=True, frozen=True)
-class Held:
+class PeriodCondition:
     """A necessary condition for a time period to contain a matching row.
 
     Attributes:
@@ -85,13 +94,15 @@ class Held:
     bounds: bool
 
 
-OF_PERIOD: Final = Enclosure(exp.column(FIRST, PERIOD), exp.column(LAST, PERIOD), Order.TIME, bounds=True)
+PERIOD_ENCLOSURE: Final = Enclosure(
+    exp.column(FIRST, PERIOD), exp.column(LAST, PERIOD), Order.TIME, bounds=True
+)
 """The enclosure of deliver_at itself, which is the period's endpoints."""
 
-CHOOSING: Final = frozenset({"MIN", "MAX", "ANY_VALUE"})
+SELECTING_AGGREGATES: Final = frozenset({"MIN", "MAX", "ANY_VALUE"})
 """Aggregate functions that return one of their input values, or NULL."""
 
-Known = Callable[[exp.Expression], Enclosure | None]
+EnclosureLookup = Callable[[exp.Expression], Enclosure | None]
 """A callback that returns the enclosure of a column or of a subquery that reads tables, if known."""
 
 _TIMES: Final = frozenset({Order.TIME, Order.DATED})
@@ -105,39 +116,39 @@ class _Monotone:
     """A description of how a monotonic function depends on its arguments.
 
     Attributes:
-        rising: The positions of the arguments in which the function is non-decreasing.
-        falling: The positions in which it is non-increasing. All other arguments must be constants.
-        takes: The orderings allowed for non-constant arguments.
-        gives: The ordering of the result, or None if it is the same as the argument's.
+        increasing: The positions of the arguments in which the function is non-decreasing.
+        decreasing: The positions in which it is non-increasing. All other arguments must be constants.
+        input_orders: The orderings allowed for non-constant arguments.
+        result_order: The ordering of the result, or None if it is the same as the argument's.
     """
 
-    rising: tuple[int, ...] = (0,)
-    falling: tuple[int, ...] = ()
-    takes: frozenset[Order] = _TIMES
-    gives: Order | None = Order.TIME
+    increasing: tuple[int, ...] = (0,)
+    decreasing: tuple[int, ...] = ()
+    input_orders: frozenset[Order] = _TIMES
+    result_order: Order | None = Order.TIME
 
 
-_NUMERIC: Final = _Monotone(takes=_ALL, gives=Order.NUMBER)
-_SAME_TEXT: Final = _Monotone(takes=_TEXTS, gives=None)
+_NUMERIC: Final = _Monotone(input_orders=_ALL, result_order=Order.NUMBER)
+_SAME_TEXT: Final = _Monotone(input_orders=_TEXTS, result_order=None)
 _MONOTONE: Final[Mapping[str, _Monotone]] = {
     "DATE": _Monotone(),
     "TIMESTAMP": _Monotone((0, 1)),
     "LAST_DAY": _Monotone(),
     "ADDTIME": _Monotone((0, 1)),
     "SUBTIME": _Monotone((0,), (1,)),
-    "YEAR": _Monotone(gives=Order.DIGITS),
-    "YEARWEEK": _Monotone(gives=Order.DIGITS),
-    "EXTRACT YEAR": _Monotone((1,), gives=Order.DIGITS),
-    "EXTRACT YEAR_MONTH": _Monotone((1,), gives=Order.DIGITS),
-    "TO_DAYS": _Monotone(gives=Order.NUMBER),
-    "TO_SECONDS": _Monotone(gives=Order.NUMBER),
-    "DATEDIFF": _Monotone((0,), (1,), gives=Order.NUMBER),
-    "TIMEDIFF": _Monotone((0,), (1,), gives=Order.NUMBER),
-    "TIMESTAMPDIFF": _Monotone((2,), (1,), gives=Order.NUMBER),
-    "TIME_TO_SEC": _Monotone(takes=frozenset({Order.NUMBER}), gives=Order.NUMBER),
-    "PERIOD_DIFF": _Monotone((0,), (1,), takes=frozenset({Order.DIGITS}), gives=Order.NUMBER),
-    "FROM_DAYS": _Monotone(takes=_COUNTED),
-    "MAKEDATE": _Monotone(takes=_COUNTED),
+    "YEAR": _Monotone(result_order=Order.DIGITS),
+    "YEARWEEK": _Monotone(result_order=Order.DIGITS),
+    "EXTRACT YEAR": _Monotone((1,), result_order=Order.DIGITS),
+    "EXTRACT YEAR_MONTH": _Monotone((1,), result_order=Order.DIGITS),
+    "TO_DAYS": _Monotone(result_order=Order.NUMBER),
+    "TO_SECONDS": _Monotone(result_order=Order.NUMBER),
+    "DATEDIFF": _Monotone((0,), (1,), result_order=Order.NUMBER),
+    "TIMEDIFF": _Monotone((0,), (1,), result_order=Order.NUMBER),
+    "TIMESTAMPDIFF": _Monotone((2,), (1,), result_order=Order.NUMBER),
+    "TIME_TO_SEC": _Monotone(input_orders=frozenset({Order.NUMBER}), result_order=Order.NUMBER),
+    "PERIOD_DIFF": _Monotone((0,), (1,), input_orders=frozenset({Order.DIGITS}), result_order=Order.NUMBER),
+    "FROM_DAYS": _Monotone(input_orders=_COUNTED),
+    "MAKEDATE": _Monotone(input_orders=_COUNTED),
     "INTERVAL": _NUMERIC,
     "FLOOR": _NUMERIC,
     "CEIL": _NUMERIC,
@@ -145,9 +156,9 @@ _MONOTONE: Final[Mapping[str, _Monotone]] = {
     "ROUND": _NUMERIC,
     "TRUNCATE": _NUMERIC,
     "SIGN": _NUMERIC,
-    "NEGATIVE": _Monotone((), (0,), takes=_ALL, gives=Order.NUMBER),
-    "+": _Monotone((0, 1), takes=_ALL, gives=Order.NUMBER),
-    "-": _Monotone((0,), (1,), takes=_ALL, gives=Order.NUMBER),
+    "NEGATIVE": _Monotone((), (0,), input_orders=_ALL, result_order=Order.NUMBER),
+    "+": _Monotone((0, 1), input_orders=_ALL, result_order=Order.NUMBER),
+    "-": _Monotone((0,), (1,), input_orders=_ALL, result_order=Order.NUMBER),
     **dict.fromkeys(("LOWER", "LCASE", "UPPER", "UCASE", "TRIM", "LTRIM", "RTRIM", "COLLATE"), _SAME_TEXT),
 }
 """Monotonic functions, keyed by MySQL name.
@@ -218,14 +229,14 @@ class _Call:
 
     @property
     def arguments(self) -> list[exp.Expression]:
-        return [each for each in self.node.iter_expressions() if isinstance(each, exp.Expression)]
+        return [item for item in self.node.iter_expressions() if isinstance(item, exp.Expression)]
 
     def of(self, *arguments: exp.Expression) -> exp.Expression:
         """Return a copy of the call node with its arguments replaced by ``arguments``."""
-        made = _Call(self.name, self.node.copy())
-        for part, argument in zip(made.arguments, arguments, strict=True):
+        copy = _Call(self.name, self.node.copy())
+        for part, argument in zip(copy.arguments, arguments, strict=True):
             part.replace(argument.copy())
-        return made.node
+        return copy.node
 
 
 def _call(node: exp.Expression) -> _Call | None:
@@ -240,10 +251,10 @@ class Enclosures:
     The ``known`` callback supplies the enclosures of columns and subqueries.
     """
 
-    def __init__(self, folder: Folder, known: Known) -> None:
+    def __init__(self, folder: ConstantFolder, known: EnclosureLookup) -> None:
         self._folder = folder
         self._known = known
-        self.set_back_us = set_back_us(folder.zone)
+        self.max_clock_setback_us = max_clock_setback_us(folder.zone)
 
     def of(self, node: exp.Expression) -> Enclosure | None:
         """Return lower and upper bounds for the value of ``node``, or None if none can be derived."""
@@ -255,11 +266,11 @@ class Enclosures:
             return Enclosure(node, node)
         if isinstance(node, exp.Paren):
             return self.of(node.this)
-        if called(node) in CHOOSING:
+        if called(node) in SELECTING_AGGREGATES:
             return self.of(node.expressions[0])
         if called(node) == "TIMESTAMPADD":
-            unit, amount, moment = node.expressions
-            return self.of(_after(moment, amount, unit.name))
+            unit, amount, timestamp = node.expressions
+            return self.of(_after(timestamp, amount, unit.name))
         call = _call(node)
         if call is None:
             return None
@@ -273,9 +284,11 @@ class Enclosures:
         if special is not None:
             return special(self, call, arguments)
         monotone = _MONOTONE.get(call.name)
-        return None if monotone is None else _enclosed(call, arguments, monotone)
+        return None if monotone is None else _enclose_monotone(call, arguments, monotone)
 
-    def can_hold(self, operator: str, left: exp.Expression, right: exp.Expression | Enclosure) -> Held | None:
+    def can_hold(
+        self, operator: str, left: exp.Expression, right: exp.Expression | Enclosure
+    ) -> PeriodCondition | None:
         """Return a condition that a period must meet for ``left operator right`` to be TRUE in it.
 
         Return None if no condition can be derived. ``operator`` must not be ``<>``.
@@ -284,7 +297,7 @@ class Enclosures:
             left, right = self._by_date(left, right)
         one = self.of(left)
         other = right if one is None or isinstance(right, Enclosure) else self.of(right)
-        if one is None or not isinstance(other, Enclosure) or not self._comparable(one, other):
+        if one is None or not isinstance(other, Enclosure) or not self._is_comparable(one, other):
             return None
         below = exp.LT if operator == "<" else exp.LTE
         above = exp.GT if operator == ">" else exp.GTE
@@ -293,7 +306,7 @@ class Enclosures:
             condition.append(below(this=one.least.copy(), expression=other.greatest.copy()))
         if operator in ("=", ">", ">="):
             condition.append(above(this=one.greatest.copy(), expression=other.least.copy()))
-        return Held(all_of(condition), one.bounds or other.bounds)
+        return PeriodCondition(all_of(condition), one.bounds or other.bounds)
 
     def _by_date(self, left: exp.Expression, right: exp.Expression) -> tuple[exp.Expression, exp.Expression]:
         """Rewrite the operands of an equality on a formatted date so that it compares dates.
@@ -303,17 +316,17 @@ class Enclosures:
         """
         if called(left) != "DATE_FORMAT":
             left, right = right, left
-        form = self._folder.fold(left.expressions[1]) if called(left) == "DATE_FORMAT" else None
-        if not isinstance(form, Text) or _SORTED.fullmatch(form.value) or not is_closed(right):
+        format_ = self._folder.fold(left.expressions[1]) if called(left) == "DATE_FORMAT" else None
+        if not isinstance(format_, Text) or _SORTED.fullmatch(format_.value) or not is_closed(right):
             return left, right
-        if _JOINED.search(form.value) or any(
-            len(re.findall(part, form.value)) != 1 for part in _PARTS_OF_DATE
+        if _JOINED.search(format_.value) or any(
+            len(re.findall(part, format_.value)) != 1 for part in _PARTS_OF_DATE
         ):
             return left, right
-        moment, written = left.expressions
-        return call_of("DATE", moment), call_of("DATE", call_of("STR_TO_DATE", right, written))
+        timestamp, format_node = left.expressions
+        return call_of("DATE", timestamp), call_of("DATE", call_of("STR_TO_DATE", right, format_node))
 
-    def _comparable(self, one: Enclosure, other: Enclosure) -> bool:
+    def _is_comparable(self, one: Enclosure, other: Enclosure) -> bool:
         """Return whether SQL compares the two values under an ordering for which their bounds are valid."""
         if one.is_constant:
             one, other = other, one
@@ -321,7 +334,7 @@ class Enclosures:
             return False
         if other.is_constant:
             constant = self._folder.fold(other.least)
-            return constant is not None and not (one.order is Order.DIGITS and isinstance(constant, Moment))
+            return constant is not None and not (one.order is Order.DIGITS and isinstance(constant, DateTime))
         orders = {one.order, other.order}
         return orders <= _TIMES or orders <= _COUNTED
 
@@ -331,32 +344,34 @@ class Enclosures:
         return found.value if isinstance(found, (Text, Number)) else None
 
 
-def _enclosed(call: _Call, arguments: Sequence[Enclosure], monotone: _Monotone) -> Enclosure | None:
-    order, bounds = monotone.gives, False
-    for at, each in enumerate(arguments):
-        if not each.is_constant:
-            if each.order not in monotone.takes or at not in monotone.rising + monotone.falling:
+def _enclose_monotone(call: _Call, arguments: Sequence[Enclosure], monotone: _Monotone) -> Enclosure | None:
+    order, bounds = monotone.result_order, False
+    for at, item in enumerate(arguments):
+        if not item.is_constant:
+            if item.order not in monotone.input_orders or at not in monotone.increasing + monotone.decreasing:
                 return None
-            order, bounds = order or each.order, bounds or each.bounds
-    least = [each.greatest if at in monotone.falling else each.least for at, each in enumerate(arguments)]
-    greatest = [each.least if at in monotone.falling else each.greatest for at, each in enumerate(arguments)]
+            order, bounds = order or item.order, bounds or item.bounds
+    least = [item.greatest if at in monotone.decreasing else item.least for at, item in enumerate(arguments)]
+    greatest = [
+        item.least if at in monotone.decreasing else item.greatest for at, item in enumerate(arguments)
+    ]
     return Enclosure(call.of(*least), call.of(*greatest), order, bounds)
 
 
-def _part(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_date_part(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
     """Compute the enclosure of a date or time part, such as MONTH() or HOUR().
 
     A date part is exact if the period lies within one day. In all other cases, the bounds are the part's full
     range.
     """
-    name, changing = call.name.removeprefix("EXTRACT "), [each for each in arguments if not each.is_constant]
-    if [each.order for each in changing] != [Order.TIME]:
+    name, changing = call.name.removeprefix("EXTRACT "), [item for item in arguments if not item.is_constant]
+    if [item.order for item in changing] != [Order.TIME]:
         return None
-    (moment,) = changing
+    (timestamp,) = changing
     if name in _CLOCK_PARTS:
         return Enclosure(_number(0), _number(_CLOCK_PARTS[name]), Order.NUMBER)
-    same_day = exp.EQ(this=call_of("DATE", moment.least), expression=call_of("DATE", moment.greatest))
-    known = call.of(*(each.least for each in arguments))
+    same_day = exp.EQ(this=call_of("DATE", timestamp.least), expression=call_of("DATE", timestamp.greatest))
+    known = call.of(*(item.least for item in arguments))
     ends = _PARTS[name]
     if ends is None:
         text = _if(same_day, known, exp.null())
@@ -365,18 +380,18 @@ def _part(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosu
     return Enclosure(least, greatest, Order.NUMBER)
 
 
-def _sum(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_sum(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
     """Compute the enclosure of ``+`` or ``-``, applied to numbers or to a time and an interval."""
     first, second = call.arguments
     if isinstance(second, exp.Interval):
-        return _moved(enclosures, call, arguments)
+        return _enclose_date_shift(enclosures, call, arguments)
     if isinstance(first, exp.Interval):
-        turned = _Call("+", exp.Add(this=second, expression=first))
-        return _moved(enclosures, turned, arguments[::-1])
-    return _enclosed(call, arguments, _MONOTONE[call.name])
+        swapped = _Call("+", exp.Add(this=second, expression=first))
+        return _enclose_date_shift(enclosures, swapped, arguments[::-1])
+    return _enclose_monotone(call, arguments, _MONOTONE[call.name])
 
 
-def _moved(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_date_shift(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
     """Compute the enclosure of a time shifted by an interval or by a number of days."""
     base, amount = arguments
     if not base.is_constant and base.order not in _TIMES:
@@ -393,10 +408,10 @@ def _moved(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclos
         return moved
     # Adding months is not monotonic: clamping to the end of a month can move a time back by up to a day.
     after, before = _days_after(base.least, 1), _days_after(base.greatest, -1)
-    return _drifting(moved, call.of(after, less), call.of(before, more))
+    return _widen(moved, call.of(after, less), call.of(before, more))
 
 
-def _drifting(enclosure: Enclosure, after: exp.Expression, before: exp.Expression) -> Enclosure:
+def _widen(enclosure: Enclosure, after: exp.Expression, before: exp.Expression) -> Enclosure:
     """Widen the enclosure of a function that is monotonic except for backward jumps of less than a day.
 
     Without a jump, ``after`` and ``before`` leave the bounds unchanged. With a jump, they widen the bounds
@@ -413,20 +428,24 @@ def _drifting(enclosure: Enclosure, after: exp.Expression, before: exp.Expressio
     )
 
 
-def _converted(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_convert_tz(
+    enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]
+) -> Enclosure | None:
     """Compute the enclosure of CONVERT_TZ(), allowing for every UTC offset that either zone has had."""
-    moment = arguments[0]
+    timestamp = arguments[0]
     zones = [zone_of(str(enclosures.constant(zone))) for zone in arguments[1:]]
-    if moment.order not in _TIMES or None in zones:
+    if timestamp.order not in _TIMES or None in zones:
         return None
     source, target = (_offsets(zone) for zone in zones if zone is not None)
     # CONVERT_TZ() leaves values outside the range of UNIX_TIMESTAMP() unchanged.
-    begun = exp.GT(this=moment.least.copy(), expression=exp.Literal.string(_UNIX_START))
-    inside = all_of([begun, exp.LT(this=moment.greatest.copy(), expression=exp.Literal.string(_UNIX_END))])
+    is_after_start = exp.GT(this=timestamp.least.copy(), expression=exp.Literal.string(_UNIX_START))
+    inside = all_of(
+        [is_after_start, exp.LT(this=timestamp.greatest.copy(), expression=exp.Literal.string(_UNIX_END))]
+    )
     least = _if(inside, _number((min(target) - max(source)) // 1_000_000), _number(-86_400))
     greatest = _if(inside, _number((max(target) - min(source)) // 1_000_000), _number(86_400))
-    ends = _after(moment.least, least, "SECOND"), _after(moment.greatest, greatest, "SECOND")
-    return Enclosure(*ends, Order.TIME, moment.bounds)
+    ends = _after(timestamp.least, least, "SECOND"), _after(timestamp.greatest, greatest, "SECOND")
+    return Enclosure(*ends, Order.TIME, timestamp.bounds)
 
 
 def _offsets(zone: tzinfo) -> list[int]:
@@ -435,7 +454,7 @@ def _offsets(zone: tzinfo) -> list[int]:
     return [offset for _, offset in transitions(zone)] if fixed is None else [fixed]
 
 
-def set_back_us(zone: tzinfo) -> int:
+def max_clock_setback_us(zone: tzinfo) -> int:
     """Return the largest backward clock change in the history of ``zone``, in microseconds.
 
     Local times within such a change occur twice.
@@ -447,22 +466,22 @@ def _from_unix_time(enclosures: Enclosures, call: _Call, arguments: Sequence[Enc
     seconds = arguments[0]
     if len(arguments) > 1:
         # FROM_UNIXTIME(x, format) is equivalent to DATE_FORMAT(FROM_UNIXTIME(x), format).
-        amount, form = call.arguments
-        return enclosures.of(call_of("DATE_FORMAT", call_of("FROM_UNIXTIME", amount), form))
-    moved = _enclosed(call, arguments, _Monotone(takes=_COUNTED))
-    if moved is None or not enclosures.set_back_us:
+        amount, format_ = call.arguments
+        return enclosures.of(call_of("DATE_FORMAT", call_of("FROM_UNIXTIME", amount), format_))
+    moved = _enclose_monotone(call, arguments, _Monotone(input_orders=_COUNTED))
+    if moved is None or not enclosures.max_clock_setback_us:
         return moved
     after, before = _plus(seconds.least, 86_400), _plus(seconds.greatest, -86_400)
-    return _drifting(moved, call.of(after), call.of(before))
+    return _widen(moved, call.of(after), call.of(before))
 
 
 def _unix_time(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    found = _enclosed(call, arguments, _Monotone(gives=Order.NUMBER))
+    found = _enclose_monotone(call, arguments, _Monotone(result_order=Order.NUMBER))
     if found is None:
         return None
     # A local time that occurs twice can mean either timestamp, so widen both bounds.
-    set_s = enclosures.set_back_us // 1_000_000
-    least, greatest = _plus(found.least, -set_s), _plus(found.greatest, set_s)
+    setback_s = enclosures.max_clock_setback_us // 1_000_000
+    least, greatest = _plus(found.least, -setback_s), _plus(found.greatest, setback_s)
     if not isinstance(call.arguments[0], exp.Column):
         # For an argument that is not a column, UNIX_TIMESTAMP() returns 0 past the end of its range.
         in_range = exp.LT(this=arguments[0].greatest.copy(), expression=exp.Literal.string(_UNIX_END))
@@ -470,13 +489,13 @@ def _unix_time(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosur
     return replace(found, least=least, greatest=greatest)
 
 
-def _product(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_product(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
     """Compute the enclosure of ``*``, ``/`` or DIV.
 
     A negative operand swaps the bounds, so both endpoints are evaluated and compared.
     """
     one, other = arguments
-    if any(not each.is_constant and each.order not in _ALL for each in arguments):
+    if any(not item.is_constant and item.order not in _ALL for item in arguments):
         return None
     if not other.is_constant and (call.name == "/" or not one.is_constant):
         return None
@@ -485,9 +504,9 @@ def _product(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Encl
     return Enclosure(least, greatest, Order.NUMBER, one.bounds or other.bounds)
 
 
-def _absolute(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_abs(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
     """Compute the enclosure of ABS()."""
-    found = _enclosed(call, arguments, _NUMERIC)
+    found = _enclose_monotone(call, arguments, _NUMERIC)
     if found is None:
         return None
     least, greatest = (call_of(name, found.least, found.greatest) for name in ("LEAST", "GREATEST"))
@@ -496,30 +515,32 @@ def _absolute(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enc
     return replace(found, least=_if(around_zero, _number(0), least), greatest=greatest)
 
 
-def _extreme(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_min_max(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
     """Compute the enclosure of GREATEST() or LEAST().
 
     Return None if an argument is a string constant, because the collation would then determine the order.
     """
-    orders = {each.order for each in arguments if not each.is_constant}
-    if len(orders) != 1 or any(isinstance(enclosures.constant(each), str) for each in arguments):
+    orders = {item.order for item in arguments if not item.is_constant}
+    if len(orders) != 1 or any(isinstance(enclosures.constant(item), str) for item in arguments):
         return None
-    return _enclosed(call, arguments, _Monotone(tuple(range(len(arguments))), takes=_ALL, gives=None))
+    return _enclose_monotone(
+        call, arguments, _Monotone(tuple(range(len(arguments))), input_orders=_ALL, result_order=None)
+    )
 
 
-def _cast(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_cast(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
     to = call.node.args["to"]
     match to.this:
         case exp.DType.DATE | exp.DType.DATETIME | exp.DType.TIMESTAMP:
-            return _enclosed(call, arguments, _Monotone())
+            return _enclose_monotone(call, arguments, _Monotone())
         case exp.DType.CHAR | exp.DType.VARCHAR | exp.DType.TEXT | exp.DType.BINARY | exp.DType.CHARACTER_SET:
             length = int(to.expressions[0].name) if to.expressions else _DATE_LENGTH
-            return _beginning(call, arguments, length)
+            return _enclose_prefix(call, arguments, length)
         case exp.DType.BIGINT | exp.DType.DECIMAL | exp.DType.DOUBLE:
-            return _enclosed(call, arguments, _NUMERIC)
+            return _enclose_monotone(call, arguments, _NUMERIC)
         case exp.DType.UBIGINT:
             # A negative value wraps around to a very large unsigned value.
-            found = _enclosed(call, arguments, _NUMERIC)
+            found = _enclose_monotone(call, arguments, _NUMERIC)
             if found is None:
                 return None
             is_positive = exp.GTE(this=arguments[0].least.copy(), expression=_number(0))
@@ -529,73 +550,79 @@ def _cast(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -
             return None
 
 
-def _beginning(call: _Call, arguments: Sequence[Enclosure], length: int) -> Enclosure | None:
+def _enclose_prefix(call: _Call, arguments: Sequence[Enclosure], length: int) -> Enclosure | None:
     """Compute the enclosure of a call that preserves the first ``length`` characters of a string."""
     whole_date = arguments[0].order in _TIMES and length >= _DATE_LENGTH
-    gives = Order.DATED if whole_date else Order.DIGITS
-    return _enclosed(call, arguments, _Monotone(takes=_TEXTS, gives=gives))
+    result_order = Order.DATED if whole_date else Order.DIGITS
+    return _enclose_monotone(call, arguments, _Monotone(input_orders=_TEXTS, result_order=result_order))
 
 
-def _left(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_left(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
     """Compute the enclosure of ``LEFT(text, length)`` or ``SUBSTRING(text, 1, length)``."""
-    *starts, length = [enclosures.constant(each) for each in arguments[1:]]
+    *starts, length = [enclosures.constant(item) for item in arguments[1:]]
     if call.name != "LEFT" and len(arguments) == 2:
         starts, length = [length], Decimal(_DATE_LENGTH)
     if any(start != 1 for start in starts) or not isinstance(length, Decimal):
         return None
-    return _beginning(call, arguments, int(length))
+    return _enclose_prefix(call, arguments, int(length))
 
 
-def _before_mark(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_substring_index(
+    enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]
+) -> Enclosure | None:
     """Compute the enclosure of ``SUBSTRING_INDEX(text, delimiter, count)`` for a positive count."""
     count = enclosures.constant(arguments[2])
     if not isinstance(count, Decimal) or count <= 0:
         return None
     is_date = enclosures.constant(arguments[1]) == " "
-    return _beginning(call, arguments, _DATE_LENGTH if is_date else 0)
+    return _enclose_prefix(call, arguments, _DATE_LENGTH if is_date else 0)
 
 
-def _joined(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_concat(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
     """Compute the enclosure of CONCAT() of a chronologically sorted string followed by constants."""
-    behind = "".join(str(enclosures.constant(each)) for each in arguments[1:])
-    return _beginning(call, arguments, 0 if behind[:1].isdecimal() else _DATE_LENGTH)
+    suffix = "".join(str(enclosures.constant(item)) for item in arguments[1:])
+    return _enclose_prefix(call, arguments, 0 if suffix[:1].isdecimal() else _DATE_LENGTH)
 
 
-def _replaced(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_replace(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
     """Compute the enclosure of a REPLACE() that only replaces or removes separator characters."""
-    old, new = (enclosures.constant(each) for each in arguments[1:])
+    old, new = (enclosures.constant(item) for item in arguments[1:])
     if not isinstance(old, str) or not isinstance(new, str) or re.search(r"\w", old + new):
         return None
-    return _beginning(call, arguments, 0)
+    return _enclose_prefix(call, arguments, 0)
 
 
-def _formatted(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_date_format(
+    enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]
+) -> Enclosure | None:
     """Compute the enclosure of DATE_FORMAT() for a format that sorts chronologically."""
-    form = enclosures.constant(arguments[1])
-    if not isinstance(form, str) or not _SORTED.fullmatch(form):
+    format_ = enclosures.constant(arguments[1])
+    if not isinstance(format_, str) or not _SORTED.fullmatch(format_):
         return None
-    order = Order.DATED if _WHOLE_DATE.match(form) else Order.DIGITS
-    return _enclosed(call, arguments, _Monotone(gives=order))
+    order = Order.DATED if _WHOLE_DATE.match(format_) else Order.DIGITS
+    return _enclose_monotone(call, arguments, _Monotone(result_order=order))
 
 
-def _parsed(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
+def _enclose_str_to_date(
+    enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]
+) -> Enclosure | None:
     """Compute the enclosure of STR_TO_DATE() for a format that sorts chronologically."""
-    form = enclosures.constant(arguments[1])
-    if not isinstance(form, str) or not _SORTED.fullmatch(form):
+    format_ = enclosures.constant(arguments[1])
+    if not isinstance(format_, str) or not _SORTED.fullmatch(format_):
         return None
-    return _enclosed(call, arguments, _Monotone(takes=_TEXTS))
+    return _enclose_monotone(call, arguments, _Monotone(input_orders=_TEXTS))
 
 
 _number: Final = exp.Literal.number
 _if: Final = partial(call_of, "IF")
 
 
-def _after(moment: exp.Expression, amount: exp.Expression, unit: str) -> exp.Expression:
-    return call_of("DATE_ADD", moment, exp.Interval(this=amount, unit=exp.var(unit)))
+def _after(timestamp: exp.Expression, amount: exp.Expression, unit: str) -> exp.Expression:
+    return call_of("DATE_ADD", timestamp, exp.Interval(this=amount, unit=exp.var(unit)))
 
 
-def _days_after(moment: exp.Expression, days: int) -> exp.Expression:
-    return _after(moment, _number(days), "DAY")
+def _days_after(timestamp: exp.Expression, days: int) -> exp.Expression:
+    return _after(timestamp, _number(days), "DAY")
 
 
 def _plus(value: exp.Expression, amount: int) -> exp.Expression:
@@ -605,29 +632,29 @@ def _plus(value: exp.Expression, amount: int) -> exp.Expression:
 _Special = Callable[[Enclosures, _Call, Sequence[Enclosure]], Enclosure | None]
 
 _SPECIAL: Final[Mapping[str, _Special]] = {
-    **dict.fromkeys(("+", "-"), _sum),
-    **dict.fromkeys(("DATE_ADD", "DATE_SUB", "ADDDATE", "SUBDATE"), _moved),
-    **dict.fromkeys(("*", "/"), _product),
-    "CONVERT_TZ": _converted,
+    **dict.fromkeys(("+", "-"), _enclose_sum),
+    **dict.fromkeys(("DATE_ADD", "DATE_SUB", "ADDDATE", "SUBDATE"), _enclose_date_shift),
+    **dict.fromkeys(("*", "/"), _enclose_product),
+    "CONVERT_TZ": _enclose_convert_tz,
     "FROM_UNIXTIME": _from_unix_time,
     "UNIX_TIMESTAMP": _unix_time,
-    "ABS": _absolute,
-    **dict.fromkeys(("GREATEST", "LEAST"), _extreme),
-    "CAST": _cast,
-    "CONCAT": _joined,
-    "REPLACE": _replaced,
-    "SUBSTRING_INDEX": _before_mark,
-    **dict.fromkeys(("LEFT", "SUBSTRING", "SUBSTR", "MID"), _left),
-    "DATE_FORMAT": _formatted,
-    "STR_TO_DATE": _parsed,
-    **dict.fromkeys((*_PARTS, *_CLOCK_PARTS), _part),
-    **dict.fromkeys((f"EXTRACT {name}" for name in (*_PARTS, *_CLOCK_PARTS)), _part),
+    "ABS": _enclose_abs,
+    **dict.fromkeys(("GREATEST", "LEAST"), _enclose_min_max),
+    "CAST": _enclose_cast,
+    "CONCAT": _enclose_concat,
+    "REPLACE": _enclose_replace,
+    "SUBSTRING_INDEX": _enclose_substring_index,
+    **dict.fromkeys(("LEFT", "SUBSTRING", "SUBSTR", "MID"), _enclose_left),
+    "DATE_FORMAT": _enclose_date_format,
+    "STR_TO_DATE": _enclose_str_to_date,
+    **dict.fromkeys((*_PARTS, *_CLOCK_PARTS), _enclose_date_part),
+    **dict.fromkeys((f"EXTRACT {name}" for name in (*_PARTS, *_CLOCK_PARTS)), _enclose_date_part),
 }
 
 
 # The possible values of columns of other tables, derived tables and subqueries.
 
-_LISTED_MAX: Final = 10_000
+_MAX_LIST_VALUES: Final = 10_000
 
 
 _T = TypeVar("_T")
@@ -642,7 +669,7 @@ class Values:
     ``read`` maps each table that has already been planned to the ranges that it will scan.
     """
 
-    folder: Folder
+    folder: ConstantFolder
     read: Mapping[TableReference, Sequence[TimeRange]]
 
     def times(self, node: exp.Expression, within: _Within = (), *, at: int = 0) -> Enclosure | None:
@@ -650,7 +677,7 @@ class Values:
 
         Return None if the bounds are unknown.
         """
-        found = self._shown(node, within, at, self._read_times, self._spread, self._moment)
+        found = self._collect_values(node, within, at, self._read_times, self._time_span, self._moment)
         return _between(found) if found else None
 
     def names(self, node: exp.Expression, within: _Within = (), *, at: int = 0) -> frozenset[str] | None:
@@ -658,10 +685,10 @@ class Values:
 
         Return None if they are unknown.
         """
-        found = self._shown(node, within, at, self._read_names, self._texts, _text)
+        found = self._collect_values(node, within, at, self._read_names, self._texts, _text)
         return frozenset(found) if found else None
 
-    def _shown(  # noqa: PLR0917 - three questions, of the same three kinds for all that asks
+    def _collect_values(  # noqa: PLR0917 - three questions, of the same three kinds for all that asks
         self,
         node: exp.Expression,
         within: _Within,
@@ -685,7 +712,7 @@ class Values:
                 known = of_expression(origin, (*within, table))
             if known is None:
                 listed = [of_constant(constant) for constant in self._listed(node, at)]
-                present = [one for one in listed if one is not None]
+                present = [value for value in listed if value is not None]
                 return present if len(present) == len(listed) else None
             found += known
         return found
@@ -694,16 +721,20 @@ class Values:
         ranges = self.read.get(column.table)
         if not ranges or column.name != "deliver_at":
             return None
-        zone, set_us = self.folder.zone, set_back_us(self.folder.zone)
-        first = min(from_utc_us(one.from_us, zone) for one in ranges) - set_us
-        last = max(from_utc_us(one.to_us, zone) for one in ranges) + set_us
-        return [max(first, EVER_SHOWN[0]), min(last, EVER_SHOWN[1] - 1)]
+        zone, setback_us = self.folder.zone, max_clock_setback_us(self.folder.zone)
+        first = min(from_utc_us(time_range.from_us, zone) for time_range in ranges) - setback_us
+        last = max(from_utc_us(time_range.to_us, zone) for time_range in ranges) + setback_us
+        return [max(first, FULL_PERIOD[0]), min(last, FULL_PERIOD[1] - 1)]
 
     def _read_names(self, column: BoundColumn) -> frozenset[str] | None:
         ranges = self.read.get(column.table)
-        return frozenset({one.namespace for one in ranges}) if ranges and column.name == "namespace" else None
+        return (
+            frozenset({time_range.namespace for time_range in ranges})
+            if ranges and column.name == "namespace"
+            else None
+        )
 
-    def _spread(self, node: exp.Expression, within: _Within) -> list[int] | None:
+    def _time_span(self, node: exp.Expression, within: _Within) -> list[int] | None:
         """Return the earliest and latest local time of an expression in microseconds, or None if unknown."""
         enclosures = Enclosures(self.folder, lambda inner: self.times(inner, within))
         enclosure = enclosures.of(node)
@@ -714,7 +745,7 @@ class Values:
 
     def _texts(self, node: exp.Expression, within: _Within) -> frozenset[str] | None:
         node = bare(node)
-        if called(node) in CHOOSING:
+        if called(node) in SELECTING_AGGREGATES:
             node = bare(node.expressions[0])
         if isinstance(node, (exp.Column, exp.Query)):
             return self.names(node, within)
@@ -723,21 +754,21 @@ class Values:
 
     def _moment(self, constant: Constant | None) -> int | None:
         known = computed(constant)
-        moment = None if known is None else self.folder.naive(known)
-        return None if moment is None else moment.naive_us
+        timestamp = None if known is None else self.folder.naive(known)
+        return None if timestamp is None else timestamp.naive_us
 
     def _listed(self, node: exp.Expression, at: int) -> list[Constant | None]:
         """Evaluate a column or subquery that reads no table and return all of its values.
 
-        Return an empty list if it reads a table or has more than `_LISTED_MAX` values.
+        Return an empty list if it reads a table or has more than `_MAX_LIST_VALUES` values.
         """
         query = None if at else standing_alone(node)
         if query is None:
             return []
         if isinstance(node, exp.Column):
-            query.set("limit", exp.Limit(expression=exp.Literal.number(_LISTED_MAX + 1)))
-        listed = self.folder.listed(query) or []
-        return listed if len(listed) <= _LISTED_MAX else []
+            query.set("limit", exp.Limit(expression=exp.Literal.number(_MAX_LIST_VALUES + 1)))
+        listed = self.folder.evaluate_list(query) or []
+        return listed if len(listed) <= _MAX_LIST_VALUES else []
 
 
 def _text(constant: Constant | None) -> str | None:
@@ -745,4 +776,4 @@ def _text(constant: Constant | None) -> str | None:
 
 
 def _between(found: Sequence[int]) -> Enclosure:
-    return Enclosure(written(Moment(min(found))), written(Moment(max(found))), Order.TIME)
+    return Enclosure(to_expression(DateTime(min(found))), to_expression(DateTime(max(found))), Order.TIME)

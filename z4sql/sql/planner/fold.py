@@ -79,7 +79,7 @@ class Number:
 
 
 @dataclass(slots=True, frozen=True)
-class Moment:
+class DateTime:
     """A DATE or DATETIME constant.
 
     ``naive_us`` is the session's local time in microseconds since the epoch, counted as if that time were
@@ -90,10 +90,10 @@ class Moment:
     is_date: bool = False
 
 
-Constant = Null | Text | Bytes | Number | Moment
+Constant = Null | Text | Bytes | Number | DateTime
 
 
-def constant_of(value: object) -> Constant | None:
+def to_constant(value: object) -> Constant | None:
     """Convert the Python value of a user variable or parameter to a constant, or None if unsupported."""
     match value:
         case None:
@@ -109,18 +109,18 @@ def constant_of(value: object) -> Constant | None:
         case bytes():
             return Bytes(value)
         case datetime():
-            return _shown(value.replace(tzinfo=None))
+            return _from_datetime(value.replace(tzinfo=None))
         case date():
-            return _shown(datetime.combine(value, time()), is_date=True)
+            return _from_datetime(datetime.combine(value, time()), is_date=True)
         case _:
             return None
 
 
-def _shown(value: datetime, *, is_date: bool = False) -> Moment:
-    return Moment((value - EPOCH) // MICROSECOND, is_date)
+def _from_datetime(value: datetime, *, is_date: bool = False) -> DateTime:
+    return DateTime((value - EPOCH) // MICROSECOND, is_date)
 
 
-def written(constant: Constant) -> exp.Expression:
+def to_expression(constant: Constant) -> exp.Expression:
     """Build an expression node that evaluates to ``constant`` and is not one of the query's literals."""
     match constant:
         case Null():
@@ -132,7 +132,7 @@ def written(constant: Constant) -> exp.Expression:
         case Number(value):
             positive = exp.Literal.number(f"{abs(value):f}")
             return exp.Neg(this=positive) if value < 0 else positive
-        case Moment(naive_us):
+        case DateTime(naive_us):
             kind = exp.DataType(this=exp.DType.TIMESTAMPTZ)
             return exp.Cast(this=exp.Literal.string(naive_text(naive_us)), to=kind)
 
@@ -142,7 +142,7 @@ def computed(constant: Constant | None) -> Constant | None:
     return replace(constant, literal=False) if isinstance(constant, (Text, Number)) else constant
 
 
-def number_of(constant: Constant | None) -> Decimal | None:
+def to_number(constant: Constant | None) -> Decimal | None:
     """Return the value of a number or a fully numeric string, or None for any other constant.
 
     Strings that only have a numeric prefix, which MySQL also accepts, are left to the engine.
@@ -203,14 +203,14 @@ class Span:
     def __neg__(self) -> Span:
         return Span(-self.months, -self.us, self.keeps_date)
 
-    def after(self, moment: Moment) -> Constant:
+    def after(self, moment: DateTime) -> Constant:
         """Return ``moment`` plus this interval, or NULL if out of range. MySQL manual: DATE_ADD."""
         naive_us: int | None = moment.naive_us
         if self.months:
             naive_us = add_months(moment.naive_us, self.months)
         if naive_us is None or not _FIRST_US <= naive_us + self.us <= _LAST_US:
             return Null()
-        return Moment(naive_us + self.us, moment.is_date and self.keeps_date)
+        return DateTime(naive_us + self.us, moment.is_date and self.keeps_date)
 
 
 def span(quantity: Constant, unit: str) -> Span | None:
@@ -220,7 +220,7 @@ def span(quantity: Constant, unit: str) -> Span | None:
         if amount is None:
             return None
         return Span(amount, 0, True) if unit == "YEAR_MONTH" else Span(0, amount, False)
-    value = number_of(quantity)
+    value = to_number(quantity)
     if value is None or abs(value) > 10**15:
         return None
     if unit != "SECOND":
@@ -239,7 +239,7 @@ def span(quantity: Constant, unit: str) -> Span | None:
 
 Period = tuple[int, int]
 """A half-open range ``[from, to)`` of the session's local time, in microseconds."""
-Tells = Callable[[Sequence[Period]], list[bool]]
+PeriodTest = Callable[[Sequence[Period]], list[bool]]
 """A function that evaluates a condition for each given period and returns True where it is not FALSE."""
 
 _YEARS: Final = (*range(1970, 2101), *range(2200, 9901, 100))
@@ -260,19 +260,19 @@ The finest is five minutes, because scanning five extra minutes is cheaper than 
 """
 _RUNS_MAX: Final = 4
 
-EVER_SHOWN: Final[Period] = _STARTS[0], _END
+FULL_PERIOD: Final[Period] = _STARTS[0], _END
 
 
-def periods_of(can_hold: Tells) -> list[Period]:
+def find_periods(can_hold: PeriodTest) -> list[Period]:
     """Return a few periods, in order, that cover every time at which a condition can be TRUE.
 
     Args:
         can_hold: A function that reports, for each given period, whether the condition can be TRUE in it.
     """
     whole = list(zip(_STARTS, [*_STARTS[1:], _END], strict=True))
-    runs = _runs([each for each, can in zip(whole, can_hold(whole), strict=True) if can])
+    runs = _runs([item for item, is_possible in zip(whole, can_hold(whole), strict=True) if is_possible])
     for length_us in _LENGTHS_US:
-        runs = _narrowed(runs, length_us, can_hold)
+        runs = _narrow_runs(runs, length_us, can_hold)
     return [(cells[0][0], cells[-1][1]) for cells in runs]
 
 
@@ -290,7 +290,7 @@ def _runs(cells: Iterable[Period]) -> list[list[Period]]:
     return runs
 
 
-def _narrowed(runs: list[list[Period]], length_us: int, can_hold: Tells) -> list[list[Period]]:
+def _narrow_runs(runs: list[list[Period]], length_us: int, can_hold: PeriodTest) -> list[list[Period]]:
     """Split the first and last period of each run into ``length_us`` parts and drop non-matching parts."""
     ends = {cell for run in runs for cell in (run[0], run[-1]) if cell[1] - cell[0] > length_us}
     if not ends:
@@ -298,10 +298,12 @@ def _narrowed(runs: list[list[Period]], length_us: int, can_hold: Tells) -> list
     parts = {
         cell: [(at, min(at + length_us, cell[1])) for at in range(*cell, length_us)] for cell in sorted(ends)
     }
-    asked = [part for cut in parts.values() for part in cut]
-    never = {part for part, can in zip(asked, can_hold(asked), strict=True) if not can}
+    candidates = [part for pieces in parts.values() for part in pieces]
+    excluded = {
+        part for part, is_possible in zip(candidates, can_hold(candidates), strict=True) if not is_possible
+    }
     narrowed = [
-        [part for cell in run for part in parts.get(cell, [cell]) if part not in never] for run in runs
+        [part for cell in run for part in parts.get(cell, [cell]) if part not in excluded] for run in runs
     ]
     return list(filter(None, narrowed))
 
@@ -320,7 +322,7 @@ class Evaluator(Protocol):
         """
         ...
 
-    def during(self, condition: exp.Expression, context: StatementContext) -> Tells | None:
+    def compile_period_test(self, condition: exp.Expression, context: StatementContext) -> PeriodTest | None:
         """Return a function that tests ``condition`` on periods, or None if it cannot be evaluated."""
         ...
 
@@ -339,7 +341,7 @@ class NoEngine:
         """Raise `EngineNeeded` instead of evaluating the query."""
         raise EngineNeeded
 
-    def during(self, condition: exp.Expression, context: StatementContext) -> Tells | None:
+    def compile_period_test(self, condition: exp.Expression, context: StatementContext) -> PeriodTest | None:
         """Raise `EngineNeeded` instead of evaluating the condition."""
         raise EngineNeeded
 
@@ -347,7 +349,7 @@ class NoEngine:
 NO_ENGINE: Final = NoEngine()
 
 
-class Folder:
+class ConstantFolder:
     """Evaluates the constant expressions of one statement.
 
     Without ``engine``, it evaluates only the expressions that this module implements in Python.
@@ -356,7 +358,7 @@ class Folder:
     def __init__(self, context: StatementContext, engine: Evaluator | None = None) -> None:
         self._context = context
         self._engine = engine
-        self._worked_out: dict[exp.Expression, Constant | None] = {}
+        self._folded: dict[exp.Expression, Constant | None] = {}
         self._periods: dict[exp.Expression, list[Period] | None] = {}
         self.zone = context.time_zone
 
@@ -366,29 +368,29 @@ class Folder:
         Raises:
             SqlError: If the engine fails to evaluate the expression.
         """
-        found = self.brief(node)
+        found = self.fold_without_engine(node)
         if found is not None or self._engine is None or not _may_be_constant(node):
             return found
-        if node not in self._worked_out:
-            values = self.listed(exp.Select(expressions=[node.copy()]))
-            self._worked_out[node] = values[0] if values else None
-        return self._worked_out[node]
+        if node not in self._folded:
+            values = self.evaluate_list(exp.Select(expressions=[node.copy()]))
+            self._folded[node] = values[0] if values else None
+        return self._folded[node]
 
-    def brief(self, node: exp.Expression) -> Constant | None:
+    def fold_without_engine(self, node: exp.Expression) -> Constant | None:
         """Return the value of ``node`` if it is a constant that needs no engine, otherwise None."""
         handler = _HANDLERS.get(type(node))
         return handler(self, node) if handler is not None else None
 
-    def listed(self, query: exp.Expression) -> list[Constant | None] | None:
+    def evaluate_list(self, query: exp.Expression) -> list[Constant | None] | None:
         """Return the first column of a query's result, or None if the query is not constant."""
         if self._engine is None or not _may_be_constant(query):
             return None
         values = self._engine.values(query, self._context)
         return None if values is None else list(map(computed, values))
 
-    def during(self, condition: exp.Expression) -> Tells | None:
+    def compile_period_test(self, condition: exp.Expression) -> PeriodTest | None:
         """Return a function that tests ``condition`` on periods, or None if it cannot be evaluated."""
-        return None if self._engine is None else self._engine.during(condition, self._context)
+        return None if self._engine is None else self._engine.compile_period_test(condition, self._context)
 
     def periods(self, condition: exp.Expression) -> list[Period] | None:
         """Return the periods outside of which ``condition`` is FALSE, or None if it cannot be evaluated.
@@ -396,11 +398,11 @@ class Folder:
         ``condition`` is an expression over a period's endpoints. Results are cached.
         """
         if condition not in self._periods:
-            can_hold = self.during(condition)
-            self._periods[condition] = None if can_hold is None else periods_of(can_hold)
+            can_hold = self.compile_period_test(condition)
+            self._periods[condition] = None if can_hold is None else find_periods(can_hold)
         return self._periods[condition]
 
-    def naive(self, constant: Constant) -> Moment | None:
+    def naive(self, constant: Constant) -> DateTime | None:
         """Convert ``constant`` to the local time that is used when comparing it with a TIMESTAMP column.
 
         Return None if the constant is NULL or the conversion is uncertain.
@@ -410,41 +412,41 @@ class Folder:
                 empty result.
         """
         match constant:
-            case Moment():
+            case DateTime():
                 return constant
             case Null():
                 return None
             case Number(value, literal=False):
                 return None
             case Number(value):
-                return _numbered(value)
+                return _number_to_datetime(value)
             case Text(text, literal=False):
-                return _computed(text)
+                return _parse_computed(text)
             case Bytes(data):
                 return self.naive(Text(data.decode("utf-8", "backslashreplace")))
             case Text(text):
                 temporal = try_temporal(text)
                 if temporal is None:
                     raise BadTemporal(f"Incorrect TIMESTAMP value: '{text}'")
-                return Moment(temporal.local_us(self.zone), temporal.is_date)
+                return DateTime(temporal.local_us(self.zone), temporal.is_date)
             case _:
                 assert_never(constant)
 
-    def now(self, digits: int = 0, zone: tzinfo | None = None) -> Moment:
+    def now(self, digits: int = 0, zone: tzinfo | None = None) -> DateTime:
         """Return ``NOW(digits)``, the statement's start time, in ``zone`` or the session's time zone.
 
         As the MySQL manual specifies, fractional seconds are truncated rather than rounded.
         """
         unit: int = 10 ** (6 - digits)
-        return Moment(from_utc_us(self._context.now_us // unit * unit, zone or self.zone))
+        return DateTime(from_utc_us(self._context.now_us // unit * unit, zone or self.zone))
 
     def user_variable(self, node: exp.Expression) -> Constant | None:
         """Return the value of the user variable ``@name`` that ``node`` refers to."""
-        return constant_of(self._context.user_variables.get(node.name.lower()))
+        return to_constant(self._context.user_variables.get(node.name.lower()))
 
-    def moment_of(self, node: exp.Expression) -> Moment | Null | None:
+    def to_datetime(self, node: exp.Expression) -> DateTime | Null | None:
         """Evaluate the date argument of a function without the engine, or return None if that fails."""
-        constant = self.brief(node)
+        constant = self.fold_without_engine(node)
         if constant is None or isinstance(constant, Null):
             return constant
         if isinstance(constant, Bytes):
@@ -457,7 +459,7 @@ class Folder:
             return None
 
 
-def _numbered(value: Decimal) -> Moment | None:
+def _number_to_datetime(value: Decimal) -> DateTime | None:
     """Interpret a numeric literal as YYYYMMDD[HHMMSS]. Return None for 0, which precedes every time.
 
     MySQL manual: Type Conversion in Expression Evaluation (a constant is converted to the column's type).
@@ -468,13 +470,13 @@ def _numbered(value: Decimal) -> Moment | None:
     moment = datetime_of_number(f"{value:f}")
     if moment is None and value:
         raise BadTemporal(f"Incorrect TIMESTAMP value: '{value:f}'")
-    return None if moment is None else _shown(moment)
+    return None if moment is None else _from_datetime(moment)
 
 
-def _computed(text: str) -> Moment | None:
+def _parse_computed(text: str) -> DateTime | None:
     """Parse a computed string as a time, as the engine does, or return None if it is not fully valid."""
     found = try_temporal(text)
-    return None if found is None else _shown(found.moment, is_date=found.is_date)
+    return None if found is None else _from_datetime(found.moment, is_date=found.is_date)
 
 
 def _may_be_constant(node: exp.Expression) -> bool:
@@ -483,25 +485,25 @@ def _may_be_constant(node: exp.Expression) -> bool:
     Expressions with a COLLATE other than `_EXACT_COLLATION` are excluded, because they may treat different
     strings as equal.
     """
-    if any(each.expression.name.lower() != _EXACT_COLLATION for each in node.find_all(exp.Collate)):
+    if any(item.expression.name.lower() != _EXACT_COLLATION for item in node.find_all(exp.Collate)):
         return False
     return is_closed(node) or (isinstance(node, exp.Query) and node.find(exp.PropertyEQ) is None)
 
 
-def _literal(_: Folder, node: exp.Expression) -> Constant | None:
+def _literal(_: ConstantFolder, node: exp.Expression) -> Constant | None:
     if node.args["is_string"]:
         return Text(node.name)
-    value = number_of(Text(node.name))
+    value = to_number(Text(node.name))
     return None if value is None else Number(value, is_double="e" in node.name.lower())
 
 
-def _neg(folder: Folder, node: exp.Expression) -> Constant | None:
-    folded = folder.brief(node.this)
+def _neg(folder: ConstantFolder, node: exp.Expression) -> Constant | None:
+    folded = folder.fold_without_engine(node.this)
     return Number(-folded.value, is_double=folded.is_double) if isinstance(folded, Number) else None
 
 
 def _now(
-    folder: Folder, precision: exp.Expression | None = None, *, zone: tzinfo | None = None
+    folder: ConstantFolder, precision: exp.Expression | None = None, *, zone: tzinfo | None = None
 ) -> Constant | None:
     """Evaluate NOW() or a similar function, with an optional fractional seconds precision."""
     digits = "0" if precision is None else precision.name
@@ -511,38 +513,38 @@ def _now(
 _DIGITS: Final = frozenset("0123456")
 
 
-def midnight(moment: Moment) -> Moment:
+def midnight(moment: DateTime) -> DateTime:
     """Return the DATE on which ``moment`` falls."""
-    return Moment(moment.naive_us // DAY_US * DAY_US, is_date=True)
+    return DateTime(moment.naive_us // DAY_US * DAY_US, is_date=True)
 
 
-def _add(folder: Folder, node: exp.Expression) -> Constant | None:
+def _add(folder: ConstantFolder, node: exp.Expression) -> Constant | None:
     sign = -1 if isinstance(node, exp.Sub) else 1
     left, right = node.this, node.expression
     if isinstance(left, exp.Interval) and sign > 0:
         left, right = right, left
     if isinstance(right, exp.Interval):
-        return _moved(folder, left, right, sign=sign)
-    first, second = folder.brief(left), folder.brief(right)
+        return _date_add(folder, left, right, sign=sign)
+    first, second = folder.fold_without_engine(left), folder.fold_without_engine(right)
     if isinstance(first, Number) and isinstance(second, Number):
         return Number(first.value + sign * second.value, is_double=first.is_double or second.is_double)
     return None
 
 
-def _moved(
-    folder: Folder, base: exp.Expression, amount: exp.Expression, unit: str = "DAY", sign: int = 1
+def _date_add(
+    folder: ConstantFolder, base: exp.Expression, amount: exp.Expression, unit: str = "DAY", sign: int = 1
 ) -> Constant | None:
     """Evaluate DATE_ADD() or a similar function. ``amount`` is an INTERVAL or a number of ``unit``."""
     if isinstance(amount, exp.Interval):
         amount, unit = amount.this, amount.text("unit")
-    quantity, moment = folder.brief(amount), folder.moment_of(base)
+    quantity, moment = folder.fold_without_engine(amount), folder.to_datetime(base)
     by = None if quantity is None else span(quantity, unit)
-    if by is None or not isinstance(moment, Moment):
+    if by is None or not isinstance(moment, DateTime):
         return None if by is None else moment
     return (by if sign > 0 else -by).after(moment)
 
 
-def _cast(folder: Folder, node: exp.Expression) -> Constant | None:
+def _cast(folder: ConstantFolder, node: exp.Expression) -> Constant | None:
     """Evaluate ``TIMESTAMP'...'``, ``DATE'...'`` and ``_binary'...'``, which are parsed as casts."""
     kind = node.args["to"].this
     if not isinstance(node.this, exp.Literal) or not node.this.is_string:
@@ -553,43 +555,45 @@ def _cast(folder: Folder, node: exp.Expression) -> Constant | None:
         return folder.naive(Text(node.this.name))
     if kind != exp.DType.DATE:
         return None
-    moment = folder.moment_of(node.this)
-    if not isinstance(moment, Moment):
+    moment = folder.to_datetime(node.this)
+    if not isinstance(moment, DateTime):
         raise BadTemporal(f"Incorrect DATE value: '{node.this.name}'")
     return midnight(moment)
 
 
-def _compared(folder: Folder, node: exp.Expression) -> Constant | None:
+def _compare(folder: ConstantFolder, node: exp.Expression) -> Constant | None:
     """Evaluate ``=`` or ``<>`` on numbers. Clients use ``1 = 1`` and ``1 <> 1`` to match all rows or none."""
-    first, second = folder.brief(node.this), folder.brief(node.expression)
+    first, second = folder.fold_without_engine(node.this), folder.fold_without_engine(node.expression)
     if not isinstance(first, Number) or not isinstance(second, Number):
         return None
     return Number(Decimal((first.value == second.value) == isinstance(node, exp.EQ)))
 
 
-def _from_unixtime(folder: Folder, amount: exp.Expression, *form: exp.Expression) -> Constant | None:
+def _from_unixtime(
+    folder: ConstantFolder, amount: exp.Expression, *format_: exp.Expression
+) -> Constant | None:
     """Evaluate FROM_UNIXTIME() of a number, which is how dashboards write their time ranges."""
-    seconds = folder.brief(amount)
-    if form or not isinstance(seconds, Number):
+    seconds = folder.fold_without_engine(amount)
+    if format_ or not isinstance(seconds, Number):
         return None
     if not 0 <= seconds.value < _UNIX_TIME_END:
         return None
     utc_us = int((seconds.value * 1_000_000).quantize(Decimal(1), "ROUND_HALF_UP"))
-    return Moment(from_utc_us(utc_us, folder.zone))
+    return DateTime(from_utc_us(utc_us, folder.zone))
 
 
 _UNIX_TIME_END: Final = 32_536_771_200
 
 
 _ISO, _ISO_CLOCK = "%Y-%m-%d", "%H:%i:%s"
-_STAMPS: Final = {
+_DATETIME_FORMATS: Final = {
     "EUR": f"{_ISO} %H.%i.%s",
     "USA": f"{_ISO} %H.%i.%s",
     "JIS": f"{_ISO} {_ISO_CLOCK}",
     "ISO": f"{_ISO} {_ISO_CLOCK}",
     "INTERNAL": "%Y%m%d%H%i%s",
 }
-PLACES: Final = {
+GET_FORMAT_STRINGS: Final = {
     "DATE": {"EUR": "%d.%m.%Y", "USA": "%m.%d.%Y", "JIS": _ISO, "ISO": _ISO, "INTERNAL": "%Y%m%d"},
     "TIME": {
         "EUR": "%H.%i.%s",
@@ -598,16 +602,16 @@ PLACES: Final = {
         "ISO": _ISO_CLOCK,
         "INTERNAL": "%H%i%s",
     },
-    "DATETIME": _STAMPS,
-    "TIMESTAMP": _STAMPS,
+    "DATETIME": _DATETIME_FORMATS,
+    "TIMESTAMP": _DATETIME_FORMATS,
 }
 """The format strings of GET_FORMAT(), keyed by type and then by standard. MySQL manual: GET_FORMAT()."""
 
 
-def _get_format(folder: Folder, kind: exp.Expression, place: exp.Expression) -> Constant | None:
-    known = folder.brief(place)
-    form = PLACES[kind.name].get(known.value.upper()) if isinstance(known, Text) else None
-    return None if form is None else Text(form)
+def _get_format(folder: ConstantFolder, kind: exp.Expression, standard: exp.Expression) -> Constant | None:
+    known = folder.fold_without_engine(standard)
+    format_ = GET_FORMAT_STRINGS[kind.name].get(known.value.upper()) if isinstance(known, Text) else None
+    return None if format_ is None else Text(format_)
 
 
 _CALLS: Final[dict[str, Callable[..., Constant | None]]] = {
@@ -615,21 +619,21 @@ _CALLS: Final[dict[str, Callable[..., Constant | None]]] = {
     "UTC_TIMESTAMP": partial(_now, zone=UTC),
     **dict.fromkeys(("CURDATE", "CURRENT_DATE"), lambda folder: midnight(folder.now())),
     "UTC_DATE": lambda folder: midnight(folder.now(zone=UTC)),
-    **dict.fromkeys(("DATE_ADD", "ADDDATE"), _moved),
-    **dict.fromkeys(("DATE_SUB", "SUBDATE"), partial(_moved, sign=-1)),
-    "TIMESTAMPADD": lambda folder, unit, amount, base: _moved(folder, base, amount, unit.name),
+    **dict.fromkeys(("DATE_ADD", "ADDDATE"), _date_add),
+    **dict.fromkeys(("DATE_SUB", "SUBDATE"), partial(_date_add, sign=-1)),
+    "TIMESTAMPADD": lambda folder, unit, amount, base: _date_add(folder, base, amount, unit.name),
     "FROM_UNIXTIME": _from_unixtime,
     "GET_FORMAT": _get_format,
 }
-"""Evaluators keyed by function name. Each receives the `Folder` and the argument nodes."""
+"""Evaluators keyed by function name. Each receives the `ConstantFolder` and the argument nodes."""
 
 
-def _call(folder: Folder, node: exp.Expression) -> Constant | None:
+def _call(folder: ConstantFolder, node: exp.Expression) -> Constant | None:
     handler = _CALLS.get(node.name.upper())
     return None if handler is None else handler(folder, *node.expressions)
 
 
-_Handler = Callable[[Folder, exp.Expression], Constant | None]
+_Handler = Callable[[ConstantFolder, exp.Expression], Constant | None]
 
 _HANDLERS: Final[dict[type[exp.Expression], _Handler]] = {
     exp.Literal: _literal,
@@ -637,10 +641,10 @@ _HANDLERS: Final[dict[type[exp.Expression], _Handler]] = {
     exp.Boolean: lambda _folder, node: Number(Decimal(int(node.this))),
     **dict.fromkeys((exp.HexString, exp.BitString), lambda _folder, node: Bytes(constant_bytes(node))),
     exp.Neg: _neg,
-    exp.Paren: lambda folder, node: folder.brief(node.this),
-    exp.Parameter: Folder.user_variable,
+    exp.Paren: lambda folder, node: folder.fold_without_engine(node.this),
+    exp.Parameter: ConstantFolder.user_variable,
     **dict.fromkeys((exp.Add, exp.Sub), _add),
     exp.Cast: _cast,
     exp.Anonymous: _call,
-    **dict.fromkeys((exp.EQ, exp.NEQ), _compared),
+    **dict.fromkeys((exp.EQ, exp.NEQ), _compare),
 }

@@ -31,15 +31,15 @@ from z4sql.sql.catalog.z4_tables import DATABASE, VIEWS
 from z4sql.sql.context import StatementContext
 from z4sql.sql.parser.nodes import bare, called, conjuncts
 from z4sql.sql.planner.enclosure import Values
-from z4sql.sql.planner.fold import NO_ENGINE, Evaluator, Folder
-from z4sql.sql.planner.predicates import DELIVER_AT, ID, NAMESPACE, TRUE, Bounds, Predicates, settled
-from z4sql.sql.planner.refusal import UnboundedReference, days_meant, unbounded
+from z4sql.sql.planner.fold import NO_ENGINE, ConstantFolder, Evaluator
+from z4sql.sql.planner.predicates import DELIVER_AT, ID, NAMESPACE, TRUE, Bounds, Predicates, resolve_pending
+from z4sql.sql.planner.refusal import UnboundedReference, suggest_time_bounds, unbounded
 from z4sql.sql.planner.requests import (
-    INSTANT_MAX,
-    INSTANT_MIN,
-    OrderedBy,
+    MAX_TIMESTAMP_US,
+    MIN_TIMESTAMP_US,
     ScanRequest,
     TimeRange,
+    TopN,
     member_column,
 )
 from z4sql.sql.values.json_paths import path_legs
@@ -47,7 +47,7 @@ from z4sql.sql.values.temporal import from_utc_us, naive_text
 from z4sql.sql.values.types import Collation, Kind, SqlType, TableDefinition
 
 _BATCH_ROWS: Final = 16_384
-_BRANCH_SHOWN_MAX: Final = 80
+_MAX_BRANCH_CHARS: Final = 80
 _PASSES_MAX: Final = 4
 
 _Roles: TypeAlias = dict[BoundColumn, str]
@@ -80,13 +80,16 @@ class TablePlan:
     exact_with_needles: bool = False
     implied: tuple[int, ...] = ()
     """The indexes of the conditions that are TRUE for every row in the ranges and need not be evaluated."""
-    first: OrderedBy | None = None
+    first: TopN | None = None
     """If set, the query needs only these first rows in the given order."""
 
     @property
     def has_both_ends(self) -> bool:
         """Whether every range has both a lower and an upper time bound."""
-        return all(one.from_us > INSTANT_MIN and one.to_us < INSTANT_MAX for one in self.ranges)
+        return all(
+            time_range.from_us > MIN_TIMESTAMP_US and time_range.to_us < MAX_TIMESTAMP_US
+            for time_range in self.ranges
+        )
 
     def request(self, columns: tuple[str, ...]) -> ScanRequest:
         """Return the scan request that reads ``columns`` according to this plan."""
@@ -121,7 +124,7 @@ class Plan:
     @property
     def ranges(self) -> tuple[TimeRange, ...]:
         """All ranges that the query scans, across all references to bounded tables."""
-        return tuple(one for table in self.references.values() for one in table.ranges)
+        return tuple(time_range for table in self.references.values() for time_range in table.ranges)
 
 
 class Planner:
@@ -133,7 +136,7 @@ class Planner:
         """Create a planner. ``text`` is the query's source text, which is used in error messages."""
         self._bound = bound
         self._text = text
-        self._folder = Folder(context, engine)
+        self._folder = ConstantFolder(context, engine)
         self._types = Types(context)
         self._conditions: dict[str, tuple[TableReference, list[exp.Expression], _Roles]] = {}
         """For each bounded table, the planning inputs that do not depend on literal values."""
@@ -155,42 +158,50 @@ class Planner:
             if definition is None:
                 continue
             if definition.bounded:
-                held = conditions(table)
-                self._conditions[table.relation] = table, held, _roles_of(table, held, self._types)
+                table_conditions = conditions(table)
+                self._conditions[table.relation] = (
+                    table,
+                    table_conditions,
+                    _find_key_roles(table, table_conditions, self._types),
+                )
             elif definition.database == DATABASE and definition.name in VIEWS:
-                self._views[table.relation] = _naming(table, self._types)
-        return self._planned()
+                self._views[table.relation] = _find_namespace_conditions(table, self._types)
+        return self._build_plan()
 
     def again(self, context: StatementContext) -> Plan:
         """Replan the query without the engine, after a successful call of `plan`.
 
         Only the values of literals in comparisons may have changed since that call.
         """
-        self._folder = Folder(context, NO_ENGINE)
-        return self._planned()
+        self._folder = ConstantFolder(context, NO_ENGINE)
+        return self._build_plan()
 
     def conditions(self, name: str) -> list[exp.Expression]:
         """Return the conditions on the bounded table ``name``, as indexed by `TablePlan.implied`."""
         return self._conditions[name][1]
 
-    def _planned(self) -> Plan:
+    def _build_plan(self) -> Plan:
         self._read.clear()
         found = {name: self._table_plan(name, *known) for name, known in self._conditions.items()}
         for _ in range(_PASSES_MAX if len(found) > 1 else 0):
             # The ranges of one table can bound another table, so repeat until nothing changes.
             before = dict(found)
-            for name, one in before.items():
-                if one is None or not one.has_both_ends:
+            for name, table_plan in before.items():
+                if table_plan is None or not table_plan.has_both_ends:
                     found[name] = self._table_plan(name, *self._conditions[name])
             if found == before:
                 break
-        refused = [self._refusal(*self._conditions[name]) for name, one in found.items() if one is None]
-        if refused:
-            raise unbounded(refused, self._text)
-        plans = {name: one for name, one in found.items() if one is not None}
+        references = [
+            self._describe_unbounded(*self._conditions[name])
+            for name, table_plan in found.items()
+            if table_plan is None
+        ]
+        if references:
+            raise unbounded(references, self._text)
+        plans = {name: table_plan for name, table_plan in found.items() if table_plan is not None}
         tables = [table.definition for table in self._bound.tables if table.definition is not None]
         return replace(
-            self._streamed(plans),
+            self._optimize_single_table(plans),
             views={
                 name: names
                 for name, known in self._views.items()
@@ -201,39 +212,39 @@ class Planner:
         )
 
     def _table_plan(
-        self, name: str, table: TableReference, held: list[exp.Expression], roles: _Roles
+        self, name: str, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
     ) -> TablePlan | None:
         """Return the scan plan for one table reference, or None if it lacks a required bound."""
         assert table.definition is not None
-        found = [self._bounds(condition, table, roles) for condition in held]
-        bounds = settled(reduce(and_, found, TRUE), self._folder)
+        found = [self._bounds(condition, table, roles) for condition in table_conditions]
+        bounds = resolve_pending(reduce(and_, found, TRUE), self._folder)
         if not bounds.has_namespace or not bounds.has_deliver_at:
             return None
         ranges = () if bounds.ids == frozenset() else bounds.region.ranges()
         if bounds.ids is None:
             self._read[table] = ranges
-        needles = [needle(condition, table) for condition in held]
+        needles = [needle(condition, table) for condition in table_conditions]
         return TablePlan(
             name,
             table.definition,
             table.alias.lower(),
             ranges,
-            tuple(dict.fromkeys(one for one in needles if one is not None)),
+            tuple(dict.fromkeys(value for value in needles if value is not None)),
             bounds.ids,
             exact=bounds.exact and bounds.ids is None,
             exact_with_needles=bounds.ids is None
-            and all(one.exact or sought is not None for one, sought in zip(found, needles, strict=True)),
-            implied=tuple(at for at, one in enumerate(found) if one.exact and one.ids is None),
+            and all(item.exact or pattern is not None for item, pattern in zip(found, needles, strict=True)),
+            implied=tuple(at for at, item in enumerate(found) if item.exact and item.ids is None),
         )
 
     def _namespaces(
-        self, table: TableReference, held: list[exp.Expression], roles: _Roles
+        self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
     ) -> frozenset[str] | None:
         """Return the namespaces to which the conditions restrict a view, or None if there is no limit."""
-        bounds = reduce(and_, [self._bounds(condition, table, roles) for condition in held], TRUE)
+        bounds = reduce(and_, [self._bounds(condition, table, roles) for condition in table_conditions], TRUE)
         if not bounds.has_namespace:
             return None
-        return frozenset(each.namespace for each in bounds.region.ranges())
+        return frozenset(time_range.namespace for time_range in bounds.region.ranges())
 
     def _bounds(self, condition: exp.Expression, table: TableReference, roles: _Roles) -> Bounds:
         def role(node: exp.Column) -> tuple[str, bool] | None:
@@ -243,71 +254,71 @@ class Planner:
 
         return Predicates(self._folder, role, Values(self._folder, self._read)).bounds(condition)
 
-    def _refusal(
-        self, table: TableReference, held: list[exp.Expression], roles: _Roles
+    def _describe_unbounded(
+        self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
     ) -> UnboundedReference:
-        found = [self._bounds(condition, table, roles) for condition in held]
-        bounds = settled(reduce(and_, found, TRUE), self._folder)
+        found = [self._bounds(condition, table, roles) for condition in table_conditions]
+        bounds = resolve_pending(reduce(and_, found, TRUE), self._folder)
         branches: list[str] = []
-        for number, condition in enumerate(held):
+        for number, condition in enumerate(table_conditions):
             arms = conjuncts(condition, exp.Or)
             if len(arms) == 1:
                 continue
             rest = reduce(and_, found[:number] + found[number + 1 :], TRUE)
             open_arms = []
             for arm in arms:
-                whole = settled(rest & self._bounds(arm, table, roles), self._folder)
+                whole = resolve_pending(rest & self._bounds(arm, table, roles), self._folder)
                 if not (whole.has_namespace and whole.has_deliver_at):
                     open_arms.append(arm)
             if 0 < len(open_arms) < len(arms):
-                branches = [_shown(arm) for arm in open_arms]
+                branches = [_format_branch(arm) for arm in open_arms]
         missing = [NAMESPACE] if not bounds.has_namespace else []
         if bounds.has_deliver_at:
             return UnboundedReference(table, missing, branches)
-        meant = days_meant(
-            self._folder, held, lambda node: table_column(node, table) == table.column(DELIVER_AT)
+        suggestion = suggest_time_bounds(
+            self._folder, table_conditions, lambda node: table_column(node, table) == table.column(DELIVER_AT)
         )
-        return UnboundedReference(table, [*missing, DELIVER_AT], branches, meant)
+        return UnboundedReference(table, [*missing, DELIVER_AT], branches, suggestion)
 
-    def _streamed(self, plans: dict[str, TablePlan]) -> Plan:
+    def _optimize_single_table(self, plans: dict[str, TablePlan]) -> Plan:
         """Build the plan, adding the optimizations that apply to a single SELECT of one bounded table."""
-        only = self._only
-        if only is None:
+        single = self._single_table
+        if single is None:
             return Plan(plans)
         ((name, table),) = plans.items()
-        if table.exact and only.facts:
-            return Plan(plans, Shortcut(name, only.facts))
-        if not only.streams:
+        if table.exact and single.facts:
+            return Plan(plans, Shortcut(name, single.facts))
+        if not single.streams:
             return Plan(plans)
-        namespaces = {one.namespace for one in table.ranges}
-        if only.key_order is not None and len(namespaces) == 1 and table.ids is None:
-            descending, by_id = only.key_order
-            plans[name] = replace(table, batch_rows=only.first_rows, descending=descending)
+        namespaces = {time_range.namespace for time_range in table.ranges}
+        if single.key_order is not None and len(namespaces) == 1 and table.ids is None:
+            descending, by_id = single.key_order
+            plans[name] = replace(table, batch_rows=single.first_rows, descending=descending)
             return Plan(plans, sorted=True, sorted_by_id=by_id)
-        if not only.is_ordered:
-            plans[name] = replace(table, batch_rows=only.first_rows)
+        if not single.is_ordered:
+            plans[name] = replace(table, batch_rows=single.first_rows)
         elif table.exact:
-            plans[name] = replace(table, first=only.first_by_time or only.first)
+            plans[name] = replace(table, first=single.first_by_time or single.first)
         return Plan(plans)
 
     @cached_property
-    def _only(self) -> _OneTable | None:
+    def _single_table(self) -> _SingleTableQuery | None:
         """The query's analysis if it is a single SELECT of one bounded table with one row per key."""
         block = self._bound.blocks[0]
-        is_alone = len(self._bound.blocks) == len(block.tables) == 1
-        if not is_alone or block.select is not self._bound.query:
+        is_single_table = len(self._bound.blocks) == len(block.tables) == 1
+        if not is_single_table or block.select is not self._bound.query:
             return None
         definition = block.tables[0].definition
         is_bounded = definition is not None and definition.bounded and definition.one_row_a_key
-        return _OneTable(block) if is_bounded else None
+        return _SingleTableQuery(block) if is_bounded else None
 
 
-def _roles_of(table: TableReference, held: list[exp.Expression], types: Types) -> _Roles:
+def _find_key_roles(table: TableReference, table_conditions: list[exp.Expression], types: Types) -> _Roles:
     # In task_events, `id` is an alias for `task_id`.
     own = [(table.column(role), role) for role in (NAMESPACE, DELIVER_AT, ID)]
     roles = {column: role for column, role in own if column is not None}
     links: list[tuple[BoundColumn, BoundColumn]] = []
-    for condition in held:
+    for condition in table_conditions:
         node = bare(condition)
         if isinstance(node, exp.EQ):
             one, other = (table_column(bare(side), table) for side in (node.this, node.expression))
@@ -324,16 +335,22 @@ def _roles_of(table: TableReference, held: list[exp.Expression], types: Types) -
     return roles
 
 
-def _naming(table: TableReference, types: Types) -> tuple[TableReference, list[exp.Expression], _Roles]:
+def _find_namespace_conditions(
+    table: TableReference, types: Types
+) -> tuple[TableReference, list[exp.Expression], _Roles]:
     """Return ``table``, the conditions that may restrict its namespace, and the namespace columns."""
-    held = conditions(table)
-    roles = {column: role for column, role in _roles_of(table, held, types).items() if role == NAMESPACE}
-    naming = [
+    table_conditions = conditions(table)
+    roles = {
+        column: role
+        for column, role in _find_key_roles(table, table_conditions, types).items()
+        if role == NAMESPACE
+    }
+    namespace_conditions = [
         condition
-        for condition in held
+        for condition in table_conditions
         if any(table_column(column, table) in roles for column in condition.find_all(exp.Column))
     ]
-    return table, naming, roles
+    return table, namespace_conditions, roles
 
 
 def _compares_as(type_: SqlType, role: str) -> bool:
@@ -346,19 +363,19 @@ def _compares_as(type_: SqlType, role: str) -> bool:
     return type_.kind is Kind.TIMESTAMP
 
 
-def _shown(node: exp.Expression) -> str:
+def _format_branch(node: exp.Expression) -> str:
     text = node.sql(dialect="mysql")
-    return text if len(text) <= _BRANCH_SHOWN_MAX else text[:_BRANCH_SHOWN_MAX] + "..."
+    return text if len(text) <= _MAX_BRANCH_CHARS else text[:_MAX_BRANCH_CHARS] + "..."
 
 
 # EXPLAIN output: the ranges that are read, the scan's filters, and the consistency level.
 
-_FIRST_US: Final = max(INSTANT_MIN, -62_135_596_800_000_000)  # 0001-01-01
-_LAST_US: Final = min(INSTANT_MAX, 253_402_300_800_000_000)  # 10000-01-01
+_FIRST_US: Final = max(MIN_TIMESTAMP_US, -62_135_596_800_000_000)  # 0001-01-01
+_LAST_US: Final = min(MAX_TIMESTAMP_US, 253_402_300_800_000_000)  # 10000-01-01
 """The end of the displayable time range. Bounds outside `_FIRST_US` to this value are shown as open."""
 
 
-def explained(planned: Plan, context: StatementContext) -> list[tuple[str, str]]:
+def explain_plan(planned: Plan, context: StatementContext) -> list[tuple[str, str]]:
     """Describe a plan for EXPLAIN, as (step, detail) rows in execution order."""
     steps = [("consistency", context.consistency.value)]
     for table in planned.references.values():
@@ -372,20 +389,25 @@ def explained(planned: Plan, context: StatementContext) -> list[tuple[str, str]]
 
 
 def _table(table: TablePlan, context: StatementContext) -> list[tuple[str, str]]:
-    read = [f"namespace = {each.namespace!r}, {_when(each, table, context)}" for each in table.ranges]
+    read = [
+        f"namespace = {time_range.namespace!r}, {_describe_range(time_range, table, context)}"
+        for time_range in table.ranges
+    ]
     read = read or ["nothing: no row can satisfy the condition"]
-    steps = [(f"scan {table.alias}", each) for each in (*read, *["newest first"] * table.descending)]
+    steps = [
+        (f"scan {table.alias}", time_range) for time_range in (*read, *["newest first"] * table.descending)
+    ]
     return steps + [(f"filter {table.alias}", f"metadata contains {needle!r}") for needle in table.needles]
 
 
-def _when(each: TimeRange, table: TablePlan, context: StatementContext) -> str:
+def _describe_range(time_range: TimeRange, table: TablePlan, context: StatementContext) -> str:
     """Describe the deliver_at bounds of a range, and any IDs that are looked up in it, for EXPLAIN."""
     parts = []
     if table.ids is not None:
         column = table.table.column(ID)
         parts.append(f"{ID if column is None else column.name} in {sorted(table.ids)} looked up one by one")
-    since, until = each.from_us > _FIRST_US, each.to_us < _LAST_US
-    first, last = _instant(each.from_us, context), _instant(each.to_us, context)
+    since, until = time_range.from_us > _FIRST_US, time_range.to_us < _LAST_US
+    first, last = _format_timestamp(time_range.from_us, context), _format_timestamp(time_range.to_us, context)
     if since and until:
         parts.append(f"deliver_at in [{first}, {last})")
     elif since:
@@ -397,8 +419,8 @@ def _when(each: TimeRange, table: TablePlan, context: StatementContext) -> str:
     return ", ".join(parts)
 
 
-def _instant(instant_us: int, context: StatementContext) -> str:
-    return naive_text(from_utc_us(min(max(instant_us, _FIRST_US), _LAST_US - 1), context.time_zone))
+def _format_timestamp(timestamp_us: int, context: StatementContext) -> str:
+    return naive_text(from_utc_us(min(max(timestamp_us, _FIRST_US), _LAST_US - 1), context.time_zone))
 
 
 # Further scan optimizations: substring filters (needles), skipping the sort, and key-only queries.
@@ -408,7 +430,7 @@ _FIRST_ROWS_MIN: Final = 128
 _PLAIN_KEY: Final = re.compile(r'[^"\\\x00-\x1f]+')
 
 
-class Fact(Enum):
+class KeyAggregate(Enum):
     """An aggregate that can be computed from keys alone: the row count, or the first or last deliver_at."""
 
     COUNT = auto()
@@ -421,10 +443,10 @@ class Shortcut:
     """A plan for a one-row result that consists of ``facts``, computed from the keys of ``source``."""
 
     source: str
-    facts: tuple[Fact, ...]
+    facts: tuple[KeyAggregate, ...]
 
 
-_ORDERED_MAX: Final = 1_000
+_MAX_TOP_N: Final = 1_000
 """The maximum LIMIT plus OFFSET for which the scan itself finds the top rows by a non-key column."""
 _TIMES: Final = ("created_at", "next_attempt_at", "last_attempt_at", "finished_at", "expire_at")
 _ORDERED_COLUMNS: Final = frozenset({"attempts", "lateness_ms", *_TIMES})
@@ -447,7 +469,7 @@ def needle(condition: exp.Expression, table: TableReference) -> bytes | None:
         return None
     if not isinstance(right, exp.Literal) or not right.is_string:
         return None
-    key, unquoted = _member_of(left, table)
+    key, unquoted = _parse_member(left, table)
     if key is None:
         return None
     # Omit the closing quote, because JSON_UNQUOTE results ignore trailing spaces (utf8mb4_bin is PAD SPACE).
@@ -455,7 +477,7 @@ def needle(condition: exp.Expression, table: TableReference) -> bytes | None:
     return f"{_quote(key)}: {value}".encode()
 
 
-def _member_of(node: exp.Expression, table: TableReference) -> tuple[str | None, bool]:
+def _parse_member(node: exp.Expression, table: TableReference) -> tuple[str | None, bool]:
     """Return the metadata key of ``table`` that ``node`` extracts, and whether it is unquoted.
 
     Return ``(None, False)`` if ``node`` does not extract a plain top-level key.
@@ -473,7 +495,7 @@ def _member_of(node: exp.Expression, table: TableReference) -> tuple[str | None,
     return (key, unquoted) if isinstance(key, str) and _PLAIN_KEY.fullmatch(key) else (None, False)
 
 
-class _OneTable:
+class _SingleTableQuery:
     """Finds scan optimizations for a single-table SELECT that do not depend on its conditions' literals."""
 
     def __init__(self, block: QueryBlock) -> None:
@@ -482,7 +504,7 @@ class _OneTable:
         (self._table,) = block.tables
         order = self._arguments.get("order")
         self._keys = [] if order is None else order.expressions
-        self._limit, self._offset = (_whole(self._arguments.get(name)) for name in ("limit", "offset"))
+        self._limit, self._offset = (_clause_value(self._arguments.get(name)) for name in ("limit", "offset"))
         self.is_ordered = bool(self._keys)
 
     @cached_property
@@ -517,21 +539,21 @@ class _OneTable:
         return directions.pop(), len(names) > 1
 
     @cached_property
-    def first_by_time(self) -> OrderedBy | None:
+    def first_by_time(self) -> TopN | None:
         """The top rows that ``ORDER BY deliver_at [, id] ... LIMIT n`` needs, or None for other queries."""
         if self.key_order is None:
             return None
-        return OrderedBy(DELIVER_AT, self.key_order[0], (self._limit or 0) + (self._offset or 0))
+        return TopN(DELIVER_AT, self.key_order[0], (self._limit or 0) + (self._offset or 0))
 
     @cached_property
-    def first(self) -> OrderedBy | None:
+    def first(self) -> TopN | None:
         """The top rows that ``ORDER BY x [, deliver_at] LIMIT n`` needs, or None for other queries.
 
         ``x`` must be one of `_ORDERED_COLUMNS` or an unquoted metadata member.
         """
         count = (self._limit or 0) + (self._offset or 0)
         first, *others = self._keys
-        if not self._limit or count > _ORDERED_MAX or len(others) > 1:
+        if not self._limit or count > _MAX_TOP_N or len(others) > 1:
             return None
         if others and (others[0].args.get("desc") or not self._is_time(others[0].this)):
             return None
@@ -540,14 +562,14 @@ class _OneTable:
         if isinstance(node, exp.Column):
             column = table_column(node, self._table)
             known = column is not None and column.table is self._table and column.name in _ORDERED_COLUMNS
-            return OrderedBy(column.name, descending, count) if column is not None and known else None
-        key, unquoted = _member_of(node, self._table)
+            return TopN(column.name, descending, count) if column is not None and known else None
+        key, unquoted = _parse_member(node, self._table)
         if key is None or not unquoted:
             return None
-        return OrderedBy(member_column(key.replace("~", "~0").replace("/", "~1")), descending, count)
+        return TopN(member_column(key.replace("~", "~0").replace("/", "~1")), descending, count)
 
     @cached_property
-    def facts(self) -> tuple[Fact, ...]:
+    def facts(self) -> tuple[KeyAggregate, ...]:
         """The selected aggregates, if they are all COUNT(*), MIN(deliver_at) or MAX(deliver_at).
 
         The tuple is empty if the query selects anything else or has a clause other than FROM and WHERE.
@@ -559,12 +581,12 @@ class _OneTable:
         known = tuple(fact for fact in facts if fact is not None)
         return known if len(known) == len(facts) else ()
 
-    def _fact(self, node: exp.Expression) -> Fact | None:
+    def _fact(self, node: exp.Expression) -> KeyAggregate | None:
         name, inside = called(node), node.expressions[0] if node.expressions else None
         if name == "COUNT":
             is_constant = isinstance(inside, exp.Literal) and not inside.is_string
-            return Fact.COUNT if is_constant or isinstance(inside, exp.Star) else None
-        facts = {"MIN": Fact.FIRST, "MAX": Fact.LAST}
+            return KeyAggregate.COUNT if is_constant or isinstance(inside, exp.Star) else None
+        facts = {"MIN": KeyAggregate.FIRST, "MAX": KeyAggregate.LAST}
         return facts.get(name) if inside is not None and self._is_time(inside) else None
 
     def _is_time(self, node: exp.Expression) -> bool:
@@ -572,7 +594,7 @@ class _OneTable:
         return column is not None and column.name == DELIVER_AT
 
 
-def _whole(clause: exp.Expression | None) -> int | None:
+def _clause_value(clause: exp.Expression | None) -> int | None:
     """Return the value of a LIMIT or OFFSET clause, or None if it is absent or not a literal."""
     count = None if clause is None else clause.expression
     return int(count.name) if isinstance(count, exp.Literal) else None

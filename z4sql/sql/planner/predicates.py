@@ -20,22 +20,29 @@ from sqlglot import exp
 
 from z4sql.sql.binder.bind import column_of
 from z4sql.sql.parser.nodes import COMPARISONS, all_of, bare, call_of, called, is_closed, row
-from z4sql.sql.planner.enclosure import OF_PERIOD, Enclosure, Enclosures, Held, Values, set_back_us
+from z4sql.sql.planner.enclosure import (
+    PERIOD_ENCLOSURE,
+    Enclosure,
+    Enclosures,
+    PeriodCondition,
+    Values,
+    max_clock_setback_us,
+)
 from z4sql.sql.planner.fold import (
-    EVER_SHOWN,
+    FULL_PERIOD,
     Bytes,
     Constant,
-    Folder,
-    Moment,
+    ConstantFolder,
+    DateTime,
     Null,
     Number,
     Text,
     instants,
     midnight,
-    number_of,
-    written,
+    to_expression,
+    to_number,
 )
-from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, TimeRange
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
 from z4sql.sql.values.temporal import DAY_US
 from z4sql.tasks.model import NAMESPACE_BYTES_MAX
 
@@ -43,17 +50,17 @@ Interval = tuple[int, int]
 Intervals = tuple[Interval, ...]
 """A sorted sequence of half-open time intervals that neither overlap nor touch."""
 
-EVER: Final[Intervals] = ((INSTANT_MIN, INSTANT_MAX),)
+ALL_TIME: Final[Intervals] = ((MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),)
 NEVER: Final[Intervals] = ()
 
 
 def interval(from_us: int, to_us: int) -> Intervals:
     """Return the interval ``[from_us, to_us)`` clamped to the storable range, or `NEVER` if it is empty."""
-    lo, hi = max(from_us, INSTANT_MIN), min(to_us, INSTANT_MAX)
+    lo, hi = max(from_us, MIN_TIMESTAMP_US), min(to_us, MAX_TIMESTAMP_US)
     return ((lo, hi),) if lo < hi else NEVER
 
 
-def unite(left: Intervals, right: Intervals) -> Intervals:
+def union_intervals(left: Intervals, right: Intervals) -> Intervals:
     """Return the union of two interval sets."""
     if not left or left == right:
         return right
@@ -68,11 +75,11 @@ def unite(left: Intervals, right: Intervals) -> Intervals:
     return tuple(joined)
 
 
-def cut(left: Intervals, right: Intervals) -> Intervals:
+def intersect(left: Intervals, right: Intervals) -> Intervals:
     """Return the intersection of two interval sets."""
-    if left == EVER:
+    if left == ALL_TIME:
         return right
-    if right == EVER:
+    if right == ALL_TIME:
         return left
     common: list[Interval] = []
     i = j = 0
@@ -97,19 +104,19 @@ class Region:
     """
 
     named: dict[str, Intervals] = field(default_factory=dict)
-    others: Intervals = EVER
+    others: Intervals = ALL_TIME
 
     def of(self, namespace: str) -> Intervals:
         """Return the intervals that apply to ``namespace``."""
         return self.named.get(namespace, self.others)
 
     def __or__(self, other: Region) -> Region:
-        named = {name: unite(self.of(name), other.of(name)) for name in self._names(other)}
-        return Region(named, unite(self.others, other.others))
+        named = {name: union_intervals(self.of(name), other.of(name)) for name in self._names(other)}
+        return Region(named, union_intervals(self.others, other.others))
 
     def __and__(self, other: Region) -> Region:
-        named = {name: cut(self.of(name), other.of(name)) for name in self._names(other)}
-        return Region(named, cut(self.others, other.others))
+        named = {name: intersect(self.of(name), other.of(name)) for name in self._names(other)}
+        return Region(named, intersect(self.others, other.others))
 
     def _names(self, other: Region) -> Iterable[str]:
         return self.named.keys() | other.named.keys()
@@ -118,7 +125,7 @@ class Region:
     def bounds_both_ends(self) -> bool:
         """Whether every interval has both a lower and an upper bound."""
         return all(
-            lo > INSTANT_MIN and hi < INSTANT_MAX
+            lo > MIN_TIMESTAMP_US and hi < MAX_TIMESTAMP_US
             for intervals in (self.others, *self.named.values())
             for lo, hi in intervals
         )
@@ -159,20 +166,20 @@ class Bounds:
         region: The namespaces and time intervals that contain all matching rows.
         ids: The IDs that a matching row can have, or None for any ID.
         exact: Whether the predicate is TRUE for every row in the region.
-        held: Further conditions on the time that `settled` has not yet merged into the region.
+        held: Further conditions on the time that `resolve_pending` has not yet merged into the region.
     """
 
     region: Region = EVERYWHERE
     ids: frozenset[str] | None = None
     exact: bool = False
-    held: tuple[Held, ...] = ()
+    held: tuple[PeriodCondition, ...] = ()
 
     def __and__(self, other: Bounds) -> Bounds:
         ids = self.ids if other.ids is None else other.ids if self.ids is None else self.ids & other.ids
         return Bounds(self.region & other.region, ids, self.exact and other.exact, self.held + other.held)
 
     def __or__(self, other: Bounds) -> Bounds:
-        """Return the union of two bounds. Both must be `settled`, because ``held`` is dropped."""
+        """Return the union of two bounds. Both must be `resolve_pending`, because ``held`` is dropped."""
         ids = None if self.ids is None or other.ids is None else self.ids | other.ids
         return Bounds(self.region | other.region, ids, self.exact and other.exact)
 
@@ -188,10 +195,10 @@ class Bounds:
     def has_deliver_at(self) -> bool:
         """Whether the rows are limited by ID, or deliver_at has at least one bound in every namespace."""
         intervals = self.region.others, *self.region.named.values()
-        return self.ids is not None or EVER not in intervals
+        return self.ids is not None or ALL_TIME not in intervals
 
 
-def _joined(parts: list[Bounds], join: Callable[[Bounds, Bounds], Bounds]) -> Bounds:
+def _reduce_balanced(parts: list[Bounds], join: Callable[[Bounds, Bounds], Bounds]) -> Bounds:
     """Combine ``parts`` pairwise with ``join``, as a balanced tree.
 
     Combining them from left to right would copy all accumulated IDs at every step.
@@ -217,7 +224,7 @@ _FLIPPED: Final = {"=": "=", "<": ">", "<=": ">=", ">": "<", ">=": "<=", "<>": "
 _NEGATED: Final = {"=": "<>", "<": ">=", "<=": ">", ">": "<=", ">=": "<", "<>": "="}
 _NODES: Final = {operator: node for node, operator in COMPARISONS.items()}
 
-_LISTED_MAX: Final = 1_000
+_MAX_LIST_VALUES: Final = 1_000
 """The maximum length of an IN list whose values are compared individually with a function result."""
 _WILD: Final = re.compile(r"[%_\\]")
 _WILD_BEFORE_YEAR: Final = re.compile(r"^%+(?=\d{4}-)")
@@ -226,14 +233,14 @@ _WILD_BEFORE_YEAR: Final = re.compile(r"^%+(?=\d{4}-)")
 They can match only the empty string, because four digits followed by a hyphen occur only at the start of a
 formatted time.
 """
-_BEGINNING: Final = re.compile(r"\^([\d: -]+)(?![\d: -]|[*?{+])[^|]*", re.DOTALL)
+_REGEXP_PREFIX: Final = re.compile(r"\^([\d: -]+)(?![\d: -]|[*?{+])[^|]*", re.DOTALL)
 """Captures the literal prefix of a regular expression, with which every matching string starts."""
 
 
 class Predicates:
     """Derives scan bounds from predicates for one table reference."""
 
-    def __init__(self, folder: Folder, role: Role, values: Values) -> None:
+    def __init__(self, folder: ConstantFolder, role: Role, values: Values) -> None:
         """Create an analyzer.
 
         Args:
@@ -262,11 +269,11 @@ class Predicates:
             case exp.And() | exp.Or():
                 left = self.bounds(node.this, negated=negated)
                 right = self.bounds(node.expression, negated=negated)
-                return left & right if isinstance(node, exp.And) != negated else self._either(left, right)
+                return left & right if isinstance(node, exp.And) != negated else self._union(left, right)
             case exp.Between():
                 low = self._compare("<" if negated else ">=", node.this, node.args["low"])
                 high = self._compare(">" if negated else "<=", node.this, node.args["high"])
-                return self._either(low, high) if negated else low & high
+                return self._union(low, high) if negated else low & high
             case exp.In():
                 return self._in(node, negated)
             case exp.NullSafeEQ():
@@ -286,7 +293,7 @@ class Predicates:
                 return self._find_in_set(node.expressions)
         operator = COMPARISONS.get(type(node))
         if operator is None:
-            return self._chosen(_choices(node), lambda value: self.bounds(value, negated=negated))
+            return self._union_branches(_choices(node), lambda value: self.bounds(value, negated=negated))
         if negated:
             operator = _NEGATED[operator]
         return self._compare(operator, node.this, node.expression)
@@ -303,28 +310,30 @@ class Predicates:
         if node.args.get("query"):
             return UNKNOWN if negated else self._in_query(node.this, node.args["query"])
         values = node.expressions
-        of_another = isinstance(node.this, exp.Column) and self._role(node.this) is None
-        if of_another and all(isinstance(value, exp.Literal) for value in values):
+        is_other_column = isinstance(node.this, exp.Column) and self._role(node.this) is None
+        if is_other_column and all(isinstance(value, exp.Literal) for value in values):
             return UNKNOWN
-        if self._subject(node.this) is None and (negated or len(values) > _LISTED_MAX):
-            return UNKNOWN if negated else self._between_ends(node.this, values)
+        if self._subject(node.this) is None and (negated or len(values) > _MAX_LIST_VALUES):
+            return UNKNOWN if negated else self._bound_by_min_max(node.this, values)
         if negated:
-            return _joined([TRUE, *(self._compare("<>", node.this, value) for value in values)], and_)
-        return _joined([self._compare("=", node.this, value) for value in values], self._either)
+            return _reduce_balanced(
+                [TRUE, *(self._compare("<>", node.this, value) for value in values)], and_
+            )
+        return _reduce_balanced([self._compare("=", node.this, value) for value in values], self._union)
 
-    def _between_ends(self, node: exp.Expression, values: Sequence[exp.Expression]) -> Bounds:
+    def _bound_by_min_max(self, node: exp.Expression, values: Sequence[exp.Expression]) -> Bounds:
         """Bound ``node IN (values)`` by the minimum and maximum of a long list, if it has only numbers."""
-        constants = [self._folder.brief(value) for value in values]
+        constants = [self._folder.fold_without_engine(value) for value in values]
         numbers = [constant.value for constant in constants if isinstance(constant, Number)]
         if len(numbers) < len(values):
             return UNKNOWN
-        low, high = (written(Number(end)) for end in (min(numbers), max(numbers)))
+        low, high = (to_expression(Number(end)) for end in (min(numbers), max(numbers)))
         return self._compare(">=", node, low) & self._compare("<=", node, high)
 
     def _in_query(self, node: exp.Expression, query: exp.Expression) -> Bounds:
         items = row(bare(node)) or [node]
         found = [self._in_column(item, query, at, len(items)) for at, item in enumerate(items)]
-        return replace(_joined([TRUE, *found], and_), exact=False)
+        return replace(_reduce_balanced([TRUE, *found], and_), exact=False)
 
     def _in_column(self, node: exp.Expression, query: exp.Expression, at: int, count: int) -> Bounds:
         """Return the bounds for ``node`` being among the values of column ``at`` of a subquery.
@@ -335,12 +344,14 @@ class Predicates:
         if subject is None and self._enclosures.of(node) is None:
             return UNKNOWN
         # A subquery that reads no table can be evaluated during planning.
-        values = self._folder.listed(query) if count == 1 else None
+        values = self._folder.evaluate_list(query) if count == 1 else None
         if values is not None:
-            known = [written(value) for value in values if value is not None]
+            known = [to_expression(value) for value in values if value is not None]
             if len(known) < len(values):
                 return UNKNOWN
-            return _joined([NEVER_TRUE, *(self._compare("=", node, value) for value in known)], self._either)
+            return _reduce_balanced(
+                [NEVER_TRUE, *(self._compare("=", node, value) for value in known)], self._union
+            )
         if subject is not None and subject[0] == NAMESPACE:
             return self._named(self._values.names(query, at=at))
         return self._can_hold("=", node, self._values.times(query, at=at))
@@ -355,7 +366,7 @@ class Predicates:
             text = _WILD_BEFORE_YEAR.sub("", text)
         elif role is not None and not _WILD.search(text):
             return self._compare("=", node.this, node.expression)
-        return self._begins(node.this, _WILD.split(text)[0])
+        return self._starts_with(node.this, _WILD.split(text)[0])
 
     def _matches(self, arguments: Sequence[exp.Expression]) -> Bounds:
         """Return the bounds that follow from the literal prefix of a REGEXP_LIKE pattern.
@@ -363,8 +374,8 @@ class Predicates:
         The pattern must have no alternatives, and the call must have no flags.
         """
         pattern = self._folder.fold(arguments[1]) if len(arguments) == 2 else None
-        beginning = _BEGINNING.fullmatch(pattern.value) if isinstance(pattern, Text) else None
-        return UNKNOWN if beginning is None else self._begins(arguments[0], beginning[1])
+        prefix = _REGEXP_PREFIX.fullmatch(pattern.value) if isinstance(pattern, Text) else None
+        return UNKNOWN if prefix is None else self._starts_with(arguments[0], prefix[1])
 
     def _find_in_set(self, arguments: Sequence[exp.Expression]) -> Bounds:
         """Return the bounds for ``FIND_IN_SET(namespace, 'a,b')``, which are the listed namespaces."""
@@ -372,24 +383,26 @@ class Predicates:
         listed = self._folder.fold(arguments[1]) if subject is not None and subject[0] == NAMESPACE else None
         return self._named(frozenset(listed.value.split(","))) if isinstance(listed, Text) else UNKNOWN
 
-    def _chosen(self, choices: Sequence[Choice], of_value: Callable[[exp.Expression], Bounds]) -> Bounds:
+    def _union_branches(
+        self, choices: Sequence[Choice], bounds_for_value: Callable[[exp.Expression], Bounds]
+    ) -> Bounds:
         """Return the union of the bounds of a conditional expression's branches.
 
-        ``of_value`` returns the bounds for one branch's value.
+        ``bounds_for_value`` returns the bounds for one branch's value.
         """
         found = NEVER_TRUE if choices else UNKNOWN
         for condition, value in choices:
             where = TRUE if condition is None else self.bounds(condition)
-            found = self._either(found, where if value is None else where & of_value(value))
+            found = self._union(found, where if value is None else where & bounds_for_value(value))
             if condition is not None and where is TRUE:
                 break  # Later branches are unreachable.
         return replace(found, exact=False)
 
-    def _begins(self, node: exp.Expression, beginning: str) -> Bounds:
-        if not beginning:
+    def _starts_with(self, node: exp.Expression, prefix: str) -> Bounds:
+        if not prefix:
             return UNKNOWN
-        left = call_of("LEFT", node, exp.Literal.number(len(beginning)))
-        return self._can_hold("=", left, exp.Literal.string(beginning))
+        left = call_of("LEFT", node, exp.Literal.number(len(prefix)))
+        return self._can_hold("=", left, exp.Literal.string(prefix))
 
     def _compare(self, operator: str, left: exp.Expression, right: exp.Expression) -> Bounds:
         left, right = bare(left), bare(right)
@@ -404,16 +417,16 @@ class Predicates:
             constant = self._folder.fold(right)
             if isinstance(constant, Null):
                 return NEVER_TRUE
-            what, own = subject
-            found = UNKNOWN if constant is None else self._constrained(what, operator, constant)
-            if what == NAMESPACE and constant is None and operator == "=":
+            subject_name, own = subject
+            found = UNKNOWN if constant is None else self._constrain(subject_name, operator, constant)
+            if subject_name == NAMESPACE and constant is None and operator == "=":
                 return self._named(self._values.names(right))
-            if found is not UNKNOWN or what in (NAMESPACE, ID):
+            if found is not UNKNOWN or subject_name in (NAMESPACE, ID):
                 return found if own else replace(found, exact=False)
         for side, other, compared in ((left, right, operator), (right, left, _FLIPPED[operator])):
-            choices = _choices(side) or _truths(side)
+            choices = _choices(side) or _truth_choices(side)
             if choices and is_closed(other):
-                return self._chosen(choices, partial(self._compare_value, compared, other))
+                return self._union_branches(choices, partial(self._compare_value, compared, other))
         return self._can_hold(operator, left, right)
 
     def _compare_value(self, operator: str, constant: exp.Expression, value: exp.Expression) -> Bounds:
@@ -423,7 +436,7 @@ class Predicates:
 
     @staticmethod
     def _named(names: frozenset[str] | None) -> Bounds:
-        return UNKNOWN if names is None else Bounds(Region(dict.fromkeys(names, EVER), NEVER))
+        return UNKNOWN if names is None else Bounds(Region(dict.fromkeys(names, ALL_TIME), NEVER))
 
     def _can_hold(
         self, operator: str, one: exp.Expression, other: exp.Expression | Enclosure | None
@@ -436,10 +449,10 @@ class Predicates:
     def _known(self, node: exp.Expression) -> Enclosure | None:
         role = self._role(node) if isinstance(node, exp.Column) else None
         if role is not None:
-            return OF_PERIOD if role[0] == DELIVER_AT else None
+            return PERIOD_ENCLOSURE if role[0] == DELIVER_AT else None
         return self._values.times(node)
 
-    def _either(self, left: Bounds, right: Bounds) -> Bounds:
+    def _union(self, left: Bounds, right: Bounds) -> Bounds:
         """Return the bounds for the OR of two predicates.
 
         If both sides have only pending time conditions, these are combined so that the engine evaluates them
@@ -450,8 +463,8 @@ class Predicates:
         if left.held and right.held and replace(left, held=()) == replace(right, held=()) == UNKNOWN:
             both = [exp.Paren(this=all_of([held.condition for held in side.held])) for side in (left, right)]
             bounds = all(any(held.bounds for held in side.held) for side in (left, right))
-            return Bounds(held=(Held(exp.Or(this=both[0], expression=both[1]), bounds),))
-        return settled(left, self._folder) | settled(right, self._folder)
+            return Bounds(held=(PeriodCondition(exp.Or(this=both[0], expression=both[1]), bounds),))
+        return resolve_pending(left, self._folder) | resolve_pending(right, self._folder)
 
     def _compare_rows(
         self, operator: str, left: list[exp.Expression] | None, right: list[exp.Expression] | None
@@ -460,11 +473,11 @@ class Predicates:
             return UNKNOWN
         pairs = list(zip(left, right, strict=True))
         if operator == "=":
-            return _joined([TRUE, *(self._compare("=", *pair) for pair in pairs)], and_)
+            return _reduce_balanced([TRUE, *(self._compare("=", *pair) for pair in pairs)], and_)
         # In (a, b) > (c, d), the first pair of columns that differ determines the result.
         result = self._compare(operator, *pairs[-1])
         for pair in reversed(pairs[:-1]):
-            result = self._either(self._compare(operator[0], *pair), self._compare("=", *pair) & result)
+            result = self._union(self._compare(operator[0], *pair), self._compare("=", *pair) & result)
         return result
 
     def _subject(self, node: exp.Expression) -> tuple[str, bool] | None:
@@ -487,32 +500,32 @@ class Predicates:
         # Under a binary collation, strings are equal exactly when their bytes are equal.
         return role if kind == "BINARY" else None
 
-    def _constrained(self, what: str, operator: str, constant: Constant) -> Bounds:
-        """Return the bounds for comparing ``what``, a name from `_subject`, with a non-NULL constant."""
-        if what in (NAMESPACE, ID):
+    def _constrain(self, subject_name: str, operator: str, constant: Constant) -> Bounds:
+        """Return the bounds for comparing ``subject_name``, a name from `_subject`, with a non-NULL constant."""
+        if subject_name in (NAMESPACE, ID):
             text = _as_text(constant)
             if operator != "=" or not isinstance(text, Text):
                 return UNKNOWN
-            if what == ID:
+            if subject_name == ID:
                 return Bounds(ids=frozenset({text.value}))
-            return Bounds(Region({text.value: EVER}, NEVER), exact=True)
-        if what == "UNIX_TIMESTAMP":
-            return self._seconds(operator, number_of(constant))
-        if what == "DATE" and isinstance(constant, Number) and constant.literal:
+            return Bounds(Region({text.value: ALL_TIME}, NEVER), exact=True)
+        if subject_name == "UNIX_TIMESTAMP":
+            return self._seconds(operator, to_number(constant))
+        if subject_name == "DATE" and isinstance(constant, Number) and constant.literal:
             constant = Text(f"{constant.value:f}", literal=False)
         moment = self._folder.naive(constant)
         if moment is None or operator == "<>":
             return UNKNOWN
-        return self._day(operator, moment) if what == "DATE" else self._moment(operator, moment)
+        return self._day(operator, moment) if subject_name == "DATE" else self._moment(operator, moment)
 
-    def _moment(self, operator: str, moment: Moment) -> Bounds:
+    def _moment(self, operator: str, moment: DateTime) -> Bounds:
         first, last = instants(moment.naive_us, self._folder.zone)
-        return _at(_reach(operator, first, last), exact=first == last)
+        return _time_bounds(_matching_interval(operator, first, last), exact=first == last)
 
-    def _day(self, operator: str, moment: Moment) -> Bounds:
+    def _day(self, operator: str, moment: DateTime) -> Bounds:
         """Return the bounds for comparing ``DATE(deliver_at)`` with ``moment``."""
         day = midnight(moment)
-        following, is_whole, found = Moment(day.naive_us + DAY_US), day.naive_us == moment.naive_us, TRUE
+        following, is_whole, found = DateTime(day.naive_us + DAY_US), day.naive_us == moment.naive_us, TRUE
         if operator in ("=", ">", ">="):
             found &= self._moment(">=", following if operator == ">" and is_whole else day)
         if operator in ("=", "<", "<="):
@@ -524,8 +537,10 @@ class Predicates:
         if seconds is None or operator == "<>" or abs(seconds) > 10**13:
             return UNKNOWN
         # For a derived table's column, the engine has only the local time, which may be ambiguous.
-        us, set_us = seconds * 1_000_000, set_back_us(self._folder.zone)
-        return _at(_reach(operator, floor(us) - set_us, ceil(us) + set_us), exact=False)
+        us, setback_us = seconds * 1_000_000, max_clock_setback_us(self._folder.zone)
+        return _time_bounds(
+            _matching_interval(operator, floor(us) - setback_us, ceil(us) + setback_us), exact=False
+        )
 
 
 def _choices(node: exp.Expression) -> list[Choice]:
@@ -557,7 +572,7 @@ def _is_never_null(node: exp.Expression) -> bool:
     return definition is not None and not definition.nullable
 
 
-def _truths(node: exp.Expression) -> list[Choice]:
+def _truth_choices(node: exp.Expression) -> list[Choice]:
     """Return the branches of a condition that is used as a comparison operand, or [] for other nodes.
 
     The condition is either TRUE or 0. NULL is omitted because no comparison with it is TRUE.
@@ -567,7 +582,7 @@ def _truths(node: exp.Expression) -> list[Choice]:
     return []
 
 
-def settled(found: Bounds, folder: Folder) -> Bounds:
+def resolve_pending(found: Bounds, folder: ConstantFolder) -> Bounds:
     """Return ``found`` with its pending time conditions (``held``) merged into its region.
 
     The conditions are dropped if they cannot bound the time, or if the region is already bounded at both
@@ -581,12 +596,12 @@ def settled(found: Bounds, folder: Folder) -> Bounds:
     periods = folder.periods(all_of([held.condition for held in found.held]))
     if periods is None:
         return rest
-    reach: Intervals = NEVER
+    intervals: Intervals = NEVER
     for first_us, end_us in periods:
-        lo = INSTANT_MIN if first_us == EVER_SHOWN[0] else instants(first_us, folder.zone)[0]
-        hi = INSTANT_MAX if end_us == EVER_SHOWN[1] else instants(end_us - 1, folder.zone)[1] + 1
-        reach = unite(reach, interval(lo, hi))
-    return rest & _at(reach, exact=False)
+        lo = MIN_TIMESTAMP_US if first_us == FULL_PERIOD[0] else instants(first_us, folder.zone)[0]
+        hi = MAX_TIMESTAMP_US if end_us == FULL_PERIOD[1] else instants(end_us - 1, folder.zone)[1] + 1
+        intervals = union_intervals(intervals, interval(lo, hi))
+    return rest & _time_bounds(intervals, exact=False)
 
 
 def _as_text(constant: Constant) -> Constant:
@@ -599,15 +614,15 @@ def _as_text(constant: Constant) -> Constant:
         return constant
 
 
-def _at(reach: Intervals, *, exact: bool) -> Bounds:
-    return Bounds(Region({}, reach), exact=exact)
+def _time_bounds(intervals: Intervals, *, exact: bool) -> Bounds:
+    return Bounds(Region({}, intervals), exact=exact)
 
 
-def _reach(operator: str, first: int, last: int) -> Intervals:
+def _matching_interval(operator: str, first: int, last: int) -> Intervals:
     """Return the timestamps that satisfy a comparison with a possibly ambiguous local time.
 
     ``first`` and ``last`` are the earliest and latest UTC timestamps that the local time can represent.
     """
-    least = {"=": first, ">=": first, ">": first + 1}.get(operator, INSTANT_MIN)
-    end = {"=": last + 1, "<=": last + 1, "<": last}.get(operator, INSTANT_MAX)
+    least = {"=": first, ">=": first, ">": first + 1}.get(operator, MIN_TIMESTAMP_US)
+    end = {"=": last + 1, "<=": last + 1, "<": last}.get(operator, MAX_TIMESTAMP_US)
     return interval(least, end)

@@ -14,7 +14,7 @@ from z4sql.sql.catalog.z4_tables import TASKS, VIEWS
 from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.parser.nodes import PLACE
 from z4sql.sql.planner.enclosure import FIRST, PERIOD
-from z4sql.sql.planner.fold import Folder
+from z4sql.sql.planner.fold import ConstantFolder
 from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
 from z4sql.sql.values.temporal import DAY_US, naive_text
 
@@ -24,9 +24,9 @@ _EXAMPLES: Final = {
 }
 _DAYS_BEFORE: Final = 15 * 366
 _DAYS_AFTER: Final = 5 * 366
-_SHOWN_MAX: Final = 400
-_AROUND: Final = 120
-_TOLD_MAX: Final = 4
+_MAX_STATEMENT_CHARS: Final = 400
+_CONTEXT_CHARS: Final = 120
+_MAX_REPORTED_REFERENCES: Final = 4
 """The maximum number of unbounded references that an error describes.
 
 If there are more, the error includes no corrected statement.
@@ -50,7 +50,7 @@ class UnboundedReference:
     time: str | None = None
 
     @property
-    def shown(self) -> str:
+    def display_name(self) -> str:
         """The table's quoted name and alias, for use in the error message."""
         assert self.table.definition is not None
         name, alias = self.table.definition.name, self.table.alias
@@ -61,8 +61,8 @@ class UnboundedReference:
 
         Set ``inside`` if they go in a subquery that reads only this table, so that columns need no prefix.
         """
-        alone = inside or len(self.table.block.tables) == 1
-        prefix = "" if alone else f"{self.table.alias}."
+        is_single_table = inside or len(self.table.block.tables) == 1
+        prefix = "" if is_single_table else f"{self.table.alias}."
         examples = _EXAMPLES if self.time is None else {**_EXAMPLES, DELIVER_AT: self.time}
         return " AND ".join(examples[column].format(prefix) for column in self.missing)
 
@@ -75,8 +75,8 @@ class UnboundedReference:
         return f'"{"AND" if has_where else "WHERE"} {self.addition()}"'
 
 
-def days_meant(
-    folder: Folder, conditions: Sequence[exp.Expression], is_time: Callable[[exp.Column], bool]
+def suggest_time_bounds(
+    folder: ConstantFolder, conditions: Sequence[exp.Expression], is_time: Callable[[exp.Column], bool]
 ) -> str | None:
     """Suggest deliver_at bounds for conditions that restrict the time in a way the planner cannot use.
 
@@ -89,32 +89,37 @@ def days_meant(
     """
     today_us = folder.now(0).naive_us // DAY_US * DAY_US
     days = [today_us + day * DAY_US for day in range(-_DAYS_BEFORE, _DAYS_AFTER)]
-    hold = [True] * len(days)
+    matches = [True] * len(days)
     for node in conditions:
-        parts = [_asked(folder, part, days) for part in _about_time(node, is_time)]
-        told = [part for part in parts if part is not None and not all(part)]
-        if told:
-            hold = [before and any(of_day) for before, *of_day in zip(hold, *told, strict=True)]
-    if all(hold) or not any(hold):
+        parts = [_evaluate_days(folder, part, days) for part in _find_time_conditions(node, is_time)]
+        restrictions = [part for part in parts if part is not None and not all(part)]
+        if restrictions:
+            matches = [
+                before and any(day_results)
+                for before, *day_results in zip(matches, *restrictions, strict=True)
+            ]
+    if all(matches) or not any(matches):
         return None
-    first = last = min((at for at, holds in enumerate(hold) if holds), key=lambda at: abs(at - _DAYS_BEFORE))
-    while first > 0 and hold[first - 1]:
+    first = last = min(
+        (at for at, is_match in enumerate(matches) if is_match), key=lambda at: abs(at - _DAYS_BEFORE)
+    )
+    while first > 0 and matches[first - 1]:
         first -= 1
-    while last + 1 < len(hold) and hold[last + 1]:
+    while last + 1 < len(matches) and matches[last + 1]:
         last += 1
     since = f"{{0}}deliver_at >= '{naive_text(days[first])[:10]}'" if first else ""
     until = f"{{0}}deliver_at < '{naive_text(days[last] + DAY_US)[:10]}'"
-    return " AND ".join(filter(None, (since, until if last + 1 < len(hold) else "")))
+    return " AND ".join(filter(None, (since, until if last + 1 < len(matches) else "")))
 
 
-def _asked(folder: Folder, node: exp.Expression, days: Sequence[int]) -> list[bool] | None:
+def _evaluate_days(folder: ConstantFolder, node: exp.Expression, days: Sequence[int]) -> list[bool] | None:
     """Return whether a condition on deliver_at can be TRUE at noon on each of ``days``.
 
     Return None if the engine cannot evaluate the condition.
     """
     moment = exp.column(FIRST, table=PERIOD)
     try:
-        can_hold = folder.during(
+        can_hold = folder.compile_period_test(
             node.transform(lambda each: moment.copy() if isinstance(each, exp.Column) else each)
         )
         return None if can_hold is None else can_hold([(day + DAY_US // 2, day + DAY_US) for day in days])
@@ -122,7 +127,7 @@ def _asked(folder: Folder, node: exp.Expression, days: Sequence[int]) -> list[bo
         return None
 
 
-def _about_time(
+def _find_time_conditions(
     node: exp.Expression, is_time: Callable[[exp.Column], bool], *, negated: bool = False
 ) -> list[exp.Expression]:
     """Return the largest subexpressions of a condition that depend only on deliver_at."""
@@ -132,32 +137,34 @@ def _about_time(
     if isinstance(node, (exp.And, exp.Or, exp.Paren, exp.Not)):
         negated = negated != isinstance(node, exp.Not)
         return [
-            part for each in node.iter_expressions() for part in _about_time(each, is_time, negated=negated)
+            part
+            for each in node.iter_expressions()
+            for part in _find_time_conditions(each, is_time, negated=negated)
         ]
     return []
 
 
-def unbounded(refused: Sequence[UnboundedReference], text: str) -> Unbounded:
+def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
     """Return error 1104 for the one or more unbounded table references in the statement ``text``."""
-    first = refused[0]
-    message = f"Query on {first.shown} must bound {' and '.join(first.missing)}"
+    first = references[0]
+    message = f"Query on {first.display_name} must bound {' and '.join(first.missing)}"
     if first.branches:
         listed = ", ".join(f'"{branch}"' for branch in first.branches)
         message += f" in every branch of OR; not bounded: {listed}"
     message += f": add e.g. {first.hint}"
-    for other in refused[1:_TOLD_MAX]:
-        message += f"; and for {other.shown} {other.hint}"
-    if len(refused) > _TOLD_MAX:
-        message += f"; and for {len(refused) - _TOLD_MAX} more"
+    for other in references[1:_MAX_REPORTED_REFERENCES]:
+        message += f"; and for {other.display_name} {other.hint}"
+    if len(references) > _MAX_REPORTED_REFERENCES:
+        message += f"; and for {len(references) - _MAX_REPORTED_REFERENCES} more"
     if first.table.definition is TASKS and len(first.missing) > 1:
         message += f". Views that need no bounds: {', '.join(VIEWS)}"
-    if len(refused) > _TOLD_MAX:
+    if len(references) > _MAX_REPORTED_REFERENCES:
         return Unbounded(message)
-    corrected, shown = _corrected(refused, text)
-    return Unbounded(message if shown is None else f"{message}. Corrected: {shown}", corrected)
+    corrected, display_name = _correct_statement(references, text)
+    return Unbounded(message if display_name is None else f"{message}. Corrected: {display_name}", corrected)
 
 
-def _corrected(refused: Sequence[UnboundedReference], text: str) -> tuple[str, str | None]:
+def _correct_statement(references: Sequence[UnboundedReference], text: str) -> tuple[str, str | None]:
     """Return the statement with the missing bounds added, and the excerpt to show in the error.
 
     The excerpt is None if the statement is long and several references needed correcting.
@@ -165,36 +172,36 @@ def _corrected(refused: Sequence[UnboundedReference], text: str) -> tuple[str, s
     text = text.rstrip(" \t\r\n;")
     parts: list[str] = []
     at = 0
-    for start, end, written in _edits(refused):
-        parts += [text[at:start], written]
+    for start, end, replacement in _edits(references):
+        parts += [text[at:start], replacement]
         at = end
-    before, added, behind = "".join(parts[:-1]).lstrip(), parts[-1], text[at:]
-    whole = f"{before}{added}{behind}"
-    if len(whole) <= _SHOWN_MAX:
+    before, added, after = "".join(parts[:-1]).lstrip(), parts[-1], text[at:]
+    whole = f"{before}{added}{after}"
+    if len(whole) <= _MAX_STATEMENT_CHARS:
         return whole, whole
-    if len(before) > _AROUND:
-        before = f"... {before[-_AROUND:]}"
-    if len(behind) > _AROUND:
-        behind = f"{behind[:_AROUND]} ..."
-    return whole, f"{before}{added}{behind}" if len(refused) == 1 else None
+    if len(before) > _CONTEXT_CHARS:
+        before = f"... {before[-_CONTEXT_CHARS:]}"
+    if len(after) > _CONTEXT_CHARS:
+        after = f"{after[:_CONTEXT_CHARS]} ..."
+    return whole, f"{before}{added}{after}" if len(references) == 1 else None
 
 
-def _edits(refused: Sequence[UnboundedReference]) -> list[tuple[int, int, str]]:
+def _edits(references: Sequence[UnboundedReference]) -> list[tuple[int, int, str]]:
     """Return the text edits that add the missing bounds, as (start, end, replacement) in text order."""
     edits: list[tuple[int, int, str]] = []
-    lacking: dict[tuple[int, int], tuple[exp.Expression | None, list[str]]] = {}
-    for one in reversed(refused):
-        table, owner = one.table.node, _owner(one.table)
+    missing_bounds: dict[tuple[int, int], tuple[exp.Expression | None, list[str]]] = {}
+    for reference in reversed(references):
+        table, owner = reference.table.node, _owner(reference.table)
         if owner is None:
             # A WHERE condition would turn the outer join into an inner join, so wrap the table in a subquery.
             start, end = table.meta[PLACE]
             alias = "" if table.alias else f" {table.this.sql('mysql')}"
-            behind = f" WHERE {one.addition(inside=True)}){alias}"
-            edits += [(start, start, "(SELECT * FROM "), (end, end, behind)]
+            after = f" WHERE {reference.addition(inside=True)}){alias}"
+            edits += [(start, start, "(SELECT * FROM "), (end, end, after)]
         else:
             condition = owner.args.get("on") or owner.args.get("where")
-            lacking.setdefault(owner.meta[PLACE], (condition, []))[1].append(one.addition())
-    for (start, end), (condition, additions) in lacking.items():
+            missing_bounds.setdefault(owner.meta[PLACE], (condition, []))[1].append(reference.addition())
+    for (start, end), (condition, additions) in missing_bounds.items():
         added = " AND ".join(additions)
         if condition is None:
             if start < end:

@@ -8,8 +8,8 @@ from typing import Final, Protocol
 
 import pyarrow as pa
 
-INSTANT_MIN = -(1 << 63) + 1
-INSTANT_MAX = (1 << 63) - 1
+MIN_TIMESTAMP_US = -(1 << 63) + 1
+MAX_TIMESTAMP_US = (1 << 63) - 1
 
 ROWS: Final = "rows alike"
 """The name of a virtual column that counts the rows that are equal in all other requested columns.
@@ -36,7 +36,7 @@ class TimeRange:
 
 
 @dataclass(slots=True, frozen=True)
-class OrderedBy:
+class TopN:
     """A request for the first ``count`` rows when ordered by ``column``. Ties are broken by key order."""
 
     column: str
@@ -71,7 +71,7 @@ class ScanRequest:
     ids: frozenset[str] | None = None
     descending: bool = False
     batch_rows: int = 16_384
-    first: OrderedBy | None = None
+    first: TopN | None = None
 
     def of(self, columns: tuple[str, ...]) -> ScanRequest:
         """Return a copy of this request that reads ``columns`` instead."""

@@ -20,7 +20,7 @@ import structlog
 
 from raftcore import Store
 from z4sql.sql.errors import CopyUnavailable, Interrupted
-from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, TimeRange
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import CopyView, SegmentCache, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
@@ -30,16 +30,16 @@ from z4sql.tasks.reader import TaskReader
 
 _STATE: Final = "state"
 _STOP_TIMEOUT_S: Final = 1.0
-_FAILED_PAUSE_S: Final = 10.0
-_LOOK_S: Final = 0.01
+_ERROR_PAUSE_S: Final = 10.0
+_POLL_INTERVAL_S: Final = 0.01
 """The interval, in seconds, at which a paused builder checks whether queries are still running."""
 _RANGES_MAX: Final = 16
 _NAMESPACES_MAX: Final = 1_000
-_FREE_SHARE: Final = 10
+_MIN_FREE_DISK_DIVISOR: Final = 10
 """Segments are saved only while at least 1/N of the disk is free."""
-_PARTS_MAX: Final = 16
+_MAX_INDEX_CHUNKS: Final = 16
 """The maximum number of chunks of tasks that one `SegmentBuilder.visit` loads into the state index."""
-_GROWN: Final = 2
+_REREAD_GROWTH_FACTOR: Final = 2
 """The factor by which a namespace without recent queries must grow before it is read again."""
 
 _log = structlog.get_logger()
@@ -52,25 +52,25 @@ class BuilderSettings:
     Attributes:
         settled_s: How long a time bucket must go without writes before it is read.
         quiet_s: How long to wait after the last query before resuming work.
-        rows_max: The number of rows after which a visit stops. A visit pins files of the store.
-        busy_changes_s: The write rate, in tasks per second, above which only recently queried namespaces are
-            read.
+        max_rows: The number of rows after which a visit stops. A visit pins files of the store.
+        busy_writes_per_s: The write rate, in tasks per second, above which only recently queried namespaces
+            are read.
         rest: The fraction of time that the builder sleeps while the store is being written to.
-        patience_s: How long to wait for running queries before reading one segment anyway.
+        max_wait_s: How long to wait for running queries before reading one segment anyway.
         pause_s: How long to sleep after a visit that found no work.
-        standing_s: How long a segment must be unchanged before it is saved to disk.
+        save_after_s: How long a segment must be unchanged before it is saved to disk.
         flush_s: The interval between flushes of a store that is being written to. Flushing keeps the copy on
             disk recent enough for the next process to catch up from the Raft log.
     """
 
     settled_s: float = 2.0
     quiet_s: float = 0.05
-    rows_max: int = 262_144
-    busy_changes_s: float = 500.0
+    max_rows: int = 262_144
+    busy_writes_per_s: float = 500.0
     rest: float = 0.8
-    patience_s: float = 5.0
+    max_wait_s: float = 5.0
     pause_s: float = 0.25
-    standing_s: float = 10.0
+    save_after_s: float = 10.0
     flush_s: float = 60.0
 
 
@@ -79,16 +79,16 @@ class _Pass:
     """A record of the last time that the builder finished reading a namespace.
 
     Attributes:
-        began_s: When the pass started, in `time.monotonic` seconds.
+        started_s: When the pass started, in `time.monotonic` seconds.
         columns: The columns that were read.
         rows: The number of tasks in the namespace at that time.
-        left_out: Whether some time ranges were skipped because they were being written to.
+        has_skipped_ranges: Whether some time ranges were skipped because they were being written to.
     """
 
-    began_s: float
+    started_s: float
     columns: frozenset[str]
     rows: int
-    left_out: bool
+    has_skipped_ranges: bool
 
 
 class CopySource(Protocol):
@@ -97,7 +97,7 @@ class CopySource(Protocol):
     def acquire(self) -> AbstractContextManager[CopyView]: ...
 
 
-class _GivingWay(QueryLimits):
+class _BackgroundLimits(QueryLimits):
     """Limits for a background scan that pause it while queries run.
 
     The scan is aborted if the cache is retired or the builder is stopped.
@@ -107,13 +107,13 @@ class _GivingWay(QueryLimits):
         super().__init__()
         self._builder = builder
         self._cache = cache
-        self.patience_s = builder.settings.patience_s
+        self.max_wait_s = builder.settings.max_wait_s
         """The remaining time, in seconds, that the scan may pause. This bounds how long it pins files."""
 
     def check(self, rows: int) -> None:
         self.scanned_rows += rows
-        if not self._builder.turn.idle_s:
-            self.patience_s = self._builder.give_way(self.patience_s)
+        if not self._builder.activity.idle_s:
+            self.max_wait_s = self._builder.yield_to_queries(self.max_wait_s)
         if self._cache.retired or self._builder.is_stopped:
             raise Interrupted
 
@@ -131,7 +131,7 @@ class SegmentBuilder:
         self._copy = copy
         self._extractors = extractors
         self.settings = settings or BuilderSettings()
-        self.turn = QueryActivity()
+        self.activity = QueryActivity()
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
         self._cache: SegmentCache | None = None
@@ -157,18 +157,22 @@ class SegmentBuilder:
         if self._thread is not None:
             self._thread.join(_STOP_TIMEOUT_S)
 
-    def give_way(self, patience_s: float) -> float:
+    def yield_to_queries(self, max_wait_s: float) -> float:
         """Wait until no query has run for `BuilderSettings.quiet_s`, or until the builder is stopped.
 
         Args:
-            patience_s: The maximum time to wait, in seconds.
+            max_wait_s: The maximum time to wait, in seconds.
 
         Returns:
-            The unused part of `patience_s`.
+            The unused part of `max_wait_s`.
         """
-        while patience_s > 0 and self.turn.idle_s < self.settings.quiet_s and not self._stopped.wait(_LOOK_S):
-            patience_s -= _LOOK_S
-        return patience_s
+        while (
+            max_wait_s > 0
+            and self.activity.idle_s < self.settings.quiet_s
+            and not self._stopped.wait(_POLL_INTERVAL_S)
+        ):
+            max_wait_s -= _POLL_INTERVAL_S
+        return max_wait_s
 
     def visit(self) -> bool:
         """Do one unit of background work: load the state index, save segments or prefetch columns.
@@ -182,97 +186,97 @@ class SegmentBuilder:
                 if cache is not self._cache:
                     self._cache, self._passes, self._sized_at = cache, {}, -1
                 parts = 0
-                while parts < _PARTS_MAX and cache.read_states(view.store):
+                while parts < _MAX_INDEX_CHUNKS and cache.load_state_index(view.store):
                     parts += 1
-                if parts == _PARTS_MAX:
+                if parts == _MAX_INDEX_CHUNKS:
                     return True
                 if cache.saves and self._save(view.store, cache):
                     return True
-                return cache.has_room_ahead and self._read_ahead(view.store, cache)
+                return cache.can_prefetch and self._prefetch(view.store, cache)
         except (CopyUnavailable, Interrupted):
             return False
 
     def _run(self) -> None:
         while not self._stopped.wait(0):
-            self.give_way(self.settings.patience_s)
-            began_s = time.monotonic()
+            self.yield_to_queries(self.settings.max_wait_s)
+            started_s = time.monotonic()
             try:
-                worked = self.visit()
+                did_work = self.visit()
             except Exception as error:
                 # Only prefetching failed. Queries still work because they can read the store directly.
                 _log.warning("segments_not_read", reason=f"{type(error).__name__}: {error}")
-                worked = False
-                self._stopped.wait(_FAILED_PAUSE_S)
-            took_s = time.monotonic() - began_s
-            if not worked:
+                did_work = False
+                self._stopped.wait(_ERROR_PAUSE_S)
+            elapsed_s = time.monotonic() - started_s
+            if not did_work:
                 self._stopped.wait(self.settings.pause_s)
             elif self._rate:
-                self._stopped.wait(took_s * self.settings.rest / (1 - self.settings.rest))
+                self._stopped.wait(elapsed_s * self.settings.rest / (1 - self.settings.rest))
 
     def _save(self, store: Store, cache: SegmentCache) -> bool:
         """Save unchanged segments to disk and flush the store if needed. Return True if any were saved."""
         disk = shutil.disk_usage(store.path)
-        if disk.free < disk.total // _FREE_SHARE:
+        if disk.free < disk.total // _MIN_FREE_DISK_DIVISOR:
             return False
-        rows, now_s = cache.save(self.settings.standing_s, self.settings.rows_max), time.monotonic()
+        rows, now_s = cache.save(self.settings.save_after_s, self.settings.max_rows), time.monotonic()
         flushed_s, changes = self._flushed
         if rows or (cache.changes != changes and now_s - flushed_s > self.settings.flush_s):
             self._flushed = now_s, cache.changes
             store.flush()
         return rows > 0
 
-    def _read_ahead(self, store: Store, cache: SegmentCache) -> bool:
+    def _prefetch(self, store: Store, cache: SegmentCache) -> bool:
         """Prefetch part of one namespace, and return True if there was anything to read.
 
         Recently queried namespaces are tried first, then the largest ones.
         """
-        self._measure(cache)
-        busy = self._rate > self.settings.busy_changes_s
+        self._update_write_rate(cache)
+        busy = self._rate > self.settings.busy_writes_per_s
         if self._sized_at != cache.changes and not busy:
             self._sized_at = cache.changes
             counts = TaskReader(store).counts_of_namespaces()
             sizes = [(name, sum(states.values())) for name, states in counts.items()]
             self._sizes = dict(sorted(sizes, key=lambda size: -size[1])[:_NAMESPACES_MAX])
-        asked = [space[1:].decode() for space in cache.accesses.spaces()]
-        least = cache.settings.kept_rows_min
-        for name in dict.fromkeys((*asked, *(() if busy else self._sizes))):
-            is_large = self._sizes.get(name, least) >= least
-            if is_large and self._read(store, cache, name, asked=name in asked):
+        is_queried = [space[1:].decode() for space in cache.accesses.spaces()]
+        min_rows = cache.settings.min_cached_rows
+        for name in dict.fromkeys((*is_queried, *(() if busy else self._sizes))):
+            is_large = self._sizes.get(name, min_rows) >= min_rows
+            if is_large and self._read(store, cache, name, is_queried=name in is_queried):
                 return True
         return False
 
-    def _read(self, store: Store, cache: SegmentCache, name: str, *, asked: bool) -> bool:
+    def _read(self, store: Store, cache: SegmentCache, name: str, *, is_queried: bool) -> bool:
         """Prefetch uncached columns of the namespace `name`, and return True if a scan was needed.
 
-        `asked` is True if the namespace was queried recently.
+        `is_queried` is True if the namespace was queried recently.
         """
-        began_s, rows, space = time.monotonic(), self._sizes.get(name, 0), namespace_part(name.encode())
-        settled_s = began_s - self.settings.settled_s
+        started_s, rows, space = time.monotonic(), self._sizes.get(name, 0), namespace_part(name.encode())
+        settled_s = started_s - self.settings.settled_s
         columns = tuple(dict.fromkeys((_STATE, *filter(is_narrow, cache.accesses.columns(space)))))
         unsettled = list(cache.changed_since(space, settled_s))
         last = self._passes.get(name)
         if last is not None and last.columns.issuperset(columns):
-            if asked:
-                changed = cache.changed_since(space, last.began_s - self.settings.settled_s)
+            if is_queried:
+                changed = cache.changed_since(space, last.started_s - self.settings.settled_s)
                 due = any(changed_s < settled_s for changed_s in changed.values())
             else:
-                due = rows >= last.rows * _GROWN or (last.left_out and not unsettled)
+                due = rows >= last.rows * _REREAD_GROWTH_FACTOR or (last.has_skipped_ranges and not unsettled)
             if not due:
                 return False
-        ranges = _settled(name, unsettled)
+        ranges = _find_idle_ranges(name, unsettled)
         if not ranges:
             return False
-        limits, read = _GivingWay(self, cache), 0
+        limits, read = _BackgroundLimits(self, cache), 0
         source = CachedSource(store, limits, cache, self._extractors)
-        with closing(source.read_ahead(ranges, columns)) as found:
-            for some in found:
-                read += some
-                if read >= self.settings.rows_max or limits.patience_s <= 0 or not cache.has_room_ahead:
+        with closing(source.prefetch(ranges, columns)) as found:
+            for batch_rows in found:
+                read += batch_rows
+                if read >= self.settings.max_rows or limits.max_wait_s <= 0 or not cache.can_prefetch:
                     return True
-        self._passes[name] = _Pass(began_s, frozenset(columns), rows, bool(unsettled))
+        self._passes[name] = _Pass(started_s, frozenset(columns), rows, bool(unsettled))
         return True
 
-    def _measure(self, cache: SegmentCache) -> None:
+    def _update_write_rate(self, cache: SegmentCache) -> None:
         """Update the estimated write rate of the store, in tasks per second, at most once per second."""
         now_s = time.monotonic()
         since_s, changes = self._changes
@@ -281,14 +285,14 @@ class SegmentBuilder:
             self._changes = now_s, cache.changes
 
 
-def _settled(namespace: str, unsettled: list[tuple[int, int]]) -> tuple[TimeRange, ...]:
+def _find_idle_ranges(namespace: str, unsettled: list[tuple[int, int]]) -> tuple[TimeRange, ...]:
     """Return the time ranges of `namespace` that are outside the sorted `unsettled` intervals.
 
     Only the latest `_RANGES_MAX` ranges are returned.
     """
     ranges = []
-    at_us = INSTANT_MIN
-    for from_us, to_us in (*unsettled, (INSTANT_MAX, INSTANT_MAX)):
+    at_us = MIN_TIMESTAMP_US
+    for from_us, to_us in (*unsettled, (MAX_TIMESTAMP_US, MAX_TIMESTAMP_US)):
         if at_us < from_us:
             ranges.append(TimeRange(namespace, at_us, from_us))
         at_us = max(at_us, to_us)
@@ -305,13 +309,13 @@ class QueryActivity:
     @contextmanager
     def query(self) -> Iterator[None]:
         """Mark a query as running for the duration of the `with` block."""
-        one = object()
-        self._running.add(one)
+        token = object()
+        self._running.add(token)
         try:
             yield
         finally:
             self._ended_s = time.monotonic()
-            self._running.discard(one)
+            self._running.discard(token)
 
     @property
     def idle_s(self) -> float:

@@ -30,21 +30,21 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from raftcore import Store, require
-from z4sql.sql.planner.requests import INSTANT_MAX, TimeRange, is_member
-from z4sql.sql.scan.counted_rows import Counting, Tally
-from z4sql.sql.scan.first_rows import Extremes
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, TimeRange, is_member
+from z4sql.sql.scan.counted_rows import GroupCounts, Grouping
+from z4sql.sql.scan.first_rows import MinMax
 from z4sql.sql.scan.record_columns import instants, stored_column
-from z4sql.sql.scan.saved_columns import SavedColumns, Stretch
+from z4sql.sql.scan.saved_columns import SavedColumns, SavedSegment
 from z4sql.sql.scan.state_index import Gap, StateIndex
 from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES, namespace_part
 
-_REMEMBERED_MAX: Final = 512
+_MAX_ACCESS_RECORDS: Final = 512
 _COLUMNS_MAX: Final = 8
 OWNING_TYPES: Final = {pa.string_view(): pa.string(), pa.binary_view(): pa.binary()}
 """A mapping from Arrow view types, which point into records, to the types that own their values."""
-_NOTHING: Final = ""
+_KEYS_ONLY: Final = ""
 """The placeholder column name recorded for a query that needs only key columns."""
-_LATELY_S: Final = 900.0
+_RECENT_S: Final = 900.0
 
 
 class AccessStatistics:
@@ -63,33 +63,33 @@ class AccessStatistics:
         now_s = self._clock_s()
         with self._lock:
             known = all((space, name) in self._times_s for name in columns)
-            for name in columns or (_NOTHING,):
+            for name in columns or (_KEYS_ONLY,):
                 self._times_s[space, name] = now_s
                 self._times_s.move_to_end((space, name))
-            while len(self._times_s) > _REMEMBERED_MAX:
+            while len(self._times_s) > _MAX_ACCESS_RECORDS:
                 self._times_s.popitem(last=False)
         return known
 
     def spaces(self) -> list[bytes]:
         """Return the key-encoded namespaces queried in the last 15 minutes, most recent first."""
-        return list(dict.fromkeys(space for space, _ in self._lately()))
+        return list(dict.fromkeys(space for space, _ in self._recent_accesses()))
 
     def columns(self, space: bytes) -> list[str]:
         """Return up to `_COLUMNS_MAX` recently requested columns of a namespace, most recent first."""
-        lately = (name for known, name in self._lately() if known == space and name != _NOTHING)
-        return list(islice(lately, _COLUMNS_MAX))
+        recent = (name for known, name in self._recent_accesses() if known == space and name != _KEYS_ONLY)
+        return list(islice(recent, _COLUMNS_MAX))
 
-    def _lately(self) -> list[tuple[bytes, str]]:
-        since_s = self._clock_s() - _LATELY_S
+    def _recent_accesses(self) -> list[tuple[bytes, str]]:
+        since_s = self._clock_s() - _RECENT_S
         with self._lock:
-            return [key for key, asked_s in reversed(self._times_s.items()) if asked_s >= since_s]
+            return [key for key, requested_s in reversed(self._times_s.items()) if requested_s >= since_s]
 
 
 _SCAN_SHARE: Final = 2
 """One scan may fill about 1/N of the cache, so that it does not evict its own segments."""
 _SPARE_SHARE: Final = 4
 """Columns are cached speculatively only while less than 1/N of the cache is in use."""
-_AHEAD_SHARE: Final = 2
+_PREFETCH_SHARE: Final = 2
 """Rows are prefetched only while less than 1/N of the cache is in use."""
 _SEGMENT_BYTES: Final = 1_000
 """The approximate memory overhead of a segment, in bytes, excluding its rows."""
@@ -97,9 +97,9 @@ _BUCKET_BYTES: Final = 4
 """The number of leading timestamp bytes that identify a bucket, which spans 2**32 us (71 minutes)."""
 _TALLIES_MAX: Final = 4
 """The maximum number of grouped row counts cached per segment. Each is smaller than a column."""
-_CHANGED_MAX: Final = 4_096
+_MAX_CHANGED_BUCKETS: Final = 4_096
 _PAUSE_S: Final = 0.0001
-_LOOKED_AT_MAX: Final = 64
+_MAX_CHECKED_BUCKETS: Final = 64
 """The maximum number of recently written buckets to examine when validating a cached result.
 
 A longer search would cost more than the cached result saves.
@@ -111,20 +111,21 @@ class SegmentSettings:
     """Size limits of the column cache.
 
     Attributes:
-        bytes_max: The memory budget, in bytes, for all segments of one copy of the tasks.
-        rows_max: The maximum number of rows in a segment.
+        max_bytes: The memory budget, in bytes, for all segments of one copy of the tasks.
+        max_rows: The maximum number of rows in a segment.
         small_rows: A segment with fewer rows is merged with adjacent rows, to keep the number of segments
             low.
-        kept_rows_min: A range with fewer rows is not cached, because reading it is as fast as a cache lookup.
-        picked_rows_max: The maximum number of matching rows to fetch individually, or 1/32 of all rows if
+        min_cached_rows: A range with fewer rows is not cached, because reading it is as fast as a cache
+            lookup.
+        max_selected_rows: The maximum number of matching rows to fetch individually, or 1/32 of all rows if
             that is more. With more matches, the range is read sequentially.
     """
 
-    bytes_max: int = 256 << 20
-    rows_max: int = 16_384
+    max_bytes: int = 256 << 20
+    max_rows: int = 16_384
     small_rows: int = 4_096
-    kept_rows_min: int = 1_024
-    picked_rows_max: int = 1_024
+    min_cached_rows: int = 1_024
+    max_selected_rows: int = 1_024
 
 
 @dataclass(slots=True, eq=False)
@@ -137,7 +138,7 @@ class Segment:
         hi: The exclusive upper bound.
         places: The concatenated 16-byte key suffixes of the tasks.
         columns: The columns by name, with rows in key order.
-        held_bytes: The approximate memory usage, in bytes.
+        size_bytes: The approximate memory usage, in bytes.
     """
 
     space: bytes
@@ -145,30 +146,30 @@ class Segment:
     hi: bytes
     places: bytes
     columns: dict[str, pa.Array]
-    held_bytes: int = 0
+    size_bytes: int = 0
     saved: bytes | None = None
     """The store key under which the segment is saved, or None if it is not saved."""
     unsaved_since_s: float | None = field(default_factory=time.monotonic)
     """When the segment was cached, in `time.monotonic` seconds, or None if it needs no saving."""
-    _extremes: dict[str, Extremes] = field(default_factory=dict)
-    _tallies: dict[Counting, Tally | None] = field(default_factory=dict)
+    _min_max: dict[str, MinMax] = field(default_factory=dict)
+    _tallies: dict[Grouping, GroupCounts | None] = field(default_factory=dict)
 
-    def tally(self, counting: Counting) -> Tally | None:
+    def tally(self, grouping: Grouping) -> GroupCounts | None:
         """Return the segment's row counts per group, or None if they cannot be grouped compactly.
 
         The result is cached.
         """
-        if counting not in self._tallies:
+        if grouping not in self._tallies:
             if len(self._tallies) == _TALLIES_MAX:
                 del self._tallies[next(iter(self._tallies))]
-            self._tallies[counting] = counting.of(instants(self.places), self.columns)
-        return self._tallies[counting]
+            self._tallies[grouping] = grouping.of(instants(self.places), self.columns)
+        return self._tallies[grouping]
 
-    def extremes(self, column: str) -> Extremes:
+    def min_max(self, column: str) -> MinMax:
         """Return the minimum and maximum of `column` in this segment. The result is cached."""
-        found = self._extremes.get(column)
+        found = self._min_max.get(column)
         if found is None:
-            found = self._extremes[column] = Extremes.of(self.columns[column])
+            found = self._min_max[column] = MinMax.of(self.columns[column])
         return found
 
     @property
@@ -189,19 +190,19 @@ class Segment:
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
-class Filling:
+class CacheFill:
     """A handle that lets a running scan cache rows of ``[lo, hi)`` and tracks concurrent writes.
 
     Attributes:
         touched: The key suffixes in the range that were written since the scan started.
-        kept_bytes: The number of bytes that the scan has added to the cache through this handle.
+        cached_bytes: The number of bytes that the scan has added to the cache through this handle.
     """
 
     space: bytes
     lo: bytes
     hi: bytes
     touched: list[bytes] = field(default_factory=list)
-    kept_bytes: int = 0
+    cached_bytes: int = 0
     is_outdated: bool = False
     """Whether the cluster clock was adjusted during the scan, which invalidates its timestamps."""
 
@@ -224,12 +225,12 @@ class SegmentCache:
     ) -> None:
         self.settings = settings or SegmentSettings()
         self.accesses = accesses or AccessStatistics()
-        self._bytes_max = self.settings.bytes_max
+        self._max_bytes = self.settings.max_bytes
         self._lock = threading.RLock()
-        self._spaces: dict[bytes, _Space] = {}
+        self._spaces: dict[bytes, _NamespaceSegments] = {}
         self._used: OrderedDict[Segment, None] = OrderedDict()
-        self._fillings: weakref.WeakSet[Filling] = weakref.WeakSet()
-        self.held_bytes = 0
+        self._cache_fills: weakref.WeakSet[CacheFill] = weakref.WeakSet()
+        self.size_bytes = 0
         self.rows_found = 0
         """The total number of rows that scans served or filtered from the cache instead of the store."""
         self.changes = 0
@@ -240,21 +241,21 @@ class SegmentCache:
         self._saved: SavedColumns | None = None
         self._changed: dict[bytes, _Change] = {}
         """The latest write to each bucket, keyed by namespace and bucket, with the most recent last."""
-        self._forgotten = 0
+        self._history_start = 0
         """The value of `changes` up to which writes may be missing from `_changed`."""
 
     def __len__(self) -> int:
         return len(self._used)
 
     @property
-    def has_room(self) -> bool:
+    def has_spare_capacity(self) -> bool:
         """Whether the cache has enough free memory for columns that no query has requested."""
-        return self.held_bytes < self._bytes_max // _SPARE_SHARE
+        return self.size_bytes < self._max_bytes // _SPARE_SHARE
 
     @property
-    def has_room_ahead(self) -> bool:
+    def can_prefetch(self) -> bool:
         """Whether the cache has enough free memory to prefetch rows without evicting anything."""
-        return self.held_bytes < self._bytes_max // _AHEAD_SHARE
+        return self.size_bytes < self._max_bytes // _PREFETCH_SHARE
 
     @property
     def saves(self) -> bool:
@@ -286,30 +287,30 @@ class SegmentCache:
             places: The keys of the tasks, without their first byte.
         """
         with self._lock:
-            if self._spaces or self._fillings:
-                self._touch(places)
+            if self._spaces or self._cache_fills:
+                self._invalidate(places)
             if self._saved is not None:
-                self._saved.delete_forgotten()
+                self._saved.delete_pending()
             self.states.changing(places)
             self.changes += len(places)
             change = _Change(time.monotonic(), self.changes)
-            for bucket in {place[: _BUCKET_BYTES - SUFFIX_BYTES] for place in places}:
+            for bucket in {task_key[: _BUCKET_BYTES - SUFFIX_BYTES] for task_key in places}:
                 self._changed.pop(bucket, None)
                 self._changed[bucket] = change
-            if len(self._changed) > _CHANGED_MAX:
-                former = list(self._changed.items())
-                self._changed = dict(former[_CHANGED_MAX // 2 :])
-                self._forgotten = former[_CHANGED_MAX // 2 - 1][1].number
+            if len(self._changed) > _MAX_CHANGED_BUCKETS:
+                previous = list(self._changed.items())
+                self._changed = dict(previous[_MAX_CHANGED_BUCKETS // 2 :])
+                self._history_start = previous[_MAX_CHANGED_BUCKETS // 2 - 1][1].number
             yield
 
-    def read_states(self, store: Store) -> bool:
+    def load_state_index(self, store: Store) -> bool:
         """Load the next chunk of `store` into the state index. Return False if it was already complete."""
         with self.reading():
-            is_left = self.states.read(store)
-        if is_left:
+            has_more = self.states.read(store)
+        if has_more:
             # The lock is not fair. Without this pause, no entry would be applied until loading finishes.
             time.sleep(_PAUSE_S)
-        return is_left
+        return has_more
 
     def changed(self, records: Mapping[bytes, bytes | None]) -> None:
         """Update the state index with newly written task records (part of `ChangeObserver`).
@@ -326,9 +327,9 @@ class SegmentCache:
         """
         with self._lock:
             self.changes += 1
-            self._forgotten = self.changes
-            for filling in self._fillings:
-                filling.is_outdated = True
+            self._history_start = self.changes
+            for cache_fill in self._cache_fills:
+                cache_fill.is_outdated = True
             self.clear()
 
     def changed_since(self, space: bytes, since_s: float) -> dict[tuple[int, int], float]:
@@ -356,20 +357,20 @@ class SegmentCache:
             ranges: Tuples of a key-encoded namespace and a `deliver_at` range ``[from, to)`` in microseconds.
         """
         with self._lock:
-            if self.retired or since < self._forgotten:
+            if self.retired or since < self._history_start:
                 return False
-            for looked_at, (bucket, change) in enumerate(reversed(self._changed.items())):
+            for checked, (bucket, change) in enumerate(reversed(self._changed.items())):
                 if change.number <= since:
                     return True
-                if looked_at == _LOOKED_AT_MAX:
+                if checked == _MAX_CHECKED_BUCKETS:
                     return False
                 from_us, to_us = _bucket_times(bucket)
                 space = bucket[:-_BUCKET_BYTES]
-                if any(space == one and lo < to_us and from_us < hi for one, lo, hi in ranges):
+                if any(space == entry and lo < to_us and from_us < hi for entry, lo, hi in ranges):
                     return False
             return True
 
-    def keep_gaps(self, found: Mapping[bytes, Gap], since: int, farthest_us: int) -> None:
+    def cache_gaps(self, found: Mapping[bytes, Gap], since: int, farthest_us: int) -> None:
         """Store in the state index the time ranges in which a view query found no waiting tasks.
 
         Args:
@@ -379,8 +380,8 @@ class SegmentCache:
                 starts with twice this radius.
         """
         with self._lock:
-            self.states.due_within_us = min(2 * farthest_us, INSTANT_MAX)
-            if since < self._forgotten:
+            self.states.due_within_us = min(2 * farthest_us, MAX_TIMESTAMP_US)
+            if since < self._history_start:
                 return
             recent = takewhile(lambda change: change[1].number > since, reversed(self._changed.items()))
             changed = {bucket[:-_BUCKET_BYTES] for bucket, _ in recent}
@@ -399,50 +400,53 @@ class SegmentCache:
             self._used.move_to_end(segment)
         return segments
 
-    def fill(self, space: bytes, lo: bytes, hi: bytes) -> Filling:
-        """Start tracking writes to ``[lo, hi)``, and return the handle that `keep` requires.
+    def fill(self, space: bytes, lo: bytes, hi: bytes) -> CacheFill:
+        """Start tracking writes to ``[lo, hi)``, and return the handle that `put_rows` requires.
 
         Call this inside `reading`. The cache references the handle weakly, so the caller must hold it for the
         duration of the scan.
         """
-        filling = Filling(space, lo, hi)
-        self._fillings.add(filling)
-        return filling
+        cache_fill = CacheFill(space, lo, hi)
+        self._cache_fills.add(cache_fill)
+        return cache_fill
 
-    def keep(
-        self, filling: Filling, lo: bytes, hi: bytes, places: bytes, columns: Mapping[str, pa.Array]
+    def put_rows(
+        self, cache_fill: CacheFill, lo: bytes, hi: bytes, places: bytes, columns: Mapping[str, pa.Array]
     ) -> None:
         """Add the rows that a scan read from ``[lo, hi)`` to the cache.
 
         Nothing is cached if the range changed during the scan or the scan has used up its share of the cache.
 
         Args:
-            filling: The handle from `fill`, whose range must include ``[lo, hi)``.
+            cache_fill: The handle from `fill`, whose range must include ``[lo, hi)``.
             places: The concatenated 16-byte key suffixes of the rows.
             columns: The decoded columns, by name.
         """
-        require(filling.lo <= lo < hi <= filling.hi, "what is kept was watched while it was read")
-        columns = {name: _own(column) for name, column in columns.items()}
+        require(cache_fill.lo <= lo < hi <= cache_fill.hi, "what is kept was watched while it was read")
+        columns = {name: _detach_values(column) for name, column in columns.items()}
         with self._lock:
-            outdated = self.retired or filling.is_outdated
-            if outdated or any(lo <= place < hi for place in filling.touched):
+            outdated = self.retired or cache_fill.is_outdated
+            if outdated or any(lo <= task_key < hi for task_key in cache_fill.touched):
                 return
-            if filling.kept_bytes > self._bytes_max // _SCAN_SHARE:
+            if cache_fill.cached_bytes > self._max_bytes // _SCAN_SHARE:
                 return
-            space = self._spaces.get(filling.space) or _Space()
+            space = self._spaces.get(cache_fill.space) or _NamespaceSegments()
             for segment in space.overlapping(lo, hi):
                 if (segment.lo, segment.hi) == (lo, hi):
                     require(segment.places == places, "a segment that was not changed holds what is stored")
                     columns = segment.columns | columns
                 self._drop(segment)
-            for near in space.beside(lo, hi):
-                if self._joins(near, len(places) // SUFFIX_BYTES) and near.columns.keys() == columns.keys():
-                    lo, hi, places, columns = _joined(near, lo, hi, places, columns)
-                    self._drop(near)
-            segment = Segment(filling.space, lo, hi, places, dict(columns))
+            for neighbor in space.find_adjacent(lo, hi):
+                if (
+                    self._can_merge(neighbor, len(places) // SUFFIX_BYTES)
+                    and neighbor.columns.keys() == columns.keys()
+                ):
+                    lo, hi, places, columns = _merge(neighbor, lo, hi, places, columns)
+                    self._drop(neighbor)
+            segment = Segment(cache_fill.space, lo, hi, places, dict(columns))
             self._add(segment)
-            filling.kept_bytes += segment.held_bytes
-            self._make_room()
+            cache_fill.cached_bytes += segment.size_bytes
+            self._evict()
 
     def restore(self, store: Store) -> None:
         """Load the segments that an earlier process saved in `store`, and enable `save` to that store.
@@ -452,17 +456,19 @@ class SegmentCache:
         """
         with self._lock:
             self._saved = SavedColumns(store)
-            for key, stretch in self._saved.read():
-                space = self._spaces.get(stretch.space)
-                is_alone = space is None or not space.overlapping(stretch.lo, stretch.hi)
-                require(is_alone, "a row is deleted with the next one that is saved of its tasks")
-                self._add(Segment(*stretch[:4], dict(stretch.columns), saved=key, unsaved_since_s=None))
-            self._make_room()
+            for key, saved_segment in self._saved.read():
+                space = self._spaces.get(saved_segment.space)
+                is_disjoint = space is None or not space.overlapping(saved_segment.lo, saved_segment.hi)
+                require(is_disjoint, "a row is deleted with the next one that is saved of its tasks")
+                self._add(
+                    Segment(*saved_segment[:4], dict(saved_segment.columns), saved=key, unsaved_since_s=None)
+                )
+            self._evict()
 
-    def save(self, standing_s: float, rows_max: int) -> int:
-        """Save the segments that have been unchanged for `standing_s` seconds to the store.
+    def save(self, save_after_s: float, max_rows: int) -> int:
+        """Save the segments that have been unchanged for `save_after_s` seconds to the store.
 
-        Small segments and wide columns are skipped. Saving stops once `rows_max` rows have been written.
+        Small segments and wide columns are skipped. Saving stops once `max_rows` rows have been written.
 
         Returns:
             The number of rows saved.
@@ -473,13 +479,15 @@ class SegmentCache:
         saved, rows = self._saved, 0
         if saved is None:
             return 0
-        kept_before_s = time.monotonic() - standing_s
+        cached_before_s = time.monotonic() - save_after_s
         for segment in self.segments:
-            if segment.unsaved_since_s is None or segment.unsaved_since_s > kept_before_s:
+            if segment.unsaved_since_s is None or segment.unsaved_since_s > cached_before_s:
                 continue
-            if segment.rows >= self.settings.kept_rows_min:
+            if segment.rows >= self.settings.min_cached_rows:
                 columns = {name: column for name, column in segment.columns.items() if is_narrow(name)}
-                data = saved.encoded(Stretch(segment.space, segment.lo, segment.hi, segment.places, columns))
+                data = saved.serialize(
+                    SavedSegment(segment.space, segment.lo, segment.hi, segment.places, columns)
+                )
                 with self._lock:
                     if self._saved is not saved or segment not in self._used:
                         # The segment was evicted or invalidated while it was being encoded.
@@ -487,33 +495,33 @@ class SegmentCache:
                     segment.saved = saved.put(data)
                 rows += segment.rows
             segment.unsaved_since_s = None
-            if rows >= rows_max:
+            if rows >= max_rows:
                 break
         return rows
 
-    def columns_beside(self, filling: Filling, lo: bytes, hi: bytes, rows: int) -> list[str] | None:
+    def find_merge_columns(self, cache_fill: CacheFill, lo: bytes, hi: bytes, rows: int) -> list[str] | None:
         """Return the columns that `rows` new rows in ``[lo, hi)`` need to merge with an adjacent segment.
 
         Return None if there is no adjacent segment to merge with.
         """
         with self._lock:
-            space = self._spaces.get(filling.space)
-            near = space.beside(lo, hi) if space is not None else ()
-            return next((list(one.columns) for one in near if self._joins(one, rows)), None)
+            space = self._spaces.get(cache_fill.space)
+            neighbor = space.find_adjacent(lo, hi) if space is not None else ()
+            return next((list(entry.columns) for entry in neighbor if self._can_merge(entry, rows)), None)
 
-    def _joins(self, segment: Segment, rows: int) -> bool:
+    def _can_merge(self, segment: Segment, rows: int) -> bool:
         """Return True if `segment` should be merged with an adjacent range of `rows` rows."""
         small = min(segment.rows, rows) < self.settings.small_rows
-        return small and segment.rows + rows <= self.settings.rows_max
+        return small and segment.rows + rows <= self.settings.max_rows
 
     def clear(self) -> None:
         """Evict all segments, and mark their saved copies for deletion."""
         with self._lock:
             for segment in self._used:
-                self._forget_row(segment)
+                self._delete_saved_segment(segment)
             self._spaces.clear()
             self._used.clear()
-            self.held_bytes = 0
+            self.size_bytes = 0
 
     def retire(self) -> None:
         """Empty and permanently disable the cache because its store is being replaced.
@@ -525,43 +533,43 @@ class SegmentCache:
             self._saved = None
             self.clear()
 
-    def _touch(self, places: Collection[bytes]) -> None:
-        fillings = list(self._fillings)
-        for place in places:
-            name, suffix = place[:-SUFFIX_BYTES], place[-SUFFIX_BYTES:]
+    def _invalidate(self, places: Collection[bytes]) -> None:
+        cache_fills = list(self._cache_fills)
+        for task_key in places:
+            name, suffix = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:]
             space = self._spaces.get(name)
             if space is not None:
-                segment = space.holding(suffix)
+                segment = space.find_containing(suffix)
                 if segment is not None:
                     self._drop(segment)
-            for filling in fillings:
-                if filling.space == name and filling.lo <= suffix < filling.hi:
-                    filling.touched.append(suffix)
+            for cache_fill in cache_fills:
+                if cache_fill.space == name and cache_fill.lo <= suffix < cache_fill.hi:
+                    cache_fill.touched.append(suffix)
 
     def _add(self, segment: Segment) -> None:
         columns = segment.columns.values()
-        segment.held_bytes = _SEGMENT_BYTES + len(segment.places) + sum(map(_held_bytes, columns))
+        segment.size_bytes = _SEGMENT_BYTES + len(segment.places) + sum(map(_size_bytes, columns))
         # The namespace's entry may be missing, because it is removed with its last segment.
-        self._spaces.setdefault(segment.space, _Space()).add(segment)
+        self._spaces.setdefault(segment.space, _NamespaceSegments()).add(segment)
         self._used[segment] = None
-        self.held_bytes += segment.held_bytes
+        self.size_bytes += segment.size_bytes
 
-    def _make_room(self) -> None:
-        while self.held_bytes > self._bytes_max:
+    def _evict(self) -> None:
+        while self.size_bytes > self._max_bytes:
             self._drop(next(iter(self._used)))
 
-    def _forget_row(self, segment: Segment) -> None:
+    def _delete_saved_segment(self, segment: Segment) -> None:
         if segment.saved is not None and self._saved is not None:
             self._saved.forget(segment.saved)
 
     def _drop(self, segment: Segment) -> None:
-        self._forget_row(segment)
+        self._delete_saved_segment(segment)
         space = self._spaces[segment.space]
         space.remove(segment)
         if not space.segments:
             del self._spaces[segment.space]
         del self._used[segment]
-        self.held_bytes -= segment.held_bytes
+        self.size_bytes -= segment.size_bytes
 
 
 @dataclass(slots=True, frozen=True)
@@ -575,7 +583,7 @@ class CopyView:
     segments: SegmentCache
 
 
-class _Space:
+class _NamespaceSegments:
     """The disjoint segments of one namespace in key order, with their upper bounds in `ends`."""
 
     __slots__ = ("ends", "segments")
@@ -584,7 +592,7 @@ class _Space:
         self.segments: list[Segment] = []
         self.ends: list[bytes] = []
 
-    def holding(self, suffix: bytes) -> Segment | None:
+    def find_containing(self, suffix: bytes) -> Segment | None:
         """Return the segment whose range contains the key suffix `suffix`, or None."""
         at = bisect_right(self.ends, suffix)
         if at < len(self.segments) and self.segments[at].lo <= suffix:
@@ -598,10 +606,10 @@ class _Space:
             last += 1
         return self.segments[first:last]
 
-    def beside(self, lo: bytes, hi: bytes) -> list[Segment]:
+    def find_adjacent(self, lo: bytes, hi: bytes) -> list[Segment]:
         """Return the segments adjacent to ``[lo, hi)``, which end at `lo` or start at `hi`."""
         at = bisect_left(self.ends, lo)
-        return [one for one in self.segments[at : at + 2] if one.hi == lo or one.lo == hi]
+        return [entry for entry in self.segments[at : at + 2] if entry.hi == lo or entry.lo == hi]
 
     def add(self, segment: Segment) -> None:
         at = bisect_left(self.ends, segment.hi)
@@ -621,28 +629,28 @@ def _bucket_times(bucket: bytes) -> tuple[int, int]:
     return (number << shift) - BIAS, (number + 1 << shift) - BIAS
 
 
-def _own(column: pa.Array) -> pa.Array:
+def _detach_values(column: pa.Array) -> pa.Array:
     """Return `column` with its values copied if necessary, so that it does not pin whole records."""
-    whole = OWNING_TYPES.get(column.type)
-    return column if whole is None else column.cast(whole).cast(column.type)
+    owning_type = OWNING_TYPES.get(column.type)
+    return column if owning_type is None else column.cast(owning_type).cast(column.type)
 
 
-def _joined(
-    near: Segment, lo: bytes, hi: bytes, places: bytes, columns: Mapping[str, pa.Array]
+def _merge(
+    neighbor: Segment, lo: bytes, hi: bytes, places: bytes, columns: Mapping[str, pa.Array]
 ) -> tuple[bytes, bytes, bytes, dict[str, pa.Array]]:
-    """Merge the rows of ``[lo, hi)`` with the adjacent segment `near`.
+    """Merge the rows of ``[lo, hi)`` with the adjacent segment `neighbor`.
 
     Return the bounds, key suffixes and columns of the merged segment.
     """
-    is_first = near.hi == lo
-    pairs = {name: (near.columns[name], column) for name, column in columns.items()}
+    is_first = neighbor.hi == lo
+    pairs = {name: (neighbor.columns[name], column) for name, column in columns.items()}
     joined = {name: pa.concat_arrays(pair if is_first else pair[::-1]) for name, pair in pairs.items()}
     if is_first:
-        return near.lo, hi, near.places + places, joined
-    return lo, near.hi, places + near.places, joined
+        return neighbor.lo, hi, neighbor.places + places, joined
+    return lo, neighbor.hi, places + neighbor.places, joined
 
 
-def _held_bytes(column: pa.Array) -> int:
+def _size_bytes(column: pa.Array) -> int:
     return int(column.get_total_buffer_size())
 
 
@@ -663,7 +671,9 @@ class Dependencies:
     @property
     def unchanged(self) -> bool:
         """Whether it is certain that no task in `ranges` has changed since the result was computed."""
-        spaces = [(namespace_part(one.namespace.encode()), one.from_us, one.to_us) for one in self.ranges]
+        spaces = [
+            (namespace_part(entry.namespace.encode()), entry.from_us, entry.to_us) for entry in self.ranges
+        ]
         return self.segments.unchanged(spaces, self.changes)
 
 

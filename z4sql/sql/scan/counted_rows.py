@@ -17,19 +17,19 @@ from numpy.typing import NDArray
 
 from z4sql.sql.planner.requests import UNITS_US
 
-Tally = dict[tuple[object, ...], int]
+GroupCounts = dict[tuple[object, ...], int]
 """The number of rows per group.
 
 A key holds the start of the time interval, if rows are grouped by time, followed by the column values.
 """
 
-KINDS_MAX: Final = 512
+MAX_GROUPS: Final = 512
 """The maximum number of groups per segment. With more, counting is no faster than returning rows."""
 _CODES_MAX: Final = 1 << 16
 
 
 @dataclass(slots=True, frozen=True)
-class Counting:
+class Grouping:
     """The grouping by which a scan counts rows.
 
     Attributes:
@@ -41,7 +41,7 @@ class Counting:
     columns: tuple[str, ...]
     unit: str = ""
 
-    def of(self, deliver_at_us: NDArray[np.int64], columns: Mapping[str, pa.Array]) -> Tally | None:
+    def of(self, deliver_at_us: NDArray[np.int64], columns: Mapping[str, pa.Array]) -> GroupCounts | None:
         """Return the number of rows per group, or None if the rows cannot be grouped compactly.
 
         Args:
@@ -58,7 +58,7 @@ class Counting:
                 (deliver_at_us // unit_us - first, range(first * unit_us, (last + 1) * unit_us, unit_us))
             )
         for name in self.columns:
-            part = _coded(columns[name])
+            part = _dictionary_encode(columns[name])
             if part is None:
                 return None
             parts.append(part)
@@ -69,7 +69,7 @@ _Part = tuple[NDArray[np.int64], Sequence[object]]
 """A dictionary-encoded column: an integer code for each row, and the value of each code."""
 
 
-def _coded(column: pa.Array) -> _Part | None:
+def _dictionary_encode(column: pa.Array) -> _Part | None:
     """Return `column` in dictionary-encoded form, or None if it may have too many distinct values."""
     if isinstance(column, pa.DictionaryArray):
         values = [*column.dictionary.to_pylist(), None]
@@ -79,12 +79,12 @@ def _coded(column: pa.Array) -> _Part | None:
         return None
     numbers = column.to_numpy()
     least, greatest = int(numbers.min()), int(numbers.max())
-    if greatest - least >= KINDS_MAX:
+    if greatest - least >= MAX_GROUPS:
         return None
     return numbers.astype(np.int64) - least, range(least, greatest + 1)
 
 
-def _counted(parts: Sequence[_Part], rows: int) -> Tally | None:
+def _counted(parts: Sequence[_Part], rows: int) -> GroupCounts | None:
     combined, codes_max = np.zeros(rows, np.int64), 1
     for codes, values in parts:
         codes_max *= len(values)
@@ -93,7 +93,7 @@ def _counted(parts: Sequence[_Part], rows: int) -> Tally | None:
         combined = combined * len(values) + codes
     counts = np.bincount(combined, minlength=1)
     found = np.flatnonzero(counts)
-    if len(found) > KINDS_MAX:
+    if len(found) > MAX_GROUPS:
         return None
     # Order the groups by first occurrence, because GROUP BY shows the first of the values that compare equal.
     first = np.empty(len(counts), np.int64)
@@ -107,7 +107,7 @@ def _counted(parts: Sequence[_Part], rows: int) -> Tally | None:
     return dict(zip(kinds, counts[found].tolist(), strict=True))
 
 
-def add(total: Tally, more: Tally) -> None:
+def add(total: GroupCounts, more: GroupCounts) -> None:
     """Add the row counts in `more` to `total`, in place."""
     for kind, rows in more.items():
         total[kind] = total.get(kind, 0) + rows

@@ -1,8 +1,8 @@
 """Finds the top N rows for ``ORDER BY column LIMIT n`` in cached columns.
 
-`FirstRows.look` collects the top values from the segments, and avoids scanning a segment if its minimum or
-maximum rules it out. `FirstRows.pick` then selects the rows with these values. The sort receives only these
-rows, or a few more, and the other columns are read only for them.
+`TopNSelector.search` collects the top values from the segments, and avoids scanning a segment if its minimum
+or maximum rules it out. `TopNSelector.select` then selects the rows with these values. The sort receives only
+these rows, or a few more, and the other columns are read only for them.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from z4sql.sql.planner.requests import OrderedBy
+from z4sql.sql.planner.requests import TopN
 from z4sql.sql.scan.record_columns import trimmed
 
 _NO_ROWS: Final = np.empty(0, np.int64)
 
 
 @dataclass(slots=True, frozen=True)
-class Extremes:
+class MinMax:
     """The minimum and maximum of a column, with related statistics.
 
     Attributes:
@@ -44,7 +44,7 @@ class Extremes:
     padded: bool
 
     @classmethod
-    def of(cls, column: pa.Array) -> Extremes:
+    def of(cls, column: pa.Array) -> MinMax:
         values, padded = column, False
         if isinstance(column, pa.DictionaryArray):
             padded = bool(pc.any(pc.ends_with(column.dictionary, " ")).as_py())
@@ -53,7 +53,7 @@ class Extremes:
         found = pc.min_max(values).as_py()
         least, greatest = found["min"], found["max"]
         least_rows, greatest_rows = (
-            0 if one is None else len(_having(column, one)) for one in (least, greatest)
+            0 if one is None else len(_rows_equal_to(column, one)) for one in (least, greatest)
         )
         return cls(least, greatest, least_rows, greatest_rows, column.null_count, padded)
 
@@ -62,92 +62,92 @@ class Extremes:
 class Part:
     """A slice of one cached column, with the minimum and maximum of the full column.
 
-    `whole` is True if the slice is the full column, so that `extremes` is exact for it.
+    `whole` is True if the slice is the full column, so that `min_max` is exact for it.
     """
 
     column: pa.Array
-    extremes: Extremes
+    min_max: MinMax
     whole: bool
 
 
-class FirstRows:
+class TopNSelector:
     """A selector for the top N rows by one column.
 
     NULL sorts before all other values. See "Working with NULL Values" in the MySQL manual.
     """
 
-    def __init__(self, order: OrderedBy) -> None:
+    def __init__(self, order: TopN) -> None:
         self._order = order
         self._best: list[Any] = []
         """The top non-NULL values in sort order, at most as many as the requested number of rows."""
         self._ties = self._nulls = 0
         """The numbers of rows still to be picked that equal the last top value, and that are NULL."""
 
-    def look(self, parts: Sequence[Part]) -> None:
-        """Find the top N values across `parts`. Then call `pick` for each part, in the same order."""
+    def search(self, parts: Sequence[Part]) -> None:
+        """Find the top N values across `parts`. Then call `select` for each part, in the same order."""
         count, descending = self._order.count, self._order.descending
-        extremes = [
-            [part.extremes.greatest] * part.extremes.greatest_rows
+        min_max = [
+            [part.min_max.greatest] * part.min_max.greatest_rows
             if descending
-            else [part.extremes.least] * part.extremes.least_rows
+            else [part.min_max.least] * part.min_max.least_rows
             for part in parts
             if part.whole
         ]
         # These values are known to occur, so a part whose best value is not ahead of them needs no scan.
-        known = sorted(chain.from_iterable(extremes), reverse=descending)[:count]
+        known = sorted(chain.from_iterable(min_max), reverse=descending)[:count]
         found = []
         for part in parts:
-            nearest = self._nearest(part.extremes)
+            nearest = self._nearest(part.min_max)
             if nearest is None:
                 continue
             if part.whole and len(known) == count and not self._comes_before(nearest, known[-1]):
-                rows = part.extremes.greatest_rows if descending else part.extremes.least_rows
+                rows = part.min_max.greatest_rows if descending else part.min_max.least_rows
                 found += [nearest] * min(rows, count)
             else:
-                column = _unpadded(part.column, part.extremes)
+                column = _trim_padding(part.column, part.min_max)
                 found += _first_values(column, count, descending=descending)
         self._best = sorted(found, reverse=descending)[:count]
-        nulls = sum(part.column.null_count for part in parts if part.extremes.nulls)
+        nulls = sum(part.column.null_count for part in parts if part.min_max.nulls)
         self._nulls = min(nulls, count - (len(self._best) if descending else 0))
         if not descending:
             del self._best[count - self._nulls :]
         self._ties = self._best.count(self._best[-1]) if self._best else 0
 
-    def pick(self, part: Part) -> NDArray[np.int64]:
+    def select(self, part: Part) -> NDArray[np.int64]:
         """Return the indexes of the rows in `part` that are among the top N, in ascending order."""
         found = []
-        if self._nulls and part.extremes.nulls:
+        if self._nulls and part.min_max.nulls:
             found.append(_rows(part.column.is_null())[: self._nulls])
             self._nulls -= len(found[0])
-        nearest = self._nearest(part.extremes)
+        nearest = self._nearest(part.min_max)
         if self._best and nearest is not None:
             last = self._best[-1]
             before = self._comes_before(nearest, last)
-            column = _unpadded(part.column, part.extremes) if before or nearest == last else part.column
+            column = _trim_padding(part.column, part.min_max) if before or nearest == last else part.column
             if before:
-                found.append(_before(column, last, descending=self._order.descending))
+                found.append(_rows_before(column, last, descending=self._order.descending))
             if self._ties and (before or nearest == last):
-                found.append(_having(column, last)[: self._ties])
+                found.append(_rows_equal_to(column, last)[: self._ties])
                 self._ties -= len(found[-1])
         return np.sort(np.concatenate(found)) if found else _NO_ROWS
 
-    def pick_alone(self, column: pa.Array) -> NDArray[np.int64]:
-        """Return the indexes of the top N rows within `column` alone, independently of `look`."""
-        part = Part(column, Extremes.of(column), whole=True)
-        alone = FirstRows(self._order)
-        alone.look([part])
-        return alone.pick(part)
+    def select_from_column(self, column: pa.Array) -> NDArray[np.int64]:
+        """Return the indexes of the top N rows within `column` alone, independently of `search`."""
+        part = Part(column, MinMax.of(column), whole=True)
+        alone = TopNSelector(self._order)
+        alone.search([part])
+        return alone.select(part)
 
-    def _nearest(self, extremes: Extremes) -> Any:
-        return extremes.greatest if self._order.descending else extremes.least
+    def _nearest(self, min_max: MinMax) -> Any:
+        return min_max.greatest if self._order.descending else min_max.least
 
     def _comes_before(self, one: Any, other: Any) -> bool:
         return bool(one > other if self._order.descending else one < other)
 
 
-def _unpadded(column: pa.Array, extremes: Extremes) -> pa.Array:
+def _trim_padding(column: pa.Array, min_max: MinMax) -> pa.Array:
     """Return `column` without trailing spaces, so that a bytewise comparison gives the SQL order."""
-    return trimmed(column) if extremes.padded else column
+    return trimmed(column) if min_max.padded else column
 
 
 def _rows(mask: pa.Array) -> NDArray[np.int64]:
@@ -179,7 +179,7 @@ def _first(values: pa.Array, count: int, *, descending: bool) -> pa.Array:
     return pc.select_k_unstable(values, min(count, len(values)), [("", order)])
 
 
-def _before(column: pa.Array, last: Any, *, descending: bool) -> NDArray[np.int64]:
+def _rows_before(column: pa.Array, last: Any, *, descending: bool) -> NDArray[np.int64]:
     """Return the indexes of the rows that sort strictly before the value `last`."""
     compare = pc.greater if descending else pc.less
     if not isinstance(column, pa.DictionaryArray):
@@ -188,7 +188,7 @@ def _before(column: pa.Array, last: Any, *, descending: bool) -> NDArray[np.int6
     return np.flatnonzero(np.isin(column.indices.fill_null(-1).to_numpy(), codes))
 
 
-def _having(column: pa.Array, value: Any) -> NDArray[np.int64]:
+def _rows_equal_to(column: pa.Array, value: Any) -> NDArray[np.int64]:
     """Return the indexes of the rows that equal `value`."""
     if not isinstance(column, pa.DictionaryArray):
         return _rows(pc.equal(column, value).fill_null(False))

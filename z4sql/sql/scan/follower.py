@@ -48,14 +48,14 @@ from z4sql.tasks.errors import TaskError
 from z4sql.tasks.machine import TaskMachine
 from z4sql.versions import RELEASE
 
-_PAUSE_FIRST_S: Final = 0.05
-_PAUSE_MAX_S: Final = 1.0
+_INITIAL_BACKOFF_S: Final = 0.05
+_MAX_BACKOFF_S: Final = 1.0
 _STALLED_PAUSE_S: Final = 0.02
 _SLICE_BYTES: Final = 64 << 10
 _NEVER: Final = 1 << 64
 _CATCH_UP_S: Final = 2.0
 """The time, in seconds, that a reused copy may take to catch up. After that, a checkpoint is faster."""
-_UNTOLD_S: Final = 5 * CONTACT_INTERVAL_S
+_CONTACT_REPORT_TIMEOUT_S: Final = 5 * CONTACT_INTERVAL_S
 """The time, in seconds, without a contact report after which the peer is assumed to be cut off."""
 
 _log = structlog.get_logger()
@@ -80,9 +80,9 @@ class _Generation:
     Clients of the previous SQL process may already have seen the state at this index.
     """
     ready_by_s: float = 0.0
-    is_named: bool = False
+    is_handover_written: bool = False
     """Whether the copy has been recorded in the handover file for the next SQL process."""
-    stays: bool = False
+    keep_files: bool = False
     """Whether to leave the copy's files on disk for the next SQL process."""
 
     @property
@@ -92,23 +92,28 @@ class _Generation:
 
 
 @dataclass(slots=True, frozen=True)
-class _Silence:
+class _ContactReport:
     """The peer's latest report of how long it has been out of contact with the cluster.
 
     Attributes:
-        told_s: The reported time without contact, in seconds.
-        told_at_s: When the report arrived, in `time.monotonic` seconds, or None if there has been no report.
+        no_contact_s: The reported time without contact, in seconds.
+        received_at_s: When the report arrived, in `time.monotonic` seconds, or None if there has been no
+            report.
     """
 
-    told_s: float = 0.0
-    told_at_s: float | None = None
+    no_contact_s: float = 0.0
+    received_at_s: float | None = None
 
-    def lasts_s(self, now_s: float) -> float:
+    def duration_s(self, now_s: float) -> float:
         """Return how long the peer may have been out of contact at the time `now_s`, in seconds."""
-        if self.told_at_s is None:
+        if self.received_at_s is None:
             return 0.0
-        passed_s = now_s - self.told_at_s
-        return self.told_s + passed_s if self.told_s or passed_s > _UNTOLD_S else 0.0
+        elapsed_s = now_s - self.received_at_s
+        return (
+            self.no_contact_s + elapsed_s
+            if self.no_contact_s or elapsed_s > _CONTACT_REPORT_TIMEOUT_S
+            else 0.0
+        )
 
 
 class FollowerCopy:
@@ -117,33 +122,33 @@ class FollowerCopy:
     It runs on a single event loop, but `acquire` may be called from any thread.
     """
 
-    def __init__(self, socket_path: Path, note: Path | None = None) -> None:
+    def __init__(self, socket_path: Path, handover_file: Path | None = None) -> None:
         """Create a follower. It has no copy until `run` is called.
 
         Args:
             socket_path: The Unix socket of the peer's change feed.
-            note: The handover file, which lets the next SQL process reuse the copy. If it is None, the copy
-                is deleted when `run` exits.
+            handover_file: The handover file, which lets the next SQL process reuse the copy. If it is None,
+                the copy is deleted when `run` exits.
         """
         self._socket_path = socket_path
-        self._note = note
+        self._handover_file = handover_file
         self._name = secrets.token_hex(8)
         self._generation: _Generation | None = None
-        self._held: set[_Generation] = set()
-        self._lock = threading.Lock()  # Guards `_generation`, `_held` and the reader counts.
+        self._open_generations: set[_Generation] = set()
+        self._lock = threading.Lock()  # Guards `_generation`, `_open_generations` and the reader counts.
         self._disposals: set[asyncio.Future[None]] = set()
         self._writer: asyncio.StreamWriter | None = None
-        self._asked: dict[int, asyncio.Future[bytes]] = {}
+        self._pending_requests: dict[int, asyncio.Future[bytes]] = {}
         """Pending requests to the peer, by request number. A disconnect resolves them with empty bytes."""
         self._accesses = AccessStatistics()
         self._behind_since_s: float | None = None
-        self._silence = _Silence()
+        self._contact_report = _ContactReport()
         self._numbers = count(1)
-        self._moved = asyncio.Event()
+        self._progress = asyncio.Event()
         self._connected = asyncio.Event()
         self._peer_applied = 0
-        self._pause_s = _PAUSE_FIRST_S
-        self._absence = ""
+        self._pause_s = _INITIAL_BACKOFF_S
+        self._unavailable_reason = ""
         """The peer's reason for having no state to follow, or an empty string if it has state."""
 
     @property
@@ -167,7 +172,7 @@ class FollowerCopy:
         """
         since_s, now_s = self._behind_since_s, time.monotonic()
         behind_s = 0.0 if since_s is None else now_s - since_s
-        return max(0, round(max(behind_s, self._silence.lasts_s(now_s)) * 1000))
+        return max(0, round(max(behind_s, self._contact_report.duration_s(now_s)) * 1000))
 
     @property
     def connected(self) -> bool:
@@ -184,7 +189,7 @@ class FollowerCopy:
         with self._lock:
             generation = self._generation
             if generation is None or not generation.is_ready:
-                raise CopyUnavailable(self._absence or "the copy of the store is not ready yet")
+                raise CopyUnavailable(self._unavailable_reason or "the copy of the store is not ready yet")
             generation.readers += 1
         try:
             yield CopyView(generation.machine.store, generation.segments)
@@ -202,7 +207,7 @@ class FollowerCopy:
         """Apply the peer's change feed until canceled, reconnecting with backoff after errors."""
         scrub: asyncio.Task[None] | None = None
         try:
-            await self._take_over()
+            await self._adopt_previous_copy()
             if self._generation is not None:
                 scrub = asyncio.create_task(self._scrub(self._generation))
             while True:
@@ -210,19 +215,21 @@ class FollowerCopy:
                     await self._follow()
                 except (EOFError, OSError, FeedBroken, RaftError, TaskError) as error:
                     # Log repeated failures at debug level. If the outage lasts, the peer reports the cause.
-                    tell = _log.info if self._pause_s == _PAUSE_FIRST_S else _log.debug
-                    tell("copy_disconnected", reason=f"{type(error).__name__}: {error}")
-                self._disconnected()
+                    log = _log.info if self._pause_s == _INITIAL_BACKOFF_S else _log.debug
+                    log("copy_disconnected", reason=f"{type(error).__name__}: {error}")
+                self._on_disconnect()
                 await asyncio.sleep(self._pause_s)
-                self._pause_s = min(self._pause_s * 2, _PAUSE_MAX_S)
+                self._pause_s = min(self._pause_s * 2, _MAX_BACKOFF_S)
         finally:
-            self._disconnected()
+            self._on_disconnect()
             if scrub is not None:
                 scrub.cancel()
                 await asyncio.wait([scrub])
-            self._withdraw_damaged()
+            self._fail_if_corrupt()
             if self._generation is not None:
-                self._generation.stays = self._generation.is_named and not self._generation.failed
+                self._generation.keep_files = (
+                    self._generation.is_handover_written and not self._generation.failed
+                )
             unused = self._replace(None)
             if unused is not None:
                 self._dispose(unused)
@@ -231,8 +238,8 @@ class FollowerCopy:
     async def wait_ready(self) -> None:
         """Wait until a copy exists and is ready for queries."""
         while self._generation is None or not self._generation.is_ready:
-            self._moved.clear()
-            await self._moved.wait()
+            self._progress.clear()
+            await self._progress.wait()
 
     async def wait_for(self, index: int, timeout_s: float) -> None:
         """Wait until the log entry `index` has been applied to the copy.
@@ -243,8 +250,8 @@ class FollowerCopy:
         try:
             async with asyncio.timeout(timeout_s):
                 while self.applied_index < index:
-                    self._moved.clear()
-                    await self._moved.wait()
+                    self._progress.clear()
+                    await self._progress.wait()
         except TimeoutError:
             raise CopyUnavailable(
                 f"the copy stands at {self.applied_index} and did not reach {index} in {timeout_s} s"
@@ -259,10 +266,10 @@ class FollowerCopy:
             CopyUnavailable: If the peer is unreachable or no leader confirms the index in time.
         """
         try:
-            told = await self._answered(FrameType.READ, b"", timeout_s)
+            response = await self._request(FrameType.READ, b"", timeout_s)
         except TimeoutError:
             raise CopyUnavailable(f"no leader confirmed the linearizable read in {timeout_s} s") from None
-        index = int.from_bytes(told, "little")
+        index = int.from_bytes(response, "little")
         if index == 0:
             raise CopyUnavailable("no leader confirmed the linearizable read")
         return index
@@ -277,17 +284,17 @@ class FollowerCopy:
             CopyUnavailable: If the peer or the leader is unreachable, or no valid response arrives in time.
         """
         try:
-            told = await self._answered(FrameType.ASK, table.encode(), timeout_s)
-            if not told:
+            response = await self._request(FrameType.ASK, table.encode(), timeout_s)
+            if not response:
                 raise CopyUnavailable(
                     f"the rows of '{table}' are the leader's to tell, and it is out of reach"
                 )
-            rows: list[dict[str, object]] = json.loads(told)
+            rows: list[dict[str, object]] = json.loads(response)
         except (TimeoutError, ValueError):
             raise CopyUnavailable(f"the peer did not tell the rows of '{table}' in {timeout_s} s") from None
         return rows
 
-    async def _answered(self, kind: FrameType, body: bytes, timeout_s: float) -> bytes:
+    async def _request(self, kind: FrameType, body: bytes, timeout_s: float) -> bytes:
         """Send a request to the peer and return the response, which is empty after a disconnect.
 
         Raises:
@@ -296,12 +303,12 @@ class FollowerCopy:
         """
         writer = await self._connection(timeout_s)
         number = next(self._numbers)
-        self._asked[number] = asyncio.get_running_loop().create_future()
+        self._pending_requests[number] = asyncio.get_running_loop().create_future()
         writer.write(frame(kind, READ.pack(number), body))
         try:
-            return await asyncio.wait_for(self._asked[number], timeout_s)
+            return await asyncio.wait_for(self._pending_requests[number], timeout_s)
         finally:
-            self._asked.pop(number, None)
+            self._pending_requests.pop(number, None)
 
     async def _connection(self, timeout_s: float) -> asyncio.StreamWriter:
         """Return the connection to the peer, waiting up to `timeout_s` seconds for it to be established.
@@ -314,7 +321,9 @@ class FollowerCopy:
                     self._connected.clear()
                     await self._connected.wait()
         except TimeoutError:
-            reason = self._absence or f"the copy was not connected to its peer within {timeout_s} s"
+            reason = (
+                self._unavailable_reason or f"the copy was not connected to its peer within {timeout_s} s"
+            )
             raise CopyUnavailable(reason) from None
         return writer
 
@@ -323,16 +332,16 @@ class FollowerCopy:
             reader, writer = await asyncio.open_unix_connection(name)
         try:
             writer.write(frame(FrameType.HELLO, self._hello().encode()))
-            while (answer := await read_frame(reader))[0] is FrameType.ABSENT:
-                self._absence = answer[1].decode()
+            while (reply := await read_frame(reader))[0] is FrameType.ABSENT:
+                self._unavailable_reason = reply[1].decode()
                 # The peer has no state, so its copy is outdated.
                 self._dispose_later(self._replace(None))
-            kind, body = answer
-            self._absence = ""
+            kind, body = reply
+            self._unavailable_reason = ""
             if kind is FrameType.CHECKPOINT:
-                self._start_anew(body)
+                self._on_checkpoint(body)
             elif kind is FrameType.TAIL:
-                self._go_on(body)
+                self._on_tail(body)
             else:
                 raise FeedBroken(f"unexpected {kind.name}")
             self._writer = writer
@@ -344,15 +353,15 @@ class FollowerCopy:
                 if kind is FrameType.ENTRIES:
                     await self._apply(body)
                 elif kind is FrameType.CONTACT:
-                    (silence_ms,) = decode_numbers(CONTACT, body)
-                    self._silence = _Silence(silence_ms / 1000, time.monotonic())
-                    if self._withdraw_damaged():
+                    (no_contact_ms,) = decode_numbers(CONTACT, body)
+                    self._contact_report = _ContactReport(no_contact_ms / 1000, time.monotonic())
+                    if self._fail_if_corrupt():
                         raise FeedBroken("the copy is damaged")
                 elif kind in (FrameType.READ_INDEX, FrameType.ROWS):
                     (number,) = decode_numbers(READ, body[: READ.size])
-                    asked = self._asked.get(number)
-                    if asked is not None and not asked.done():
-                        asked.set_result(body[READ.size :])
+                    future = self._pending_requests.get(number)
+                    if future is not None and not future.done():
+                        future.set_result(body[READ.size :])
                 else:
                     raise FeedBroken(f"unexpected {kind.name}")
         finally:
@@ -361,7 +370,7 @@ class FollowerCopy:
     def _hello(self) -> Hello:
         generation = self._generation
         with self._lock:
-            holds = [str(one.path) for one in self._held]
+            holds = [str(held.path) for held in self._open_generations]
         if generation is None or generation.failed:
             return Hello(self._name, os.getpid(), holds)
         machine = generation.machine
@@ -375,18 +384,18 @@ class FollowerCopy:
             machine.applied_term,
         )
 
-    def _start_anew(self, body: bytes) -> None:
-        answer = decode_object(body)
+    def _on_checkpoint(self, body: bytes) -> None:
+        reply = decode_object(body)
         try:
-            path, cluster, replica = Path(answer["path"]), str(answer["cluster"]), int(answer["replica"])
+            path, cluster, replica = Path(reply["path"]), str(reply["cluster"]), int(reply["replica"])
         except (KeyError, TypeError, ValueError) as error:
             raise FeedBroken(f"checkpoint that cannot be read: {error}") from None
-        generation = self._opened(path, cluster, replica)
+        generation = self._open_generation(path, cluster, replica)
         self._dispose_later(self._replace(generation))
-        self._name_ready(generation)
+        self._write_handover_file(generation)
         _log.info("copy_started", index=generation.machine.applied_index)
 
-    def _opened(self, path: Path, cluster: str, replica: int) -> _Generation:
+    def _open_generation(self, path: Path, cluster: str, replica: int) -> _Generation:
         """Open the copy at `path`, and restore its saved column cache if handover is enabled.
 
         Raises:
@@ -396,7 +405,7 @@ class FollowerCopy:
         segments = SegmentCache(accesses=self._accesses)
         machine = TaskMachine(path, with_due_index=False, observer=segments)
         machine.open()
-        if self._note is not None:
+        if self._handover_file is not None:
             try:
                 segments.restore(machine.store)
             except BaseException:
@@ -404,33 +413,33 @@ class FollowerCopy:
                 raise
         return _Generation(machine, segments, path, cluster, replica)
 
-    async def _take_over(self) -> None:
+    async def _adopt_previous_copy(self) -> None:
         """Reuse the copy that a previous SQL process left behind, if there is one.
 
         Queries cannot read it until the peer confirms that the change feed can continue from it.
         """
-        if self._note is None or not self._note.exists():
+        if self._handover_file is None or not self._handover_file.exists():
             return
         try:
-            generation = await asyncio.to_thread(self._left, self._note)
+            generation = await asyncio.to_thread(self._open_previous_copy, self._handover_file)
         except (OSError, FeedBroken, LookupError, TypeError, ValueError, RaftError, TaskError) as error:
             _log.info("former_copy_not_used", reason=f"{type(error).__name__}: {error}")
             return
         generation.ready_from = _NEVER
         self._replace(generation)
 
-    def _left(self, note: Path) -> _Generation:
-        """Open the copy that the handover file `note` describes, and delete that file."""
-        told = decode_object(note.read_bytes())
+    def _open_previous_copy(self, handover_file: Path) -> _Generation:
+        """Open the copy that the handover file `handover_file` describes, and delete that file."""
+        response = decode_object(handover_file.read_bytes())
         # Delete the file first, so that if the copy crashes this process, the next one starts with a new
         # copy.
-        note.unlink()
-        path = Path(told["path"])
-        if told["release"] != RELEASE or not path.is_dir():
+        handover_file.unlink()
+        path = Path(response["path"])
+        if response["release"] != RELEASE or not path.is_dir():
             raise FeedBroken(f"{path} is gone, or another release's")
-        return self._opened(path, str(told["cluster"]), int(told["replica"]))
+        return self._open_generation(path, str(response["cluster"]), int(response["replica"]))
 
-    def _go_on(self, body: bytes) -> None:
+    def _on_tail(self, body: bytes) -> None:
         """Handle a TAIL frame, which confirms that the peer will resume the feed from the current copy."""
         generation = self._generation
         if generation is None:
@@ -443,37 +452,37 @@ class FollowerCopy:
             generation.ready_from = self._peer_applied
             generation.ready_by_s = time.monotonic() + _CATCH_UP_S
             _log.info("copy_taken_over", index=generation.machine.applied_index, peer=self._peer_applied)
-            self._moved.set()
-        self._name_ready(generation)
+            self._progress.set()
+        self._write_handover_file(generation)
 
-    def _name_ready(self, generation: _Generation) -> None:
+    def _write_handover_file(self, generation: _Generation) -> None:
         """Record the copy in the handover file for the next SQL process, if it is ready and undamaged."""
-        is_good = generation.is_ready and generation.machine.store.damage is None
-        if self._note is None or generation.is_named or not is_good:
+        is_usable = generation.is_ready and generation.machine.store.damage is None
+        if self._handover_file is None or generation.is_handover_written or not is_usable:
             return
-        about = {
+        handover = {
             "path": str(generation.path),
             "cluster": generation.cluster,
             "replica": generation.replica,
             "release": RELEASE,
         }
-        written = self._note.with_suffix(".new")
+        temporary = self._handover_file.with_suffix(".new")
         try:
-            written.write_text(json.dumps(about))
-            written.replace(self._note)
+            temporary.write_text(json.dumps(handover))
+            temporary.replace(self._handover_file)
         except OSError as error:
             _log.warning("copy_not_named", reason=str(error))
-        generation.is_named = True
+        generation.is_handover_written = True
 
-    def _withdraw_damaged(self) -> bool:
+    def _fail_if_corrupt(self) -> bool:
         """Mark the copy as failed if a read has found corruption, and return True in that case."""
         generation = self._generation
         if generation is None or (damage := generation.machine.store.damage) is None:
             return False
-        if generation.is_named:
-            assert self._note is not None
-            self._note.unlink(missing_ok=True)
-        generation.is_named, generation.failed = False, True
+        if generation.is_handover_written:
+            assert self._handover_file is not None
+            self._handover_file.unlink(missing_ok=True)
+        generation.is_handover_written, generation.failed = False, True
         _log.warning("copy_damaged", path=str(generation.path), error=str(damage))
         return True
 
@@ -505,15 +514,15 @@ class FollowerCopy:
     def _replace(self, generation: _Generation | None) -> _Generation | None:
         """Install `generation` as the current copy. Return the previous one if it has no readers left."""
         with self._lock:
-            former, self._generation = self._generation, generation
+            previous, self._generation = self._generation, generation
             if generation is not None:
-                self._held.add(generation)
-            if former is not None:
-                former.replaced = True
-                former.segments.retire()
-            unused = former if former is not None and former.readers == 0 else None
+                self._open_generations.add(generation)
+            if previous is not None:
+                previous.replaced = True
+                previous.segments.retire()
+            unused = previous if previous is not None and previous.readers == 0 else None
         self._peer_applied = self.applied_index
-        self._moved.set()
+        self._progress.set()
         return unused
 
     def _dispose(self, generation: _Generation) -> None:
@@ -525,10 +534,10 @@ class FollowerCopy:
             generation.machine.close()
         except StorageError as error:
             _log.warning("copy_not_closed", path=str(generation.path), reason=str(error))
-        if not generation.stays:
+        if not generation.keep_files:
             shutil.rmtree(generation.path, ignore_errors=True)
         with self._lock:
-            self._held.discard(generation)
+            self._open_generations.discard(generation)
 
     async def _apply(self, body: bytes) -> None:
         """Apply the log entries of an ENTRIES frame in small batches, to avoid blocking the event loop."""
@@ -543,7 +552,7 @@ class FollowerCopy:
         try:
             for entries in _slices(memoryview(body)[APPLIED.size :]):
                 await _apply_slice(generation.machine, entries)
-                self._moved.set()
+                self._progress.set()
                 await asyncio.sleep(0)
         except (StorageError, TaskError):
             generation.failed = True
@@ -551,18 +560,18 @@ class FollowerCopy:
         if not generation.is_ready and time.monotonic() > generation.ready_by_s:
             generation.failed = True
             raise FeedBroken("the former copy is too far behind")
-        self._name_ready(generation)
-        self._pause_s = _PAUSE_FIRST_S
+        self._write_handover_file(generation)
+        self._pause_s = _INITIAL_BACKOFF_S
         if self.lag == 0:
             self._behind_since_s = None
 
-    def _disconnected(self) -> None:
+    def _on_disconnect(self) -> None:
         self._writer = None
         if self._behind_since_s is None:
             self._behind_since_s = time.monotonic()
-        for asked in self._asked.values():
-            if not asked.done():
-                asked.set_result(b"")
+        for future in self._pending_requests.values():
+            if not future.done():
+                future.set_result(b"")
 
 
 async def _apply_slice(machine: TaskMachine, entries: list[Entry]) -> None:
@@ -586,8 +595,8 @@ def _slices(body: memoryview) -> Iterator[list[Entry]]:
     """
     at = 0
     while at < len(body):
-        begin, entries = at, []
-        while at < len(body) and at - begin < _SLICE_BYTES:
+        start, entries = at, []
+        while at < len(body) and at - start < _SLICE_BYTES:
             found, at = decode_entries(body, at, 1)
             entries += found
         yield entries

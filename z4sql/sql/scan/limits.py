@@ -16,7 +16,7 @@ class QueryLimits:
 
     def __init__(self, limits: ResourceLimits | None = None) -> None:
         limits = limits or ResourceLimits()
-        self._rows_max = limits.scanned_rows_max
+        self._max_rows = limits.scanned_rows_max
         self._deadline_s = (
             time.monotonic() + limits.execution_time_ms / 1000 if limits.execution_time_ms else 0
         )
@@ -60,10 +60,10 @@ class QueryLimits:
         if self._deadline_s and time.monotonic() > self._deadline_s:
             self.stop(TimedOut())
             raise TimedOut
-        if self._rows_max and self.scanned_rows > self._rows_max:
-            problem = LimitExceeded(
-                f"The SELECT examined more than {self._rows_max} rows; narrow the range of deliver_at, "
+        if self._max_rows and self.scanned_rows > self._max_rows:
+            error = LimitExceeded(
+                f"The SELECT examined more than {self._max_rows} rows; narrow the range of deliver_at, "
                 "or raise the limit (z4_scanned_rows_max)"
             )
-            self.stop(problem)
-            raise problem
+            self.stop(error)
+            raise error

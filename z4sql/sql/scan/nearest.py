@@ -20,24 +20,24 @@ import pyarrow as pa
 from raftcore import Item, StoreCursor
 from z4sql.sql.catalog.z4_tables import VIEW_ROWS_MAX, View
 from z4sql.sql.context import StatementContext
-from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest
 from z4sql.sql.scan.column_cache import CopyView
 from z4sql.sql.scan.limits import QueryLimits
-from z4sql.sql.scan.state_index import NEVER, Gap, distances_of, headers_of
+from z4sql.sql.scan.state_index import NEVER, Gap, compute_distances, decode_headers
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.keys import SUFFIX_BYTES, TASK, namespace_part, time_bytes, unpack_place
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import HEADER_BYTES, STATE_AT, State, read_header
 
-_PARTS_MAX: Final = 32
+_MAX_INDEX_CHUNKS: Final = 32
 """The maximum number of chunks that a query loads into an incomplete state index.
 
 If the index is still incomplete after that, the query also searches the store around the current time.
 """
-_OTHERS_MAX: Final = 100_000
+_MAX_SKIPPED_TASKS: Final = 100_000
 """The total number of non-matching tasks that a store search may skip, shared by all namespaces."""
-_OTHERS_MIN: Final = 32
+_MIN_SKIPPED_TASKS: Final = 32
 """The number of non-matching tasks that a search may always skip, per namespace and direction."""
 
 
@@ -62,7 +62,7 @@ class NearestSource:
         self._view = view
         self._store = copy.store
         self._limits = limits
-        self._is_of_all = names is None
+        self._covers_all_namespaces = names is None
         self._tasks = TaskSource(copy.store, limits)
         self._segments = copy.segments
         self._now_us = context.now_us
@@ -86,57 +86,65 @@ class NearestSource:
         Raises:
             SqlError: If a query limit is reached or the store cannot be read.
         """
-        return self._tasks.told(self._rows(request))
+        return self._tasks.with_translated_errors(self._rows(request))
 
     def _rows(self, request: ScanRequest) -> Generator[pa.RecordBatch, None, None]:
-        yield from self._tasks.batches_of(request, self._nearest() if self._spaces else [])
+        yield from self._tasks.to_batches(request, self._nearest() if self._spaces else [])
 
     def _nearest(self) -> list[Item]:
         """Return the keys and records of the view's tasks, closest to now first."""
         parts = 0
-        while parts < _PARTS_MAX and self._segments.read_states(self._store):
+        while parts < _MAX_INDEX_CHUNKS and self._segments.load_state_index(self._store):
             self._limits.check(0)
             parts += 1
         with self._segments.reading():
             clock, states = read_clock(self._store), self._segments.states
-            places, done = states.nearest(self._view, self._now_us, clock, self._spaces)
-            known = self._records(iter(places)) | self._records(done)
-            few = len(known) < min(VIEW_ROWS_MAX, sum(self._spaces.values()))
-            is_partly_known = states.is_cut or State.DONE in self._view.states
-            lies_in_store = (
-                self._view.time == "next_attempt_at" or parts == _PARTS_MAX or (few and is_partly_known)
+            suffixes, done = states.nearest(self._view, self._now_us, clock, self._spaces)
+            known = self._records(iter(suffixes)) | self._records(done)
+            is_short = len(known) < min(VIEW_ROWS_MAX, sum(self._spaces.values()))
+            is_partly_known = states.is_truncated or State.DONE in self._view.states
+            needs_store_search = (
+                self._view.time == "next_attempt_at"
+                or parts == _MAX_INDEX_CHUNKS
+                or (is_short and is_partly_known)
             )
-            cursor = self._store.cursor() if lies_in_store else None
-            waits = self._view.time == "next_attempt_at"
-            gaps = dict(states.gaps) if waits and parts < _PARTS_MAX and not states.is_cut else {}
+            cursor = self._store.cursor() if needs_store_search else None
+            is_waiting_view = self._view.time == "next_attempt_at"
+            gaps = (
+                dict(states.gaps)
+                if is_waiting_view and parts < _MAX_INDEX_CHUNKS and not states.is_truncated
+                else {}
+            )
             changes, within_us = self._segments.changes, states.due_within_us
         found, distances = self._sorted(known, clock)
         if cursor is None:
             return found
         # Try the radius from the previous query first. Without it, the first namespaces would yield many
         # tasks that do not end up in the result.
-        for reach_us in (within_us, INSTANT_MAX) if waits else (INSTANT_MAX,):
-            around = Around(
+        for reach_us in (within_us, MAX_TIMESTAMP_US) if is_waiting_view else (MAX_TIMESTAMP_US,):
+            searcher = NearestSearch(
                 self._view, self._now_us, clock.reach_us, known, distances, gaps=gaps, within_us=reach_us
             )
-            others = _OTHERS_MAX
+            skipped = _MAX_SKIPPED_TASKS
             for number, (space, count) in enumerate(self._spaces.items()):
                 self._limits.check(0)
-                share = max(_OTHERS_MIN, others // (len(self._spaces) - number))
-                others -= around.look(cursor, space, count, share)
-            if around.farthest_us <= reach_us:
+                share = max(_MIN_SKIPPED_TASKS, skipped // (len(self._spaces) - number))
+                skipped -= searcher.search(cursor, space, count, share)
+            if searcher.farthest_us <= reach_us:
                 break
-        if waits and self._is_of_all:
-            self._segments.keep_gaps(around.gaps, changes, around.farthest_us)
-        return self._sorted(known | around.found, clock)[0]
+        if is_waiting_view and self._covers_all_namespaces:
+            self._segments.cache_gaps(searcher.gaps, changes, searcher.farthest_us)
+        return self._sorted(known | searcher.found, clock)[0]
 
-    def _records(self, places: Iterator[bytes]) -> dict[bytes, bytes]:
-        """Fetch the records for `places`, and return by key those that are still in the view's states.
+    def _records(self, suffixes: Iterator[bytes]) -> dict[bytes, bytes]:
+        """Fetch the records for `suffixes`, and return by key those that are still in the view's states.
 
         Fetching stops once at least `VIEW_ROWS_MAX` records have been found.
         """
         found: dict[bytes, bytes] = {}
-        while len(found) < VIEW_ROWS_MAX and (keys := [TASK + one for one in islice(places, VIEW_ROWS_MAX)]):
+        while len(found) < VIEW_ROWS_MAX and (
+            keys := [TASK + one for one in islice(suffixes, VIEW_ROWS_MAX)]
+        ):
             records = zip(keys, self._store.get_many(keys), strict=True)
             found |= {
                 key: record for key, record in records if record and record[STATE_AT] in self._view.states
@@ -145,15 +153,15 @@ class NearestSource:
 
     def _sorted(self, items: Mapping[bytes, bytes], clock: ClockSteps) -> tuple[list[Item], list[int]]:
         """Return up to `VIEW_ROWS_MAX` items closest to now, and their distances in microseconds."""
-        headers = headers_of([record[:HEADER_BYTES] for record in items.values()])
-        distances = distances_of(self._view, headers, self._now_us, clock)
+        headers = decode_headers([record[:HEADER_BYTES] for record in items.values()])
+        distances = compute_distances(self._view, headers, self._now_us, clock)
         order = np.argsort(distances, kind="stable")[:VIEW_ROWS_MAX]
         order = order[distances[order] < NEVER]
-        every = list(items.items())
-        return [every[row] for row in order.tolist()], distances[order].tolist()
+        all_items = list(items.items())
+        return [all_items[row] for row in order.tolist()], distances[order].tolist()
 
 
-class Around:
+class NearestSearch:
     """A search of the store for a view's tasks, forward and backward from now in `deliver_at` order.
 
     Args:
@@ -188,13 +196,13 @@ class Around:
         """The searched time range of each namespace in which no matching task was found."""
         self.found: dict[bytes, bytes] = {}
 
-    def look(self, cursor: StoreCursor, space: bytes, count: int, others_max: int) -> int:
+    def search(self, cursor: StoreCursor, space: bytes, count: int, max_skipped: int) -> int:
         """Search one namespace, and add its matching tasks to `found`.
 
         Args:
             space: The namespace, as it is encoded in keys.
             count: The number of tasks that the namespace has in the view's states.
-            others_max: The maximum number of non-matching tasks to skip in each direction.
+            max_skipped: The maximum number of non-matching tasks to skip in each direction.
 
         Returns:
             The number of non-matching tasks that were skipped.
@@ -204,17 +212,19 @@ class Around:
             return 0
         now = TASK + space + time_bytes(self._now_us)
         first = cursor.seek(now)
-        coming, others, to_us = self._walk(first, cursor.next, TASK + space, count, others_max)
-        if coming == count:
-            return others
-        is_beside = first is not None and not coming + others
-        last = cursor.previous() if is_beside else cursor.seek_before(now)
-        gone, passed, from_us = self._walk(last, cursor.previous, TASK + space, count - coming, others_max)
-        if not coming + gone:
+        found_after, skipped, to_us = self._walk(first, cursor.next, TASK + space, count, max_skipped)
+        if found_after == count:
+            return skipped
+        is_adjacent = first is not None and not found_after + skipped
+        last = cursor.previous() if is_adjacent else cursor.seek_before(now)
+        found_before, skipped_before, from_us = self._walk(
+            last, cursor.previous, TASK + space, count - found_after, max_skipped
+        )
+        if not found_after + found_before:
             self.gaps[space] = Gap(
-                INSTANT_MIN if from_us is None else from_us, INSTANT_MAX if to_us is None else to_us
+                MIN_TIMESTAMP_US if from_us is None else from_us, MAX_TIMESTAMP_US if to_us is None else to_us
             )
-        return others + passed
+        return skipped + skipped_before
 
     @property
     def is_full(self) -> bool:
@@ -223,12 +233,14 @@ class Around:
 
     @property
     def farthest_us(self) -> int:
-        """The distance from now of the farthest result in microseconds, or `INSTANT_MAX` until `is_full`."""
-        return -self._nearest[0] if self.is_full else INSTANT_MAX
+        """The distance from now of the farthest result in microseconds, or `MAX_TIMESTAMP_US` until
+        `is_full`.
+        """
+        return -self._nearest[0] if self.is_full else MAX_TIMESTAMP_US
 
-    def _is_beyond(self, away_us: int) -> bool:
-        """Return True if a task whose `deliver_at` is `away_us` from now is too far to be in the result."""
-        return away_us - self._reach_us > self._within_us
+    def _is_beyond(self, offset_us: int) -> bool:
+        """Return True if a task whose `deliver_at` is `offset_us` from now is too far to be in the result."""
+        return offset_us - self._reach_us > self._within_us
 
     def _distance_us(self, record: bytes, deliver_at_us: int) -> int:
         """Return the approximate distance, in microseconds, from now to the task's time in this view.
@@ -243,23 +255,23 @@ class Around:
         return abs(deliver_at_us - self._now_us)
 
     def _walk(
-        self, item: Item | None, step: Callable[[], Item | None], prefix: bytes, count: int, others_max: int
+        self, item: Item | None, step: Callable[[], Item | None], prefix: bytes, count: int, max_skipped: int
     ) -> tuple[int, int, int | None]:
         """Step through the tasks in one direction from `item` until no closer task can follow.
 
-        The walk also stops after `count` matching tasks or `others_max` non-matching tasks.
+        The walk also stops after `count` matching tasks or `max_skipped` non-matching tasks.
 
         Returns:
             The number of matching tasks, the number of skipped tasks, and the `deliver_at` of the first task
             that was not examined. The last value is None if the walk reached the end of the namespace.
         """
-        found = others = 0
+        found = skipped = 0
         while item is not None and item[0].startswith(prefix):
             key, record = item
             time_us = unpack_place(key[-SUFFIX_BYTES:])[0]
-            away_us = abs(time_us - self._now_us)
-            if found == count or others == others_max or self._is_beyond(away_us):
-                return found, others, time_us
+            offset_us = abs(time_us - self._now_us)
+            if found == count or skipped == max_skipped or self._is_beyond(offset_us):
+                return found, skipped, time_us
             if record[STATE_AT] in self._view.states and (
                 not self._view.failed or read_header(record).attempts
             ):
@@ -270,6 +282,6 @@ class Around:
                     (heappushpop if self.is_full else heappush)(self._nearest, -distance_us)
                     self._within_us = min(self._within_us, self.farthest_us)
             else:
-                others += 1
+                skipped += 1
             item = step()
-        return found, others, None
+        return found, skipped, None

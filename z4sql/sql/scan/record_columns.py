@@ -49,8 +49,8 @@ from z4sql.tasks.record import (
 
 _HEADER: Final = np.dtype(Header)
 _FIELDS: Final = {name: (field[0], field[1]) for name, field in (_HEADER.fields or {}).items()}
-_FEW: Final = 64
-_INSTANT: Final = pa.timestamp("us")
+_MIN_VECTORIZED_KEYS: Final = 64
+_TIMESTAMP: Final = pa.timestamp("us")
 STATES: Final = pa.array(STATE_NAMES, pa.string())
 _VIEW_INLINE_BYTES: Final = 12
 _PADDING: Final = bytes(16)
@@ -61,20 +61,20 @@ KEY_COLUMNS: Final = frozenset({"namespace", "deliver_at"})
 TYPES: Final[dict[str, pa.DataType]] = {
     "namespace": pa.string(),
     "id": pa.string(),
-    "deliver_at": _INSTANT,
-    "created_at": _INSTANT,
+    "deliver_at": _TIMESTAMP,
+    "created_at": _TIMESTAMP,
     "metadata": pa.string_view(),
     "payload": pa.binary_view(),
     "state": pa.string(),
     "attempts": pa.uint64(),
-    "next_attempt_at": _INSTANT,
+    "next_attempt_at": _TIMESTAMP,
     "lease_owner": pa.string_view(),
-    "lease_until": _INSTANT,
+    "lease_until": _TIMESTAMP,
     "last_error": pa.string_view(),
-    "last_attempt_at": _INSTANT,
-    "finished_at": _INSTANT,
+    "last_attempt_at": _TIMESTAMP,
+    "finished_at": _TIMESTAMP,
     "request_id": pa.string_view(),
-    "expire_at": _INSTANT,
+    "expire_at": _TIMESTAMP,
     "lease_token": pa.uint64(),
     "events": pa.binary_view(),
     "lateness_ms": pa.int64(),
@@ -110,9 +110,9 @@ def extra_value(name: str, extras: Mapping[int, bytes]) -> object:
     return extras.get(_EXTRAS[name])
 
 
-def joined_places(keys: Sequence[bytes]) -> bytes:
+def join_key_suffixes(keys: Sequence[bytes]) -> bytes:
     """Return the last 16 bytes (`deliver_at` and sequence number) of each key, concatenated."""
-    joined = b"".join(keys) if len(keys) >= _FEW else b""
+    joined = b"".join(keys) if len(keys) >= _MIN_VECTORIZED_KEYS else b""
     if not joined or len(joined) != len(keys) * len(keys[0]):
         return b"".join([key[-SUFFIX_BYTES:] for key in keys])
     return np.frombuffer(joined, np.uint8).reshape(len(keys), -1)[:, -SUFFIX_BYTES:].tobytes()
@@ -154,8 +154,8 @@ class _Headers:
             kind, offset = _FIELDS[name]
             places = len(self._data) - kind.itemsize + 1
             # This view has a number at every byte offset. Indexing it produces an aligned copy.
-            anywhere = np.ndarray((places,), kind, buffer=self._data, strides=(1,))
-            found = self._found[name] = anywhere[self._starts + offset]
+            unaligned = np.ndarray((places,), kind, buffer=self._data, strides=(1,))
+            found = self._found[name] = unaligned[self._starts + offset]
         return found
 
 
@@ -192,7 +192,7 @@ class Rows:
         )
 
     @property
-    def payloads_apart(self) -> NDArray[np.int64]:
+    def external_payload_rows(self) -> NDArray[np.int64]:
         """The indexes of the rows whose payload is stored under a separate key."""
         return np.flatnonzero(self._header["flags"] & FLAG_PAYLOAD_APART)
 
@@ -205,7 +205,7 @@ class Rows:
 
         Args:
             payloads: For the ``payload`` column, the separately stored payloads in the order of
-                `payloads_apart`.
+                `external_payload_rows`.
         """
         match name:
             case "namespace":
@@ -215,7 +215,7 @@ class Rows:
             case "id":
                 return self._ids()
             case "deliver_at":
-                return pa.array(self._deliver_at).view(_INSTANT)
+                return pa.array(self._deliver_at).view(_TIMESTAMP)
             case "state":
                 return STATES.take(pa.array(self._header["state"]))
             case "attempts":
@@ -224,9 +224,9 @@ class Rows:
                 tokens = np.ascontiguousarray(self._header["lease_token"])
                 return pa.array(tokens, mask=self._header["state"] != State.LEASED)
             case "lateness_ms":
-                began = self._instants("last_attempt_at")
-                late = np.maximum(began - self._deliver_at, 0) // 1000
-                return pa.array(late, mask=began == NONE)
+                started = self._timestamps("last_attempt_at")
+                late = np.maximum(started - self._deliver_at, 0) // 1000
+                return pa.array(late, mask=started == NONE)
             case "events":
                 lengths = self._header["events_length"].astype(np.int64)
                 return self._views(pa.binary_view(), self._events_at(), lengths, self._data, None)
@@ -237,50 +237,50 @@ class Rows:
             case _ if name in _EXTRAS:
                 return self._extra(name)
             case _:
-                instants = self._instants(name)
-                return pa.array(instants, mask=instants == NONE).view(_INSTANT)
+                instants = self._timestamps(name)
+                return pa.array(instants, mask=instants == NONE).view(_TIMESTAMP)
 
-    def _instants(self, name: str) -> NDArray[np.int64]:
+    def _timestamps(self, name: str) -> NDArray[np.int64]:
         """Return the timestamp column `name` as wall-clock time, in microseconds."""
         instants: NDArray[np.int64] = np.ascontiguousarray(self._header[f"{name}_us"])
         if not self._clock or name == "expire_at":
             return instants
-        shown = self._clock.all_shown(instants)
+        wall_us = self._clock.all_shown(instants)
         if name == "next_attempt_at":
-            return np.where(self._header["flags"] & FLAG_BY_CLOCK, instants, shown)
-        return shown
+            return np.where(self._header["flags"] & FLAG_BY_CLOCK, instants, wall_us)
+        return wall_us
 
     @property
     def states(self) -> pa.DictionaryArray:
         """The task states as a dictionary-encoded array of state names."""
         return pa.DictionaryArray.from_arrays(pa.array(self._header["state"].astype(np.int8)), STATES)
 
-    def payload_place(self, row: int) -> bytes:
+    def payload_suffix(self, row: int) -> bytes:
         """Return the 16-byte key suffix of a row's separately stored payload, which follows from its ID."""
-        return struct.pack(">QQ", int(self._made_for[row]) + BIAS, int(self._sequence[row]))
+        return struct.pack(">QQ", int(self._original_deliver_at[row]) + BIAS, int(self._sequence[row]))
 
     @cached_property
-    def _made_for(self) -> NDArray[np.int64]:
+    def _original_deliver_at(self) -> NDArray[np.int64]:
         """The original `deliver_at` of each task, in microseconds, as it is encoded in the task's ID."""
-        made_for = self._deliver_at
+        original_us = self._deliver_at
         moved = np.flatnonzero(self._header["flags"] & FLAG_MOVED)
         if len(moved):
             # A rescheduled task keeps its original ID, so its record stores the original `deliver_at`.
-            made_for = made_for.copy()
-            at = self._offset_behind("request_id")
+            original_us = original_us.copy()
+            at = self._offset_after("request_id")
             for row in moved.tolist():
                 start = int(at[row])
-                made_for[row] = int.from_bytes(self._data[start : start + 8], "little", signed=True)
-        return made_for
+                original_us[row] = int.from_bytes(self._data[start : start + 8], "little", signed=True)
+        return original_us
 
     def _ids(self) -> pa.Array:
-        text = format_ids(self._made_for, self._sequence)
+        text = format_ids(self._original_deliver_at, self._sequence)
         offsets = np.arange(0, (self.count + 1) * ID_CHARACTERS, ID_CHARACTERS, dtype=np.int32)
         return pa.StringArray.from_buffers(
             self.count, pa.py_buffer(offsets), pa.py_buffer(np.ascontiguousarray(text))
         )
 
-    def _offset_behind(self, name: str) -> NDArray[np.int64]:
+    def _offset_after(self, name: str) -> NDArray[np.int64]:
         """Return the buffer offset just after the variable-length field `name`, for each record."""
         at = self._starts + HEADER_BYTES
         for part in ("metadata", "lease_owner", "last_error", "request_id"):
@@ -291,15 +291,15 @@ class Rows:
 
     def _extras_at(self) -> NDArray[np.int64]:
         origin: NDArray[np.int64] = 8 * ((self._header["flags"] & FLAG_MOVED) != 0).astype(np.int64)
-        return self._offset_behind("request_id") + origin
+        return self._offset_after("request_id") + origin
 
     def _extra(self, name: str) -> pa.Array:
         """Return the optional column `name`, decoding only the records that have optional fields."""
-        some = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
-        none = 0 if name == "priority" else None
-        values: list[object] = [none] * self.count
+        extra_rows = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
+        default = 0 if name == "priority" else None
+        values: list[object] = [default] * self.count
         data, at = self._data, self._extras_at()
-        for row in some.tolist():
+        for row in extra_rows.tolist():
             start = int(at[row])
             end = start + EXTRAS_LENGTH_BYTES + extras_length(data, start)
             values[row] = extra_value(name, decode_extras(data[start:end]))
@@ -307,16 +307,16 @@ class Rows:
 
     def _events_at(self) -> NDArray[np.int64]:
         at = self._extras_at()
-        some = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
-        if len(some):
+        extra_rows = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
+        if len(extra_rows):
             data = self._data
-            lengths = np.ndarray((len(data) - 1,), "<u2", buffer=data, strides=(1,))[at[some]]
-            at[some] += EXTRAS_LENGTH_BYTES + lengths.astype(np.int64)
+            lengths = np.ndarray((len(data) - 1,), "<u2", buffer=data, strides=(1,))[at[extra_rows]]
+            at[extra_rows] += EXTRAS_LENGTH_BYTES + lengths.astype(np.int64)
         return at
 
     def _text(self, name: str) -> pa.Array:
         lengths = self._header[f"{name}_length"].astype(np.int64)
-        starts = self._offset_behind(name) - lengths
+        starts = self._offset_after(name) - lengths
         # Metadata is never NULL. For the other fields, an empty string means NULL.
         present = None if name == "metadata" else lengths > 0
         return self._views(pa.string_view(), starts, lengths, self._data, present)
@@ -326,10 +326,10 @@ class Rows:
         starts = self._events_at() + self._header["events_length"]
         data = self._data
         if payloads:
-            apart = self.payloads_apart
+            external = self.external_payload_rows
             sizes = np.fromiter(map(len, payloads), np.int64, len(payloads))
-            require(bool((sizes == lengths[apart]).all()), "a payload has the length that was written")
-            starts[apart] = len(data) - len(_PADDING) + np.cumsum(sizes) - sizes
+            require(bool((sizes == lengths[external]).all()), "a payload has the length that was written")
+            starts[external] = len(data) - len(_PADDING) + np.cumsum(sizes) - sizes
             data = b"".join((data[: -len(_PADDING)], *payloads, _PADDING))
         return self._views(pa.binary_view(), starts, lengths, data, None)
 
@@ -349,18 +349,18 @@ class Rows:
         if present is not None and not present.any():
             return pa.nulls(self.count, kind)
         # View the data as a 32-bit integer at every byte offset.
-        fours = np.ndarray((len(data) - 3,), "<u4", buffer=data, strides=(1,))
+        words = np.ndarray((len(data) - 3,), "<u4", buffer=data, strides=(1,))
         views = np.zeros((self.count, 4), np.uint32)
         views[:, 0] = lengths
-        views[:, 1] = fours[starts]
+        views[:, 1] = words[starts]
         views[:, 3] = starts
         small = np.flatnonzero(lengths <= _VIEW_INLINE_BYTES)
         if len(small):
-            place, size = starts[small], lengths[small]
+            offsets, size = starts[small], lengths[small]
             for word in range(3):
-                kept = np.clip(size - 4 * word, 0, 4).astype(np.uint64)
-                mask = ((np.uint64(1) << (np.uint64(8) * kept)) - np.uint64(1)).astype(np.uint32)
-                views[small, word + 1] = fours[place + 4 * word] & mask
+                inline_bytes = np.clip(size - 4 * word, 0, 4).astype(np.uint64)
+                mask = ((np.uint64(1) << (np.uint64(8) * inline_bytes)) - np.uint64(1)).astype(np.uint32)
+                views[small, word + 1] = words[offsets + 4 * word] & mask
         validity = None
         if present is not None and not present.all():
             validity = pa.py_buffer(np.packbits(present, bitorder="little"))
@@ -369,11 +369,13 @@ class Rows:
 
 # Small batches are converted row by row, which is cheaper for them than NumPy's fixed cost per column.
 
-FEW_ROWS_MAX: Final = 48
+MAX_SMALL_BATCH_ROWS: Final = 48
 
 
-class FewRows:
-    """A row-by-row alternative to `Rows` for small batches of 1 to `FEW_ROWS_MAX` (key, record) pairs."""
+class SmallRowBatch:
+    """A row-by-row alternative to `Rows` for small batches of 1 to `MAX_SMALL_BATCH_ROWS` (key, record)
+    pairs.
+    """
 
     def __init__(
         self,
@@ -390,7 +392,7 @@ class FewRows:
         self._at, self._sequences = zip(*[unpack_place(key[-SUFFIX_BYTES:]) for key, _ in items], strict=True)
 
     @property
-    def has_payloads_apart(self) -> bool:
+    def has_external_payloads(self) -> bool:
         """Whether any task's payload is stored under a separate key."""
         return any(record.apart for record in self._records)
 
@@ -407,19 +409,19 @@ class FewRows:
     def batch(self, columns: tuple[str, ...]) -> pa.RecordBatch:
         """Return `columns` as a record batch, at about half the cost of converting them separately."""
         rows = list(zip(*map(self.values, columns), strict=True)) if columns else [()] * self.count
-        return pa.RecordBatch.from_struct_array(pa.array(rows, struct_of(columns)))
+        return pa.RecordBatch.from_struct_array(pa.array(rows, struct_type(columns)))
 
     def values(self, name: str) -> Sequence[object]:
         """Return the column `name` as Python values: integers, strings, bytes, or None for NULL.
 
         Timestamps are integer microseconds in UTC, and text may be returned as bytes. The ``payload`` column
-        is supported only if `has_payloads_apart` is False.
+        is supported only if `has_external_payloads` is False.
         """
         match name:
             case "namespace":
                 return [self.namespace] * self.count if isinstance(self.namespace, str) else self.namespace
             case "id":
-                return list(map(format_id, self._made_for, self._sequences))
+                return list(map(format_id, self._original_deliver_at, self._sequences))
             case "deliver_at":
                 return self._at
             case "state":
@@ -432,8 +434,8 @@ class FewRows:
                 ]
             case "lateness_ms":
                 return [
-                    None if began == NONE else max(began - at, 0) // 1000
-                    for began, at in zip(
+                    None if started == NONE else max(started - at, 0) // 1000
+                    for started, at in zip(
                         [record.last_attempt_at_us for record in self._records], self._at, strict=True
                     )
                 ]
@@ -454,7 +456,7 @@ class FewRows:
                 return [None if us == NONE else us for us in instants]
 
     @cached_property
-    def _made_for(self) -> Sequence[int]:
+    def _original_deliver_at(self) -> Sequence[int]:
         """The original `deliver_at` of each task, which its ID retains even after it is rescheduled."""
         return [
             at if record.origin_us == NONE else record.origin_us
@@ -463,7 +465,7 @@ class FewRows:
 
 
 @lru_cache(256)
-def struct_of(columns: tuple[str, ...]) -> pa.StructType:
+def struct_type(columns: tuple[str, ...]) -> pa.StructType:
     """Return the Arrow struct type for a task row with the given columns."""
     return pa.struct([(name, TYPES[name]) for name in columns])
 
@@ -504,16 +506,16 @@ def trimmed(member: pa.DictionaryArray) -> pa.DictionaryArray:
     return pa.DictionaryArray.from_arrays(member.indices, pc.utf8_rtrim(member.dictionary, " "))
 
 
-def leg_of(column: str) -> str:
+def member_key(column: str) -> str:
     """Return the metadata key, escaped as a JSON Pointer segment, from a member column's name."""
     return column[len(MEMBER_PREFIX) :]
 
 
-FEW_DOCUMENTS: Final = 1_000
+MAX_PYTHON_PARSED_DOCUMENTS: Final = 1_000
 """The number of JSON documents up to which parsing in Python is faster than calling the engine."""
 
 
-def few_members(metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
+def extract_members(metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
     """Extract metadata members into dictionary-encoded columns by parsing each document in Python.
 
     This replaces `Extractor.members` for small batches. Each item of `legs` is a metadata key, escaped as a
@@ -521,32 +523,35 @@ def few_members(metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
     """
     documents = list(map(json.loads, metadata.to_pylist()))
     keys = [leg.replace("~1", "/").replace("~0", "~") for leg in legs]
-    return [pa.array([one.get(key) for one in documents], pa.string()).dictionary_encode() for key in keys]
+    return [
+        pa.array([document.get(key) for document in documents], pa.string()).dictionary_encode()
+        for key in keys
+    ]
 
 
-class NeedleMember:
-    """A filter on one metadata member: its value must equal `text`, or start with it if `open_ended`."""
+class MemberFilter:
+    """A filter on one metadata member: its value must equal `text`, or start with it if `is_prefix`."""
 
-    __slots__ = ("column", "open_ended", "text")
+    __slots__ = ("column", "is_prefix", "text")
 
-    def __init__(self, column: str, text: str, *, open_ended: bool) -> None:
-        self.column, self.text, self.open_ended = column, text, open_ended
+    def __init__(self, column: str, text: str, *, is_prefix: bool) -> None:
+        self.column, self.text, self.is_prefix = column, text, is_prefix
 
     @classmethod
-    def of(cls, needle: bytes) -> NeedleMember:
+    def of(cls, needle: bytes) -> MemberFilter:
         """Parse a metadata filter of the form ``"key": "value"``.
 
         A missing closing quote means that the value is a prefix.
         """
         pair = needle.decode()
         try:
-            members, open_ended = json.loads("{" + pair + "}"), False
+            members, is_prefix = json.loads("{" + pair + "}"), False
         except ValueError:
-            members, open_ended = json.loads("{" + pair + '"}'), True
+            members, is_prefix = json.loads("{" + pair + '"}'), True
         ((key, text),) = members.items()
         leg = key.replace("~", "~0").replace("/", "~1")
-        return cls(member_column(leg), text, open_ended=open_ended)
+        return cls(member_column(leg), text, is_prefix=is_prefix)
 
     def holds(self, value: str) -> bool:
         """Return True if `value` passes the filter."""
-        return value.startswith(self.text) if self.open_ended else value == self.text
+        return value.startswith(self.text) if self.is_prefix else value == self.text

@@ -19,14 +19,14 @@ from z4sql.tasks.keys import COLUMNS, SUFFIX_BYTES
 
 _NUMBER_BYTES: Final = 8
 _END: Final = COLUMNS + b"\xff" * _NUMBER_BYTES
-_PLACES: Final = "places"
+_SUFFIXES_COLUMN: Final = "places"
 """The name of the saved column that holds the key suffixes. No task column has this name."""
-_READING: Final = pa.ipc.IpcReadOptions(use_threads=False)
-_WRITING: Final = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
+_READ_OPTIONS: Final = pa.ipc.IpcReadOptions(use_threads=False)
+_WRITE_OPTIONS: Final = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
 """Options for saving. With compression, a loaded column does not pin the buffer that it was read from."""
 
 
-class Stretch(NamedTuple):
+class SavedSegment(NamedTuple):
     """The saved form of a cache segment: all tasks of one namespace in the key range ``[lo, hi)``.
 
     See `z4sql.sql.scan.column_cache.Segment` for the fields.
@@ -42,15 +42,15 @@ class Stretch(NamedTuple):
 class SavedColumns:
     """The cache segments that are saved in one store.
 
-    The store's tasks must not change while any method except `encoded` is running.
+    The store's tasks must not change while any method except `serialize` is running.
     """
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._forgotten: list[bytes] = []
+        self._pending_deletes: list[bytes] = []
         self._numbers = count(1)
 
-    def read(self) -> Iterator[tuple[bytes, Stretch]]:
+    def read(self) -> Iterator[tuple[bytes, SavedSegment]]:
         """Yield the store key and contents of each segment that an earlier process saved.
 
         Segments that were saved before the latest clock adjustment are skipped and marked for deletion.
@@ -61,31 +61,31 @@ class SavedColumns:
         clock = read_clock(self._store).encode()
         for key, data in self._store.scan(COLUMNS, _END):
             self._numbers = count(int.from_bytes(key[-_NUMBER_BYTES:], "big") + 1)
-            batch = pa.ipc.open_stream(data, options=_READING).read_next_batch()
-            about = batch.schema.metadata
-            if about[b"clock"] != clock:
+            batch = pa.ipc.open_stream(data, options=_READ_OPTIONS).read_next_batch()
+            metadata = batch.schema.metadata
+            if metadata[b"clock"] != clock:
                 # The previous process exited after a clock adjustment but before it deleted this entry.
                 self.forget(key)
                 continue
             columns = dict(zip(batch.schema.names, batch.columns, strict=True))
-            places = columns.pop(_PLACES).buffers()[1].to_pybytes()
-            yield key, Stretch(about[b"space"], about[b"lo"], about[b"hi"], places, columns)
+            places = columns.pop(_SUFFIXES_COLUMN).buffers()[1].to_pybytes()
+            yield key, SavedSegment(metadata[b"space"], metadata[b"lo"], metadata[b"hi"], places, columns)
 
-    def encoded(self, stretch: Stretch) -> bytes:
+    def serialize(self, segment: SavedSegment) -> bytes:
         """Serialize a segment for `put`. Its timestamps must reflect the current clock adjustments."""
-        rows = len(stretch.places) // SUFFIX_BYTES
-        places = pa.Array.from_buffers(pa.binary(SUFFIX_BYTES), rows, [None, pa.py_buffer(stretch.places)])
-        about = {
-            "space": stretch.space,
-            "lo": stretch.lo,
-            "hi": stretch.hi,
+        rows = len(segment.places) // SUFFIX_BYTES
+        places = pa.Array.from_buffers(pa.binary(SUFFIX_BYTES), rows, [None, pa.py_buffer(segment.places)])
+        metadata = {
+            "space": segment.space,
+            "lo": segment.lo,
+            "hi": segment.hi,
             "clock": read_clock(self._store).encode(),
         }
         batch = pa.RecordBatch.from_arrays(
-            [places, *stretch.columns.values()], names=[_PLACES, *stretch.columns], metadata=about
+            [places, *segment.columns.values()], names=[_SUFFIXES_COLUMN, *segment.columns], metadata=metadata
         )
         sink = pa.BufferOutputStream()
-        with pa.ipc.new_stream(sink, batch.schema, options=_WRITING) as stream:
+        with pa.ipc.new_stream(sink, batch.schema, options=_WRITE_OPTIONS) as stream:
             stream.write_batch(batch)
         data: bytes = sink.getvalue().to_pybytes()
         return data
@@ -103,21 +103,21 @@ class SavedColumns:
         return key
 
     def forget(self, key: bytes) -> None:
-        """Mark the saved segment `key` for deletion by the next call of `put` or `delete_forgotten`."""
-        self._forgotten.append(key)
+        """Mark the saved segment `key` for deletion by the next call of `put` or `delete_pending`."""
+        self._pending_deletes.append(key)
 
-    def delete_forgotten(self) -> None:
+    def delete_pending(self) -> None:
         """Delete the saved segments that `forget` has marked. Call this before changing any task.
 
         Raises:
             StorageError: If the deletion fails. The segments are still stored, so their tasks must not be
                 changed.
         """
-        if self._forgotten:
+        if self._pending_deletes:
             self._write(Batch())
 
     def _write(self, batch: Batch) -> None:
-        for key in self._forgotten:
+        for key in self._pending_deletes:
             batch.delete(key)
         self._store.write(batch)
-        self._forgotten.clear()
+        self._pending_deletes.clear()

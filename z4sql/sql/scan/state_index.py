@@ -31,9 +31,9 @@ NEVER: Final = np.iinfo(np.int64).max
 """The sentinel distance from now of a task that does not belong to the view."""
 _HEADER: Final = np.dtype(Header)
 _END: Final = bytes([TASK[0] + 1])
-_READ_AT_ONCE: Final = 4_096
+_READ_CHUNK_ROWS: Final = 4_096
 """The number of tasks to load per chunk. No log entries are applied while a chunk is loaded."""
-_DONE_MAX: Final = 16_384
+_MAX_DONE_TASKS: Final = 16_384
 """The number of most recently completed tasks to index. The limit exists as most tasks end up done."""
 _HEADERS_MAX: Final = 200_000
 """The maximum number of indexed tasks that are not done. Above it, about the older half is evicted.
@@ -67,7 +67,7 @@ class StateIndex:
     def __init__(self) -> None:
         self._headers: dict[bytes, bytes] = {}
         """The fixed-size record header of each indexed task that is not done."""
-        self._done: deque[bytes] = deque(maxlen=_DONE_MAX)
+        self._done: deque[bytes] = deque(maxlen=_MAX_DONE_TASKS)
         """The tasks that were completed since the index was created, in order of completion."""
         self._done_before: list[tuple[int, bytes]] = []
         """A heap of (finish time, task) for the completed tasks that were loaded from the store."""
@@ -79,7 +79,7 @@ class StateIndex:
         """The initial search radius for waiting tasks, in microseconds, estimated by the previous query."""
         self._reach_us = 0
         """How far clock adjustments can shift a first attempt from `deliver_at`, in microseconds."""
-        self.is_cut = False
+        self.is_truncated = False
         """Whether the index is incomplete because older tasks were evicted to limit its size."""
 
     def changing(self, places: Collection[bytes]) -> None:
@@ -91,10 +91,10 @@ class StateIndex:
         gaps = self.gaps
         if not gaps:
             return
-        for place in places:
-            gap = gaps.get(place[:-SUFFIX_BYTES])
-            if gap is not None and gap.from_us < unpack_place(place[-SUFFIX_BYTES:])[0] < gap.to_us:
-                del gaps[place[:-SUFFIX_BYTES]]
+        for key in places:
+            gap = gaps.get(key[:-SUFFIX_BYTES])
+            if gap is not None and gap.from_us < unpack_place(key[-SUFFIX_BYTES:])[0] < gap.to_us:
+                del gaps[key[:-SUFFIX_BYTES]]
 
     def changed(self, records: Mapping[bytes, bytes | None]) -> None:
         """Update the index with newly written task records.
@@ -103,18 +103,18 @@ class StateIndex:
             records: The new records by task key without its first byte. None marks a deleted task.
         """
         headers, done = self._headers, self._done
-        for place, record in records.items():
+        for key, record in records.items():
             if record is None:
-                headers.pop(place, None)
+                headers.pop(key, None)
             elif record[STATE_AT] == _DONE:
-                headers.pop(place, None)
-                done.append(place)
-            elif record[STATE_AT] or not self._lies_when_due(place, record):
-                headers[place] = record[:HEADER_BYTES]
+                headers.pop(key, None)
+                done.append(key)
+            elif record[STATE_AT] or not self._is_due_at_key_time(key, record):
+                headers[key] = record[:HEADER_BYTES]
             else:
-                headers.pop(place, None)
+                headers.pop(key, None)
         if len(headers) > _HEADERS_MAX:
-            self._cut()
+            self._evict_older_half()
 
     def read(self, store: Store) -> bool:
         """Load the next chunk of existing tasks from `store`. Return False if all were already loaded."""
@@ -122,13 +122,13 @@ class StateIndex:
             return False
         scan = store.scan(self._next, _END)
         try:
-            items = list(islice(scan, _READ_AT_ONCE))
+            items = list(islice(scan, _READ_CHUNK_ROWS))
         finally:
             scan.close()
         self._reach_us = read_clock(store).reach_us
         if items:
             self._add(items)
-        self._next = items[-1][0] + b"\0" if len(items) == _READ_AT_ONCE else None
+        self._next = items[-1][0] + b"\0" if len(items) == _READ_CHUNK_ROWS else None
         return True
 
     def nearest(
@@ -144,20 +144,20 @@ class StateIndex:
             over completed tasks, most recent first. The iterator is empty unless the view includes done
             tasks. The caller must recheck its tasks, as they may have changed or been deleted.
         """
-        places, headers = list(self._headers), headers_of(self._headers.values())
-        distances = distances_of(view, headers, now_us, clock)
+        places, headers = list(self._headers), decode_headers(self._headers.values())
+        distances = compute_distances(view, headers, now_us, clock)
         wanted = np.flatnonzero(distances < NEVER)
         order = wanted[np.argsort(distances[wanted], kind="stable")]
         ordered = (places[row] for row in order.tolist())
-        found = list(islice((one for one in ordered if one[:-SUFFIX_BYTES] in spaces), VIEW_ROWS_MAX))
+        found = list(islice((entry for entry in ordered if entry[:-SUFFIX_BYTES] in spaces), VIEW_ROWS_MAX))
         if State.DONE not in view.states:
             return found, iter(())
-        before = (place for _, place in sorted(self._done_before, reverse=True))
+        before = (key for _, key in sorted(self._done_before, reverse=True))
         done = dict.fromkeys(chain(reversed(self._done), before))
-        return found, (one for one in done if one[:-SUFFIX_BYTES] in spaces)
+        return found, (entry for entry in done if entry[:-SUFFIX_BYTES] in spaces)
 
     def _add(self, items: Sequence[Item]) -> None:
-        headers = headers_of([record[:HEADER_BYTES] for _, record in items])
+        headers = decode_headers([record[:HEADER_BYTES] for _, record in items])
         deliver_at = instants(b"".join([key[-SUFFIX_BYTES:] for key, _ in items]))
         is_done = headers["state"] == _DONE
         is_first = (headers["state"] == State.SCHEDULED) & (headers["attempts"] == 0)
@@ -166,46 +166,48 @@ class StateIndex:
             key, record = items[row]
             self._headers[key[1:]] = record[:HEADER_BYTES]
         before = self._done_before
-        earliest_us = before[0][0] if len(before) == _DONE_MAX else NONE
+        earliest_us = before[0][0] if len(before) == _MAX_DONE_TASKS else NONE
         times = headers["finished_at_us"]
         for row in np.flatnonzero(is_done & (times > earliest_us)).tolist():
-            one = (int(times[row]), items[row][0][1:])
-            if len(before) < _DONE_MAX:
-                heappush(before, one)
+            entry = (int(times[row]), items[row][0][1:])
+            if len(before) < _MAX_DONE_TASKS:
+                heappush(before, entry)
             else:
-                heappushpop(before, one)
+                heappushpop(before, entry)
         if len(self._headers) > _HEADERS_MAX:
-            self._cut()
+            self._evict_older_half()
 
-    def _lies_when_due(self, place: bytes, record: bytes) -> bool:
+    def _is_due_at_key_time(self, key: bytes, record: bytes) -> bool:
         """Return True if a scheduled task awaits its first attempt and is due at about its `deliver_at`.
 
         Such a task can be found by its position in the store and does not need to be indexed.
         """
         header = read_header(record)
-        away_us = header.next_attempt_at_us - unpack_place(place[-SUFFIX_BYTES:])[0]
-        return not header.attempts and abs(away_us) <= self._reach_us
+        offset_us = header.next_attempt_at_us - unpack_place(key[-SUFFIX_BYTES:])[0]
+        return not header.attempts and abs(offset_us) <= self._reach_us
 
-    def _cut(self) -> None:
+    def _evict_older_half(self) -> None:
         """Evict about the older half of the indexed tasks, but none that are leased."""
-        headers = headers_of(self._headers.values())
+        headers = decode_headers(self._headers.values())
         times = np.maximum(headers["last_attempt_at_us"], headers["finished_at_us"])
         times[headers["state"] == State.LEASED] = NEVER
-        stay = times >= np.median(times)
+        keep_mask = times >= np.median(times)
         self._headers = {
-            place: header
-            for (place, header), stays in zip(self._headers.items(), stay.tolist(), strict=True)
-            if stays
+            key: header
+            for (key, header), keep_files in zip(self._headers.items(), keep_mask.tolist(), strict=True)
+            if keep_files
         }
-        self.is_cut = True
+        self.is_truncated = True
 
 
-def headers_of(records: Collection[bytes]) -> NDArray[np.void]:
+def decode_headers(records: Collection[bytes]) -> NDArray[np.void]:
     """Decode a collection of fixed-size record headers into a structured NumPy array."""
     return np.frombuffer(b"".join(records), _HEADER)
 
 
-def distances_of(view: View, headers: NDArray[np.void], now_us: int, clock: ClockSteps) -> NDArray[np.int64]:
+def compute_distances(
+    view: View, headers: NDArray[np.void], now_us: int, clock: ClockSteps
+) -> NDArray[np.int64]:
     """Return each task's distance from now, in microseconds, measured on the view's time column.
 
     The distance is `NEVER` for tasks that do not belong to the view.

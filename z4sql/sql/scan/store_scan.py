@@ -18,16 +18,16 @@ import pyarrow as pa
 from raftcore import Keys, RaftError, Scan, Store, StoreCursor, require
 from z4sql.sql.catalog.z4_tables import LANES_MAX
 from z4sql.sql.errors import mysql_error
-from z4sql.sql.planner.requests import OrderedBy, ScanRequest, TimeRange
+from z4sql.sql.planner.requests import ScanRequest, TimeRange, TopN
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import (
-    FEW_ROWS_MAX,
     KEY_COLUMNS,
+    MAX_SMALL_BATCH_ROWS,
     TYPES,
-    FewRows,
     JoinedRecords,
     Rows,
-    joined_places,
+    SmallRowBatch,
+    join_key_suffixes,
 )
 from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
 from z4sql.tasks.archives import archives_in, position_us
@@ -51,14 +51,14 @@ from z4sql.tasks.reader import TaskReader, task_bounds
 from z4sql.tasks.record import State
 from z4sql.tasks.schedules import shown_times
 
-BATCH_ROWS_MAX: Final = 16_384
-_GROWTH: Final = 4
+MAX_BATCH_ROWS: Final = 16_384
+_GROWTH_FACTOR: Final = 4
 BATCH_BYTES: Final = 16 << 20
-OPENED_AT_ONCE: Final = 64
-_READ_AT_ONCE: Final = 512
-_COUNTED_AT_ONCE: Final = 65_536
-_NEXT_TIMES: Final = 5
-_NAME_AT: Final = 2
+MAX_OPEN_RANGES: Final = 64
+_READ_CHUNK_ROWS: Final = 512
+_COUNT_CHUNK_ROWS: Final = 65_536
+_NEXT_TIME_COUNT: Final = 5
+_NAME_OFFSET: Final = 2
 """The offset of the namespace name in a task key, after the type byte and the length byte."""
 
 _Item = tuple[bytes, bytes]
@@ -67,7 +67,7 @@ _Item = tuple[bytes, bytes]
 class TaskSource:
     """A `TableSource` that reads tasks directly from one store, for one query.
 
-    The first `OPENED_AT_ONCE` ranges of a scan are read as of the time when `scan` is called. Any further
+    The first `MAX_OPEN_RANGES` ranges of a scan are read as of the time when `scan` is called. Any further
     ranges are opened as the scan reaches them. Scans that start with no write between them see the same
     state.
     """
@@ -80,16 +80,18 @@ class TaskSource:
         return pa.schema([(name, TYPES[name]) for name in columns])
 
     @contextmanager
-    def errors_told(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Convert storage errors raised inside the `with` block to MySQL error 1030."""
         try:
             yield
         except RaftError as error:
             raise mysql_error(1030, error) from error
 
-    def told(self, batches: Generator[pa.RecordBatch, None, None]) -> Generator[pa.RecordBatch, None, None]:
+    def with_translated_errors(
+        self, batches: Generator[pa.RecordBatch, None, None]
+    ) -> Generator[pa.RecordBatch, None, None]:
         """Yield from `batches`, converting storage errors to MySQL error 1030."""
-        with self.errors_told():
+        with self.translate_errors():
             yield from batches
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
@@ -106,20 +108,22 @@ class TaskSource:
         Raises:
             SqlError: If a query limit is reached or the store cannot be read.
         """
-        with self.errors_told():
+        with self.translate_errors():
             clock = read_clock(self._store)
         if request.ids is not None:
-            return self.told(self._scan_ids(request, request.ids, clock)), clock
+            return self.with_translated_errors(self._scan_ids(request, request.ids, clock)), clock
         if request.first is not None and request.first.is_by_time:
-            with self.errors_told():
+            with self.translate_errors():
                 cursor = self._store.cursor()
-            return self.told(self._scan_first(request, request.first, cursor)), clock
+            return self.with_translated_errors(self._scan_first(request, request.first, cursor)), clock
         ranges = request.ranges[::-1] if request.descending else request.ranges
         keys_only = KEY_COLUMNS.issuperset(request.columns) and not request.needles
-        with self.errors_told():
-            opened = [self._open(one, request, keys_only) for one in ranges[:OPENED_AT_ONCE]]
-        later = (self._open(one, request, keys_only) for one in ranges[OPENED_AT_ONCE:])
-        return self.told(self._scan_ranges(request, ranges, chain(opened, later), clock)), clock
+        with self.translate_errors():
+            opened = [self._open(time_range, request, keys_only) for time_range in ranges[:MAX_OPEN_RANGES]]
+        later = (self._open(time_range, request, keys_only) for time_range in ranges[MAX_OPEN_RANGES:])
+        return self.with_translated_errors(
+            self._scan_ranges(request, ranges, chain(opened, later), clock)
+        ), clock
 
     def count(self, request: ScanRequest) -> int:
         """Return the number of tasks in the request's ranges, reading only keys.
@@ -131,10 +135,12 @@ class TaskSource:
         """
         _require_keys_suffice(request)
         total = 0
-        with self.errors_told():
-            for one in request.ranges:
-                keys = iter(self._store.keys(*task_bounds(one.namespace, one.from_us, one.to_us)))
-                while found := len(list(islice(keys, _COUNTED_AT_ONCE))):
+        with self.translate_errors():
+            for time_range in request.ranges:
+                keys = iter(
+                    self._store.keys(*task_bounds(time_range.namespace, time_range.from_us, time_range.to_us))
+                )
+                while found := len(list(islice(keys, _COUNT_CHUNK_ROWS))):
                     self._limits.check(found)
                     total += found
         return total
@@ -146,9 +152,9 @@ class TaskSource:
         """
         _require_keys_suffice(request)
         found: list[int] = []
-        with self.errors_told():
-            for one in request.ranges:
-                bounds = task_bounds(one.namespace, one.from_us, one.to_us)
+        with self.translate_errors():
+            for time_range in request.ranges:
+                bounds = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
                 for backwards in (False, True):
                     keys = self._store.keys(*bounds, backwards=backwards)
                     found += [unpack_place(key[-SUFFIX_BYTES:])[0] for key in islice(keys, 1)]
@@ -156,63 +162,66 @@ class TaskSource:
                 self._limits.check(1)
         return (min(found), max(found)) if found else None
 
-    def any_moved(self, request: ScanRequest) -> bool:
+    def has_rescheduled_tasks(self, request: ScanRequest) -> bool:
         """Return True if a requested namespace has a rescheduled task, whose key and ID disagree."""
-        for namespace in dict.fromkeys(one.namespace for one in request.ranges):
+        for namespace in dict.fromkeys(time_range.namespace for time_range in request.ranges):
             part = MOVED + namespace_part(namespace.encode())
             keys = self._store.keys(part, part + b"\xff" * 17)
             if next(keys, None) is not None:
                 return True
         return False
 
-    def _open(self, one: TimeRange, request: ScanRequest, keys_only: bool) -> Scan | Keys:
-        bounds = task_bounds(one.namespace, one.from_us, one.to_us)
-        walk = self._store.keys if keys_only else self._store.scan
-        return walk(*bounds, backwards=request.descending)
+    def _open(self, time_range: TimeRange, request: ScanRequest, keys_only: bool) -> Scan | Keys:
+        bounds = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
+        iterator = self._store.keys if keys_only else self._store.scan
+        return iterator(*bounds, backwards=request.descending)
 
     def _scan_ranges(
         self,
         request: ScanRequest,
         ranges: tuple[TimeRange, ...],
-        walks: Iterator[Scan | Keys],
+        iterators: Iterator[Scan | Keys],
         clock: ClockSteps,
     ) -> Generator[pa.RecordBatch, None, None]:
-        for one, walk in zip(ranges, walks, strict=False):
+        for time_range, iterator in zip(ranges, iterators, strict=False):
             try:
-                for found in self.parts(request, walk):
-                    if isinstance(walk, Keys):
-                        yield self._batch(request, Rows(one.namespace, joined_places(found)))
+                for found in self.parts(request, iterator):
+                    if isinstance(iterator, Keys):
+                        yield self._batch(request, Rows(time_range.namespace, join_key_suffixes(found)))
                     else:
-                        yield from self._batches(request, one.namespace, found, clock)
+                        yield from self._batches(request, time_range.namespace, found, clock)
             finally:
-                walk.close()
+                iterator.close()
 
-    def parts(self, request: ScanRequest, walk: Scan | Keys) -> Iterator[list[Any]]:
-        """Read `walk` in batches of growing size, and yield each as a list of keys or (key, record) pairs.
+    def parts(self, request: ScanRequest, iterator: Scan | Keys) -> Iterator[list[Any]]:
+        """Read `iterator` in batches of growing size, and yield each as a list of keys or (key, record)
+        pairs.
 
         Records that do not contain all of the request's metadata filters (`needles`) are dropped.
         """
-        items: Iterator[Any] = iter(walk)
-        size, rows = max(1, min(request.batch_rows, BATCH_ROWS_MAX)), 1
+        items: Iterator[Any] = iter(iterator)
+        size, rows = max(1, min(request.batch_rows, MAX_BATCH_ROWS)), 1
         while rows:
             found: list[Any] = []
             rows = read_bytes = 0
             # Filter small chunks while they are still in the CPU cache.
-            while rows < size and (part := list(islice(items, min(size - rows, _READ_AT_ONCE)))):
+            while rows < size and (part := list(islice(items, min(size - rows, _READ_CHUNK_ROWS)))):
                 self._limits.check(len(part))
                 rows += len(part)
                 if request.needles:
                     records = [record for _, record in part]
-                    part = [part[row] for row in rows_with(request.needles, records)]
-                if isinstance(walk, Scan):
+                    part = [part[row] for row in find_matching_rows(request.needles, records)]
+                if isinstance(iterator, Scan):
                     read_bytes += sum([len(record) for _, record in part])
                 found += part
-            size = min(rows * _GROWTH, BATCH_ROWS_MAX, max(BATCH_BYTES * rows // max(read_bytes, 1), 1))
+            size = min(
+                rows * _GROWTH_FACTOR, MAX_BATCH_ROWS, max(BATCH_BYTES * rows // max(read_bytes, 1), 1)
+            )
             if found:
                 yield found
 
     def _scan_first(
-        self, request: ScanRequest, wanted: OrderedBy, cursor: StoreCursor
+        self, request: ScanRequest, wanted: TopN, cursor: StoreCursor
     ) -> Generator[pa.RecordBatch, None, None]:
         """Yield a superset of the first `wanted.count` tasks by `deliver_at` across all ranges.
 
@@ -224,9 +233,9 @@ class TaskSource:
         first: list[int] = []
         """A heap of the top N times so far, signed so that the one that sorts last is on top."""
         found: list[_Item] = []
-        for one in request.ranges:
+        for time_range in request.ranges:
             self._limits.check(0)
-            lo, hi = task_bounds(one.namespace, one.from_us, one.to_us)
+            lo, hi = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
             item = seek(hi if wanted.descending else lo)
             while item is not None and lo <= item[0] < hi:
                 time_us = unpack_place(item[0][-SUFFIX_BYTES:])[0]
@@ -238,29 +247,33 @@ class TaskSource:
                 else:
                     heappushpop(first, rank)
                 found.append(item)
-                if len(found) == BATCH_ROWS_MAX:
-                    yield from self.batches_of(request, found)
+                if len(found) == MAX_BATCH_ROWS:
+                    yield from self.to_batches(request, found)
                     found = []
                 item = step()
-        yield from self.batches_of(request, found)
+        yield from self.to_batches(request, found)
 
     def _scan_ids(
         self, request: ScanRequest, ids: frozenset[str], clock: ClockSteps
     ) -> Generator[pa.RecordBatch, None, None]:
-        for namespace in dict.fromkeys(one.namespace for one in request.ranges):
-            reach = [(one.from_us, one.to_us) for one in request.ranges if one.namespace == namespace]
+        for namespace in dict.fromkeys(time_range.namespace for time_range in request.ranges):
+            intervals = [
+                (time_range.from_us, time_range.to_us)
+                for time_range in request.ranges
+                if time_range.namespace == namespace
+            ]
             found = [item for task_id in sorted(ids) for item in self._find(namespace, task_id)]
             self._limits.check(len(found))
             found = [
                 item
                 for item in sorted(found, reverse=request.descending)
-                if any(lo <= unpack_place(item[0][-SUFFIX_BYTES:])[0] < hi for lo, hi in reach)
+                if any(lo <= unpack_place(item[0][-SUFFIX_BYTES:])[0] < hi for lo, hi in intervals)
                 and all(needle in item[1] for needle in request.needles)
             ]
-            for start in range(0, len(found), BATCH_ROWS_MAX):
-                yield from self._batches(request, namespace, found[start : start + BATCH_ROWS_MAX], clock)
+            for start in range(0, len(found), MAX_BATCH_ROWS):
+                yield from self._batches(request, namespace, found[start : start + MAX_BATCH_ROWS], clock)
 
-    def batches_of(
+    def to_batches(
         self, request: ScanRequest, found: Sequence[_Item]
     ) -> Generator[pa.RecordBatch, None, None]:
         """Convert (key, record) pairs from any namespaces to Arrow batches, preserving their order.
@@ -270,23 +283,23 @@ class TaskSource:
         """
         clock = read_clock(self._store)
         self._limits.check(len(found))
-        for start in range(0, len(found), BATCH_ROWS_MAX):
-            yield from self._batches(request, None, found[start : start + BATCH_ROWS_MAX], clock)
+        for start in range(0, len(found), MAX_BATCH_ROWS):
+            yield from self._batches(request, None, found[start : start + MAX_BATCH_ROWS], clock)
 
     def _find(self, namespace: str, task_id: str) -> list[_Item]:
         """Return a list with the current key and record of a task, or an empty list if it is not found."""
         try:
             deliver_at_us, sequence = parse_id(task_id)
-            where = place(deliver_at_us, sequence)
+            suffix = place(deliver_at_us, sequence)
         except (InvalidTask, ValueError, OverflowError):
             return []
         if format_id(deliver_at_us, sequence) != task_id:
             return []
         part = namespace_part(namespace.encode())
-        moved = self._store.get(MOVED + part + where)
+        moved = self._store.get(MOVED + part + suffix)
         if moved is not None:
-            where = moved + where[8:]
-        key = TASK + part + where
+            suffix = moved + suffix[8:]
+        key = TASK + part + suffix
         record = self._store.get(key)
         return [] if record is None else [(key, record)]
 
@@ -297,20 +310,20 @@ class TaskSource:
 
         If `namespace` is None, each task's namespace is taken from its key.
         """
-        names = namespace or [key[_NAME_AT:-SUFFIX_BYTES].decode() for key, _ in found]
+        names = namespace or [key[_NAME_OFFSET:-SUFFIX_BYTES].decode() for key, _ in found]
         with_payloads = "payload" in request.columns
-        if len(found) <= FEW_ROWS_MAX:
-            few = FewRows(names, found, clock)
-            if not (with_payloads and few.has_payloads_apart):
-                yield self._batch(request, few)
+        if len(found) <= MAX_SMALL_BATCH_ROWS:
+            small_batch = SmallRowBatch(names, found, clock)
+            if not (with_payloads and small_batch.has_external_payloads):
+                yield self._batch(request, small_batch)
                 return
         rows = _rows(names, found, clock)
-        apart = rows.payloads_apart if with_payloads else np.empty(0, np.int64)
-        if not len(apart):
+        external = rows.external_payload_rows if with_payloads else np.empty(0, np.int64)
+        if not len(external):
             yield self._batch(request, rows)
             return
         sizes = np.zeros(rows.count, np.int64)
-        sizes[apart] = rows.payload_lengths[apart]
+        sizes[external] = rows.payload_lengths[external]
         groups = np.cumsum(sizes) // BATCH_BYTES
         edges = [0, *(np.flatnonzero(np.diff(groups)) + 1).tolist(), rows.count]
         for lo, hi in pairwise(edges):
@@ -318,8 +331,8 @@ class TaskSource:
             rows = _rows(names if isinstance(names, str) else names[lo:hi], part, clock)
             payloads = self._store.get_many(
                 [
-                    PAYLOAD + part[row][0][1:-SUFFIX_BYTES] + rows.payload_place(row)
-                    for row in rows.payloads_apart.tolist()
+                    PAYLOAD + part[row][0][1:-SUFFIX_BYTES] + rows.payload_suffix(row)
+                    for row in rows.external_payload_rows.tolist()
                 ]
             )
             require(None not in payloads, "a payload lies where its record says")
@@ -327,9 +340,9 @@ class TaskSource:
             self._limits.check(0)
 
     def _batch(
-        self, request: ScanRequest, rows: Rows | FewRows, payloads: Sequence[bytes] = ()
+        self, request: ScanRequest, rows: Rows | SmallRowBatch, payloads: Sequence[bytes] = ()
     ) -> pa.RecordBatch:
-        if isinstance(rows, FewRows):
+        if isinstance(rows, SmallRowBatch):
             return rows.batch(request.columns)
         arrays = [rows.column(name, payloads) for name in request.columns]
         return pa.RecordBatch.from_arrays(arrays, schema=self.schema(request.columns))
@@ -337,10 +350,10 @@ class TaskSource:
 
 def _rows(names: str | Sequence[str], found: Sequence[_Item], clock: ClockSteps) -> Rows:
     records = JoinedRecords.of([record for _, record in found])
-    return Rows(names, joined_places([key for key, _ in found]), records, clock)
+    return Rows(names, join_key_suffixes([key for key, _ in found]), records, clock)
 
 
-def rows_with(needles: Sequence[bytes], records: Sequence[bytes]) -> Iterator[int]:
+def find_matching_rows(needles: Sequence[bytes], records: Sequence[bytes]) -> Iterator[int]:
     """Yield the indexes of the records that contain every byte string in `needles`."""
     needle, *others = needles
     data = b"".join(records)
@@ -384,18 +397,18 @@ class EventSource:
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
         tasks, clock = self._tasks.scan_and_clock(replace(request, columns=_TASK_COLUMNS))
-        return self._events_of(tasks, clock, request.columns)
+        return self._expand_events(tasks, clock, request.columns)
 
-    def _events_of(
+    def _expand_events(
         self, batches: Iterator[pa.RecordBatch], clock: ClockSteps, columns: tuple[str, ...]
     ) -> Iterator[pa.RecordBatch]:
         schema = self.schema(columns)
         for batch in batches:
             rows = _events(batch, clock)
             tasks, at, *others = zip(*rows, strict=True) if rows else [()] * 5
-            taken = pa.array(tasks, pa.int64())
-            of_task = {"namespace": "namespace", "task_id": "id", "deliver_at": "deliver_at"}
-            arrays = {name: batch.column(column).take(taken) for name, column in of_task.items()}
+            indices = pa.array(tasks, pa.int64())
+            task_columns = {"namespace": "namespace", "task_id": "id", "deliver_at": "deliver_at"}
+            arrays = {name: batch.column(column).take(indices) for name, column in task_columns.items()}
             arrays["at"] = pa.array(at, pa.int64()).cast(_EVENT_TYPES["at"])
             for name, cells in zip(("kind", "attempt", "detail"), others, strict=True):
                 arrays[name] = pa.array(cells, _EVENT_TYPES[name])
@@ -423,19 +436,19 @@ def _events(batch: pa.RecordBatch, clock: ClockSteps) -> list[tuple[int, int, st
 Row = Mapping[str, object]
 
 
-def namespaces_table(definition: TableDefinition, store: Store) -> pa.Table:
+def build_namespaces_table(definition: TableDefinition, store: Store) -> pa.Table:
     """Return a table with one row per namespace, holding its settings and task counts by state."""
     reader = TaskReader(store)
     counts, clock, found = reader.counts_of_namespaces(), reader.clock(), reader.namespaces()
-    settings, none = list(found.values()), dict.fromkeys(State, 0)
-    tasks = [counts.get(name, none) for name in found]
+    settings, zero_counts = list(found.values()), dict.fromkeys(State, 0)
+    tasks = [counts.get(name, zero_counts) for name in found]
     archives = {part[1:].decode(): archive for part, archive in archives_in(store)}
     # Build the table column by column for speed, because there may be thousands of namespaces.
     values: dict[str, list[object]] = {
         "name": list(found),
         **{field.name: list(map(attrgetter(field.name), settings)) for field in fields(NamespaceSettings)},
-        "created_at": [clock.shown(one.created_at_us) for one in settings],
-        "paused_until": [one.paused_until_us for one in settings],
+        "created_at": [clock.shown(time_range.created_at_us) for time_range in settings],
+        "paused_until": [time_range.paused_until_us for time_range in settings],
         "archive": [archives[name].location if name in archives else None for name in found],
         "archived_until": [
             clock.shown(position_us(archives[name].after))
@@ -451,19 +464,19 @@ def namespaces_table(definition: TableDefinition, store: Store) -> pa.Table:
     )
 
 
-def lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
+def build_lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
     """Return a table of the groups and limit keys of all namespaces, with their task counts and limits."""
     reader = TaskReader(store)
     clock, settings = reader.clock(), reader.namespaces()
     rows: list[Row] = []
     for lane in islice((lane for lane in lanes_of_all(store) if lane.name), LANES_MAX):
         name = lane.part[1:].decode()
-        of_namespace = settings.get(name)
-        if of_namespace is None:
+        namespace_settings = settings.get(name)
+        if namespace_settings is None:
             continue
         lane.read_latest(store)
-        rate = lane.rate_limit or of_namespace.rate_limit_per_key
-        max_concurrency = lane.limits(of_namespace).max_concurrency
+        rate = lane.rate_limit or namespace_settings.rate_limit_per_key
+        max_concurrency = lane.limits(namespace_settings).max_concurrency
         rows.append(
             {
                 "namespace": name,
@@ -476,10 +489,10 @@ def lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
                 "next_start_at": clock.shown(lane.next_start_us) if lane.next_start_us else None,
             }
         )
-    return table_of_rows(definition, rows)
+    return build_table(definition, rows)
 
 
-def schedules_table(definition: TableDefinition, store: Store) -> pa.Table:
+def build_schedules_table(definition: TableDefinition, store: Store) -> pa.Table:
     """Return a table with one row per schedule, including its upcoming run times."""
     reader = TaskReader(store)
     rows: list[Row] = []
@@ -496,16 +509,16 @@ def schedules_table(definition: TableDefinition, store: Store) -> pa.Table:
                 "catch_up": plan.catch_up,
                 "paused": plan.paused,
                 "next_at": schedule.next_us,
-                "next_times": json.dumps(shown_times(schedule, _NEXT_TIMES)),
+                "next_times": json.dumps(shown_times(schedule, _NEXT_TIME_COUNT)),
                 "last_at": schedule.last_us,
                 "tasks": schedule.count,
                 "created_at": plan.created_at_us,
             }
         )
-    return table_of_rows(definition, rows)
+    return build_table(definition, rows)
 
 
-def table_of_rows(definition: TableDefinition, rows: Sequence[Row]) -> pa.Table:
+def build_table(definition: TableDefinition, rows: Sequence[Row]) -> pa.Table:
     """Build an Arrow table from rows that map column names to values. Missing values become NULL."""
     return pa.table(
         [_column(column, [row.get(column.name) for row in rows]) for column in definition.columns],

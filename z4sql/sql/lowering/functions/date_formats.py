@@ -20,7 +20,7 @@ from z4sql.sql.lowering.functions.registry import Arguments, function
 from z4sql.sql.lowering.tree import Constant, Node, Operand, call, clause, joined, sql
 from z4sql.sql.lowering.typed import Typed, as_text, clock_time, constant_text, instant, number
 from z4sql.sql.memory import cache_patterns
-from z4sql.sql.planner.fold import PLACES, Folder, Text
+from z4sql.sql.planner.fold import GET_FORMAT_STRINGS, ConstantFolder, Text
 from z4sql.sql.values.temporal import DAY_US, EPOCH, MICROSECOND
 from z4sql.sql.values.types import Kind, SqlType
 from z4sql.sql.values.warnings import shown, warn
@@ -205,7 +205,7 @@ def time_format(microseconds: int, pattern: str) -> str | None:
 
 @function("GET_FORMAT", TEXT)
 def _get_format(lowering: Lowering, arguments: Arguments) -> Node:
-    formats, place = PLACES[arguments[0].name], as_text(lowering.expression(arguments[1]))
+    formats, place = GET_FORMAT_STRINGS[arguments[0].name], as_text(lowering.expression(arguments[1]))
     known = formats.get((constant_text(place) or "").upper())
     if known:
         return Constant(known)
@@ -266,7 +266,7 @@ _T = TypeVar("_T")
 
 def _type_of_parsed(types: Types, arguments: Arguments) -> SqlType:
     """Return the type of STR_TO_DATE, which depends on the specifiers if the format is a constant."""
-    known = Folder(types.context).brief(arguments[1])
+    known = ConstantFolder(types.context).fold_without_engine(arguments[1])
     if not isinstance(known, Text):
         return datetime_type(6)
     if not _CLOCK_PARTS.search(known.value):

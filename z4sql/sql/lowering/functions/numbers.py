@@ -20,7 +20,7 @@ from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.lowering.functions.registry import Arguments, declare, formula, function, over_values
 from z4sql.sql.lowering.tree import Node, call, clause, constant, joined, sql
 from z4sql.sql.lowering.typed import Typed, as_text, bits_of, engine_type, integer, number, unrounded
-from z4sql.sql.planner.fold import Folder, Null, Number, number_of
+from z4sql.sql.planner.fold import ConstantFolder, Null, Number, to_number
 from z4sql.sql.values.types import TEXT_WIDTH, Kind, SqlType, double_text
 from z4sql.sql.values.warnings import kept, shown, warn, warn_once
 
@@ -46,10 +46,10 @@ def _measured(value: Typed) -> Typed:
 
 def _places(context: StatementContext, arguments: Arguments) -> int | Null | None:
     """Return the number of decimal places for ROUND or TRUNCATE, or None if it is not a constant."""
-    known = Folder(context).fold(arguments[1]) if len(arguments) > 1 else Number(Decimal(0))
+    known = ConstantFolder(context).fold(arguments[1]) if len(arguments) > 1 else Number(Decimal(0))
     if isinstance(known, Null):
         return known
-    found = number_of(known)
+    found = to_number(known)
     return None if found is None else int(found.to_integral_value(ROUND_HALF_UP))
 
 

@@ -71,7 +71,7 @@ from z4sql.sql.lowering.typed import (
 )
 from z4sql.sql.parser.grammar import constant_bytes
 from z4sql.sql.parser.nodes import COMPARISONS, bare, row
-from z4sql.sql.planner.fold import Bytes, Folder, Moment, Number, Text
+from z4sql.sql.planner.fold import Bytes, ConstantFolder, DateTime, Number, Text
 from z4sql.sql.values.date_parsing import datetime_of_number
 from z4sql.sql.values.temporal import naive_text, parse_temporal
 from z4sql.sql.values.types import Collation, Kind, SqlType
@@ -185,7 +185,7 @@ def _type_of_negative(types: Types, node: exp.Expression) -> SqlType:
     type_ = types.number(node.this)
     if type_.kind not in (Kind.INT, Kind.UINT):
         return type_
-    known = Folder(types.context).brief(node.this)
+    known = ConstantFolder(types.context).fold_without_engine(node.this)
     return type_of_value(-int(known.value)) if isinstance(known, Number) else INT
 
 
@@ -484,10 +484,10 @@ def _beside(lowering: Lowering, side: _Side, other: _Side) -> Typed:
         return truth_of(node) or value
     if value.kind not in _CONVERTED or other[0].kind not in _TEMPORAL:
         return value
-    folder = Folder(lowering.context)
+    folder = ConstantFolder(lowering.context)
     constant = folder.fold(bare(node))
     is_column = other[0].kind in INSTANTS and isinstance(bare(other[1]), exp.Column)
-    if not isinstance(constant, (Moment, Number, Bytes, Text) if is_column else Moment):
+    if not isinstance(constant, (DateTime, Number, Bytes, Text) if is_column else DateTime):
         return value
     moment = folder.naive(constant)
     return value if moment is None else Typed(_instant_constant(moment.naive_us), datetime(6))

@@ -6,23 +6,27 @@ import asyncio
 from collections.abc import Callable
 from datetime import datetime
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Any
 
 import mysql.connector
 import pymysql
 import pytest
+from pymysql.constants.COMMAND import COM_PROCESS_KILL
 
 from tests.sql.front_driver import NOW_US, RecordingRunner
+from z4sql.access.users import User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.session import NO_ACCOUNTS, UserDirectory
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
 
 
-async def served(use: Callable[[int], Any]) -> Any:
+async def served(use: Callable[[int], Any], users: UserDirectory = NO_ACCOUNTS) -> Any:
     """Run a server, call ``use`` with its port in a thread, and return the result."""
     connections = ConnectionRegistry()
-    front = Front(RecordingRunner(), Z4Catalog(), connections, lambda: NOW_US)
+    front = Front(RecordingRunner(), Z4Catalog(), connections, lambda: NOW_US, users=users)
     server = WireServer(front, None, connections=connections)
     port = await server.start("127.0.0.1", 0)
     try:
@@ -31,8 +35,8 @@ async def served(use: Callable[[int], Any]) -> Any:
         await server.stop(1)
 
 
-def connect(port: int) -> pymysql.Connection[Any]:
-    return pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4")
+def connect(port: int, user: str = "root") -> pymysql.Connection[Any]:
+    return pymysql.connect(host="127.0.0.1", port=port, user=user, database="z4")
 
 
 def every_answer(*statements: str) -> Callable[[int], list[tuple[tuple[Any, ...], ...]]]:
@@ -197,3 +201,27 @@ async def test_kill_closes_another_connection() -> None:
             return other.query("SELECT 1") == 1
 
     assert await served(use)
+
+
+@pytest.mark.parametrize(("user", "code"), [("root", None), ("ann", None), ("bob", 1095)])
+async def test_process_kill_command_is_allowed_for_the_owner_and_administrators(
+    user: str, code: int | None
+) -> None:
+    roles = {"root": UserRole.ADMIN, "ann": UserRole.READ, "bob": UserRole.READ}
+    users = {name: User(name, frozenset({role})) for name, role in roles.items()}
+
+    def use(port: int) -> None:
+        with connect(port, "ann") as victim, connect(port, user) as killer:
+            # PyMySQL's `kill` sends the KILL statement instead of this command.
+            killer._execute_command(COM_PROCESS_KILL, victim.thread_id().to_bytes(4, "little"))
+            if code is None:
+                killer._read_ok_packet()
+                with pytest.raises(pymysql.err.OperationalError):
+                    victim.query("SELECT 1")
+            else:
+                with pytest.raises(pymysql.err.MySQLError) as raised:
+                    killer._read_ok_packet()
+                assert raised.value.args[0] == code
+                assert victim.query("SELECT 1") == 1
+
+    await served(use, SimpleNamespace(by_name=users.get))

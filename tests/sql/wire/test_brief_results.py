@@ -87,7 +87,6 @@ class Asked:
             self.session,
             cast("PacketStream", self.stream),
             front,
-            ConnectionRegistry(),
             capabilities=capabilities,
             codec="utf-8",
             prepared_statements_max=1,

@@ -12,7 +12,6 @@ from typing import Final
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.executor.result import Ok
 from z4sql.sql.statements.session import SessionView
-from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.front_end import FrontEnd
 from z4sql.sql.wire.packets import Capabilities, MalformedPacket, PacketReader, decode_text
 from z4sql.sql.wire.packets import Commands as Command
@@ -39,7 +38,6 @@ class Commands:
         session: SessionView,
         stream: PacketStream,
         front: FrontEnd,
-        connections: ConnectionRegistry,
         *,
         capabilities: Capabilities,
         codec: str,
@@ -59,7 +57,6 @@ class Commands:
         """The SQL text of the current or most recent command, or None if that command has no SQL text."""
         self.replies = Replies(stream, capabilities, session)
         self._front = front
-        self._connections = connections
         self._statements = Statements(prepared_statements_max)
 
     async def close(self) -> None:
@@ -109,9 +106,7 @@ class Commands:
             case Command.COM_PROCESS_INFO:
                 await self._query("SHOW PROCESSLIST")
             case Command.COM_PROCESS_KILL:
-                victim = PacketReader(body).uint(4)
-                self._connections.kill(victim, query_only=False, by_user=self.session.user)
-                self.replies.ok()
+                await self._query(f"KILL CONNECTION {PacketReader(body).uint(4)}")
             case Command.COM_DEBUG:
                 self.replies.end()
             case Command.COM_SET_OPTION:

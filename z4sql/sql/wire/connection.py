@@ -274,7 +274,6 @@ class Connection:
             session,
             stream,
             self._front,
-            self._registry,
             capabilities=login.capabilities,
             codec=login.codec,
             prepared_statements_max=self._settings.prepared_statements_max,

@@ -82,8 +82,8 @@ async def test_bounded_query_succeeds_and_unbounded_queries_are_rejected(tmp_pat
                 await ask(supervisor.port, "SET SQL_BIG_SELECTS = 1", sql)
             code, message = caught.value.args
             assert code == 1104
-            assert message.startswith(f"Query on 'tasks' must bound {missing}: add e.g. ")
-            assert f"Corrected: {sql} AND {missing} " in message
+            assert message.startswith(f"Query on 'tasks' requires a filter on {missing}. For example, add ")
+            assert f"Suggested query: {sql} AND {missing} " in message
 
 
 async def test_the_copy_follows_what_the_peer_applies(tmp_path: Path) -> None:
@@ -119,7 +119,7 @@ async def test_killed_process_is_restarted_without_affecting_the_peer(
             await until(lambda restarts=restarts: supervisor.restarts == restarts and supervisor.running)
             assert supervisor.process_id != former
             assert len(await ask(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
-        assert '"copy_taken_over"' in capfd.readouterr().err
+        assert '"sql_replica_reused"' in capfd.readouterr().err
 
 
 async def test_process_exits_when_its_peer_closes_stdin(tmp_path: Path) -> None:

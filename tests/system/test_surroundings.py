@@ -71,7 +71,7 @@ def test_sighup_reloads_the_access_file_without_stopping_any_process(peer: PeerP
     wait_for(lambda: "access_file_reloaded" in peer.log.read_text(), 10, "the file is read")
     assert _info(peer, LATER).server_id == peer.name
     assert peer.running()
-    assert "sql_process_ended" not in peer.log.read_text()
+    assert "sql_process_exited" not in peer.log.read_text()
 
 
 @pytest.mark.parametrize("variable", ["http_proxy", "https_proxy", "grpc_proxy"])

@@ -24,31 +24,64 @@ def main(arguments: Sequence[str] | None = None) -> int:
         The exit code: 0 after a normal shutdown, or 1 if a listening socket could not be opened.
     """
     parser = argparse.ArgumentParser(prog="python -m z4sql.sql", description=__doc__)
-    parser.add_argument("--feed", type=Path, required=True, metavar="SOCKET", help="the peer's feed")
     parser.add_argument(
-        "--json", dest="json_socket", type=Path, metavar="SOCKET", help="where to answer queries in JSON"
+        "--feed",
+        type=Path,
+        required=True,
+        metavar="SOCKET",
+        help="Unix socket of the peer's change feed (required)",
     )
-    parser.add_argument("--host", default="127.0.0.1", help="address to listen on")
-    parser.add_argument("--port", type=int, default=3306, help="port for MySQL clients (0: any)")
     parser.add_argument(
-        "--memory-limit-mb", type=int, default=512, help="what running queries may hold together"
+        "--json",
+        dest="json_socket",
+        type=Path,
+        metavar="SOCKET",
+        help="Unix socket for queries in JSON format (default: disabled)",
     )
-    parser.add_argument("--queries-max", type=int, default=8, help="how many queries run at once")
+    parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: %(default)s)")
+    parser.add_argument(
+        "--port", type=int, default=3306, help="MySQL port, or 0 for any free port (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--memory-limit-mb",
+        type=int,
+        default=512,
+        help="memory limit in MiB, shared by all running queries (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--max-queries",
+        type=int,
+        default=8,
+        help="maximum number of concurrent queries (default: %(default)s)",
+    )
     parser.add_argument("--debug", action="store_true", help="log at debug level")
-    parser.add_argument("--access-file", type=Path, metavar="FILE", help="users; without it anybody logs in")
+    parser.add_argument(
+        "--access-file",
+        type=Path,
+        metavar="FILE",
+        help="file of users and roles (default: authentication is disabled)",
+    )
     for part in ("cert", "key", "ca"):
-        parser.add_argument(f"--tls-{part}", type=Path, metavar="FILE", help="PEM; all three offer TLS")
-    parser.add_argument("--tls-required", action="store_true", help="refuse logins without TLS")
+        parser.add_argument(
+            f"--tls-{part}",
+            type=Path,
+            metavar="FILE",
+            help=f"TLS {part} file in PEM format (default: TLS is disabled)",
+        )
+    parser.add_argument("--tls-required", action="store_true", help="reject logins without TLS")
     parser.add_argument(
         "--tls-required-remotely", action="store_true", help="reject logins without TLS, except from loopback"
     )
     parser.add_argument(
-        "--report", dest="reporting", action="store_true", help="tell the parent what clients ask"
+        "--report",
+        dest="reporting",
+        action="store_true",
+        help="report query and connection counts on standard output",
     )
     given = vars(parser.parse_args(arguments))
     tls = [given.pop(f"tls_{part}") for part in ("cert", "key", "ca")]
     if any(tls) and not all(tls):
-        parser.error("--tls-cert, --tls-key and --tls-ca belong together")
+        parser.error("--tls-cert, --tls-key and --tls-ca must be specified together")
     return run(ProcessOptions(**given, tls=TlsFiles(*tls) if all(tls) else None))
 
 

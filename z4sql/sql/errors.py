@@ -102,7 +102,7 @@ class ReadOnly(SqlError):
     code, state = 1290, "HY000"
     text = (
         "The MySQL server is running with the --read-only option so it cannot execute this "
-        "statement: tasks are changed with the program z4t, or over gRPC"
+        "statement: to modify tasks, use z4t or the gRPC API"
     )
 
 

@@ -76,7 +76,7 @@ class ProcessOptions:
     host: str = "127.0.0.1"
     port: int = 3306
     memory_limit_mb: int = 512
-    queries_max: int = 8
+    max_queries: int = 8
     debug: bool = False
     access_file: Path | None = None
     tls: TlsFiles | None = None
@@ -104,7 +104,7 @@ async def _serve(options: ProcessOptions) -> int:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     # By default the number of threads grows with the CPUs, and their stacks count toward `_limit_memory`.
-    loop.set_default_executor(ThreadPoolExecutor(options.queries_max + 2))
+    loop.set_default_executor(ThreadPoolExecutor(options.max_queries + 2))
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
     # SIGHUP may be sent to the peer's whole process group. This process does not need to reload, because
@@ -113,7 +113,7 @@ async def _serve(options: ProcessOptions) -> int:
     copy = FollowerCopy(options.feed, options.feed.with_name("copy"))
     engine = Engine(options.memory_limit_mb)
     catalog = Z4Catalog()
-    queries = QueryService(copy, engine, catalog, QuerySettings(max_concurrency=options.queries_max))
+    queries = QueryService(copy, engine, catalog, QuerySettings(max_concurrency=options.max_queries))
     connections = ConnectionRegistry()
     book = UserStore(options.access_file) if options.access_file else None
     facts: dict[str, str | int | float | None] = {"hostname": socket.gethostname()}

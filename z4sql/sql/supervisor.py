@@ -126,7 +126,7 @@ class SqlSupervisor:
                 self._on_counts({"connections": 0})
             if loop.time() - started_s > _STABLE_S:
                 pause_s = _PAUSE_FIRST_S
-            _log.warning("sql_process_ended", code=code, restart_in_s=pause_s)
+            _log.warning("sql_process_exited", code=code, restart_in_s=pause_s)
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, _PAUSE_MAX_S)
             self.restarts += 1
@@ -149,7 +149,7 @@ class SqlSupervisor:
             said = json.loads(line)
             event, port = said["event"], int(said["port"])
         except (ValueError, TypeError, KeyError):
-            _log.info("sql_process_said", line=line.decode(errors="replace").rstrip())
+            _log.info("sql_process_output", line=line.decode(errors="replace").rstrip())
             return
         if event == "sql_ready":
             self.port = port

@@ -52,7 +52,7 @@ async def test_unbounded_event_query_is_rejected(machine: TaskMachine) -> None:
     service, _ = service_over(machine)
     with pytest.raises(Unbounded):
         await answer(service, "SELECT * FROM task_events WHERE task_id = 'x'")
-    with pytest.raises(Unbounded, match="must bound deliver_at"):
+    with pytest.raises(Unbounded, match="requires a filter on deliver_at"):
         await answer(service, "SELECT * FROM task_events WHERE namespace = 'a' AND task_id > 'x'")
     service.close()
 

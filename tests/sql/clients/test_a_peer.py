@@ -80,7 +80,7 @@ def test_unbounded_query_error_names_missing_column_and_suggests_a_fix(port: int
             cursor.execute(REFUSED[missing])
         code, message = refused.value.args
         assert code == 1104 and missing in message
-        corrected = message.partition("Corrected: ")[2]
+        corrected = message.partition("Suggested query: ")[2]
         cursor.execute(corrected)
         cursor.execute(ANSWERED)
         assert len(cursor.fetchall()) == 1

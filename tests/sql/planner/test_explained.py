@@ -20,10 +20,10 @@ pytestmark = pytest.mark.fast
         ),
         ("deliver_at < '2022-04-17'", "deliver_at < 2022-04-17 00:00:00.000000"),
         ("deliver_at > '2022-04-16'", "deliver_at >= 2022-04-16 00:00:00.000001"),
-        ("id = 'x'", "id in ['x'] looked up one by one"),
+        ("id = 'x'", "id in ['x'] (point lookups)"),
         (
             "id IN ('y', 'x') AND deliver_at < '2022-04-17'",
-            "id in ['x', 'y'] looked up one by one, deliver_at < 2022-04-17 00:00:00.000000",
+            "id in ['x', 'y'] (point lookups), deliver_at < 2022-04-17 00:00:00.000000",
         ),
         ("UNIX_TIMESTAMP(deliver_at) < 1000000000000", "any deliver_at"),
     ],

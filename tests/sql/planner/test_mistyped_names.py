@@ -84,7 +84,7 @@ async def test_mistyped_name_is_reported_before_missing_bounds(
 )
 async def test_query_with_valid_names_reports_missing_bounds(machine: TaskMachine, sql: str) -> None:
     service, _ = service_over(machine)
-    with pytest.raises(SqlError, match="must bound") as caught:
+    with pytest.raises(SqlError, match="requires a filter") as caught:
         await answer(service, sql)
     assert caught.value.code == 1104
     service.close()

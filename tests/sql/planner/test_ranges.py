@@ -32,7 +32,10 @@ SELECT = "SELECT * FROM tasks WHERE namespace = 'a' AND "
         ("deliver_at IN ('2022-04-16', '2022-04-17')", [(A, A + 1), (B, B + 1)]),
         ("deliver_at < '2022-04-16'", [(MIN_TIMESTAMP_US, A)]),
         ("deliver_at >= '2022-04-16'", [(A, MAX_TIMESTAMP_US)]),
-        ("deliver_at NOT BETWEEN '2022-04-16' AND '2022-04-17'", [(MIN_TIMESTAMP_US, A), (B + 1, MAX_TIMESTAMP_US)]),
+        (
+"deliver_at NOT BETWEEN '2022-04-16' AND '2022-04-17'",
+[(MIN_TIMESTAMP_US, A), (B + 1, MAX_TIMESTAMP_US)],
+),
         ("NOT (deliver_at < '2022-04-16' OR deliver_at >= '2022-04-17')", [(A, B)]),
         ("NOT (NOT (deliver_at BETWEEN '2022-04-16' AND '2022-04-17'))", [(A, B + 1)]),
         ("((deliver_at BETWEEN '2022-04-16' AND '2022-04-17')) IS TRUE", [(A, B + 1)]),

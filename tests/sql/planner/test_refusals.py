@@ -23,50 +23,51 @@ def refusal(sql: str) -> str:
     [
         (
             "SELECT * FROM tasks WHERE namespace = 'welcome_emails'",
-            f"Query on 'tasks' must bound deliver_at: add e.g. \"AND {TIME}\"",
+            f"Query on 'tasks' requires a filter on deliver_at. For example, add \"AND {TIME}\"",
             f"SELECT * FROM tasks WHERE namespace = 'welcome_emails' AND {TIME}",
         ),
         (
             "select * from `z4`.`tasks` where deliver_at > '2022-01-01' order by id limit 3;",
-            f"Query on 'tasks' must bound namespace: add e.g. \"AND {NAME}\"",
+            f"Query on 'tasks' requires a filter on namespace. For example, add \"AND {NAME}\"",
             f"select * from `z4`.`tasks` where deliver_at > '2022-01-01' AND {NAME} order by id limit 3",
         ),
         (
             "SELECT COUNT(*) FROM tasks",
-            f"Query on 'tasks' must bound namespace and deliver_at: add e.g. \"WHERE {NAME} AND {TIME}\"",
+            f"Query on 'tasks' requires a filter on namespace and deliver_at. "
+            f'For example, add "WHERE {NAME} AND {TIME}"',
             f"SELECT COUNT(*) FROM tasks WHERE {NAME} AND {TIME}",
         ),
         (
             "SELECT state, COUNT(*) FROM tasks\nGROUP BY state",
-            "Query on 'tasks' must bound namespace and deliver_at",
+            "Query on 'tasks' requires a filter on namespace and deliver_at",
             f"SELECT state, COUNT(*) FROM tasks WHERE {NAME} AND {TIME}\nGROUP BY state",
         ),
         (
             "SELECT * FROM tasks WHERE namespace = 'a' AND id > 'x' OR namespace = 'b'",
-            "Query on 'tasks' must bound deliver_at",
+            "Query on 'tasks' requires a filter on deliver_at",
             f"SELECT * FROM tasks WHERE (namespace = 'a' AND id > 'x' OR namespace = 'b') AND {TIME}",
         ),
         (
             "SELECT 1 FROM tasks t JOIN namespaces n ON n.name = t.namespace WHERE t.namespace = 'a'",
-            "Query on 'tasks' (as 't') must bound deliver_at",
+            "Query on 'tasks' (as 't') requires a filter on deliver_at",
             "SELECT 1 FROM tasks t JOIN namespaces n ON n.name = t.namespace WHERE t.namespace = 'a' "
             f"AND t.{TIME}",
         ),
         (
             "SELECT 1 FROM namespaces n LEFT JOIN tasks t ON n.name = t.namespace AND t.namespace = 'a' "
             "WHERE n.paused",
-            "Query on 'tasks' (as 't') must bound deliver_at",
+            "Query on 'tasks' (as 't') requires a filter on deliver_at",
             "SELECT 1 FROM namespaces n LEFT JOIN tasks t ON n.name = t.namespace AND t.namespace = 'a' "
             f"AND t.{TIME} WHERE n.paused",
         ),
         (
             "SELECT 1 FROM (SELECT id FROM tasks WHERE namespace = 'a' LIMIT 9) d WHERE id > 'x'",
-            "Query on 'tasks' must bound deliver_at",
+            "Query on 'tasks' requires a filter on deliver_at",
             f"SELECT 1 FROM (SELECT id FROM tasks WHERE namespace = 'a' AND {TIME} LIMIT 9) d WHERE id > 'x'",
         ),
         (
             "SELECT 1 FROM namespaces WHERE name IN (SELECT namespace FROM tasks)",
-            "Query on 'tasks' must bound namespace and deliver_at",
+            "Query on 'tasks' requires a filter on namespace and deliver_at",
             f"SELECT 1 FROM namespaces WHERE name IN (SELECT namespace FROM tasks WHERE {NAME} AND {TIME})",
         ),
     ],
@@ -74,7 +75,7 @@ def refusal(sql: str) -> str:
 def test_error_includes_the_corrected_query(sql: str, start: str, corrected: str) -> None:
     message = refusal(sql)
     assert message.startswith(start)
-    assert message.endswith(f". Corrected: {corrected}")
+    assert message.endswith(f". Suggested query: {corrected}")
     if "my_namespace" not in corrected or "SELECT 1" not in corrected:
         planned(corrected)
 
@@ -85,7 +86,7 @@ def test_error_names_the_unbounded_or_branch() -> None:
         "OR id > 'x'"
     )
     assert message.startswith(
-        "Query on 'tasks' must bound namespace and deliver_at in every branch of OR; not bounded: "
+        "Query on 'tasks' requires a filter on namespace and deliver_at in every branch of OR; missing in: "
         "\"namespace = 'b'\", \"id > 'x'\""
     )
 
@@ -102,7 +103,7 @@ def test_error_names_the_first_unbounded_reference() -> None:
     message = refusal(
         f"SELECT 1 FROM tasks x WHERE {bound} UNION SELECT 1 FROM tasks y WHERE namespace = 'a'"
     )
-    assert message.startswith("Query on 'tasks' (as 'y') must bound deliver_at")
+    assert message.startswith("Query on 'tasks' (as 'y') requires a filter on deliver_at")
     assert message.endswith(f"UNION SELECT 1 FROM tasks y WHERE namespace = 'a' AND {TIME}")
 
 
@@ -151,13 +152,13 @@ def prefixed(alias: str) -> str:
 )
 def test_every_reference_is_corrected_and_the_result_is_accepted(sql: str, corrected: str) -> None:
     message = refusal(sql)
-    assert message.endswith(f". Corrected: {corrected}")
+    assert message.endswith(f". Suggested query: {corrected}")
     planned(corrected)
 
 
 def test_error_points_to_on_clause_and_counts_remaining_references() -> None:
     outer = refusal("SELECT 1 FROM namespaces n LEFT JOIN tasks t ON n.name = t.namespace")
-    assert f'add e.g. "AND {prefixed("t")}" to its ON. Corrected' in outer
+    assert f'add "AND {prefixed("t")}" to its ON. Suggested query' in outer
     many = refusal(" UNION ALL ".join(["SELECT 1 FROM tasks"] * 200))
     assert many.endswith("; and for 196 more")
     assert len(many) < 1000
@@ -189,5 +190,5 @@ def test_error_points_to_on_clause_and_counts_remaining_references() -> None:
 def test_suggested_bounds_match_the_days_in_the_condition(condition: str, meant: str) -> None:
     sql = f"SELECT id FROM tasks WHERE namespace = 'a' AND {condition}"
     message = refusal(sql)
-    assert message.endswith(f". Corrected: {sql} AND {meant}")
+    assert message.endswith(f". Suggested query: {sql} AND {meant}")
     planned(f"{sql} AND {meant}")

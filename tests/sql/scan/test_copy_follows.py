@@ -186,7 +186,7 @@ async def test_copy_waits_until_its_peer_joins_the_cluster(
         await asyncio.wait_for(copy.wait_ready(), WAIT_S)
         said = "".join(capfd.readouterr())
         assert "feed_connection_failed" not in said
-        assert "copy_disconnected" not in said
+        assert "sql_replica_disconnected" not in said
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
@@ -217,7 +217,7 @@ async def test_read_index_waits_for_the_copy_to_reconnect(tmp_path: Path) -> Non
         async with asyncio.timeout(WAIT_S):
             while copy.connected:
                 await asyncio.sleep(0.01)
-        with pytest.raises(CopyUnavailable, match="not connected"):
+        with pytest.raises(CopyUnavailable, match="could not connect"):
             await copy.read_index(0.1)
         reading = asyncio.create_task(copy.read_index(WAIT_S))
         await asyncio.sleep(0)
@@ -428,7 +428,7 @@ class TestTheNextProcess:
 
 async def test_wait_times_out_and_reports_the_applied_index(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
-        with pytest.raises(CopyUnavailable, match="stands at 1"):
+        with pytest.raises(CopyUnavailable, match="is at index 1"):
             await copy.wait_for(99, 0.05)
         peer.reachable = False
         with pytest.raises(CopyUnavailable):

@@ -243,7 +243,7 @@ async def test_gui_browse_query_works_on_views_and_suggests_them_for_tasks(tmp_p
     service, _ = service_over(machine)
     for name in VIEWS:
         assert len(await answer(service, sql.format(name))) == (name == "due_next" or "COUNT(*)" in sql)
-    with pytest.raises(Unbounded, match="need no bounds: due_next, running, failing, dead, finished_last"):
+    with pytest.raises(Unbounded, match="require no filter: due_next, running, failing, dead, finished_last"):
         await answer(service, sql.format("tasks"))
     service.close()
     machine.close()

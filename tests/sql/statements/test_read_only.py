@@ -166,4 +166,4 @@ async def test_read_only_error_explains_how_to_change_tasks() -> None:
     error = await FrontDriver().error("UPDATE tasks SET state = 'done'")
     assert (error.code, error.state) == (1290, "HY000")
     assert error.message.startswith("The MySQL server is running with the --read-only option so it cannot")
-    assert error.message.endswith("tasks are changed with the program z4t, or over gRPC")
+    assert error.message.endswith("to modify tasks, use z4t or the gRPC API")

@@ -77,7 +77,7 @@ async def test_create_table_has_the_layout_of_mysql() -> None:
     assert lines[0] == "CREATE TABLE `tasks` ("
     assert lines[1] == (
         "  `namespace` varchar(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_0900_bin NOT NULL "
-        "COMMENT 'the queue of the task',"
+        "COMMENT 'Namespace (queue) that contains the task',"
     )
     assert lines[-3] == "  PRIMARY KEY (`namespace`,`id`),"
     assert lines[-2] == "  KEY `deliver` (`namespace`,`deliver_at`)"
@@ -193,7 +193,7 @@ _DENIED = "Access denied; you need (at least one of) the {} privilege(s) for thi
         (
             "SHOW PROFILE CPU FOR QUERY 1",
             1235,
-            "Queries are not profiled: EXPLAIN ANALYZE tells how long one takes",
+            "Query profiling is not supported; use EXPLAIN ANALYZE to time a query",
         ),
         ("SHOW CREATE TRIGGER x", 1360, "Trigger does not exist"),
         ("SHOW CREATE EVENT x", 1539, "Unknown event 'x'"),

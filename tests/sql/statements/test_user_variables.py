@@ -192,7 +192,7 @@ async def test_total_size_of_user_variables_is_limited() -> None:
         await driver.run(f"SET @v{at} = '{text}'")
     for sql in (f"SET @w = '{text}'", f"SET @v1 = '{chr(233) * 500_000}'"):
         error = await driver.error(sql)
-        assert (error.code, error.message[:34]) == (3170, "Variables of a session may have 16")
+        assert (error.code, "exceed 16" in error.message) == (3170, True)
     assert "w" not in driver.session.user_variables and driver.session.user_variables["v1"] == text
     await driver.run("SET @v0 = NULL")
     await driver.run(f"SET @w = '{text}'")

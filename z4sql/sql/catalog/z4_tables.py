@@ -107,11 +107,11 @@ VIEW_ROWS_MAX = 2_000
 VIEW_DEFINER = "`z4`@`localhost`"
 _OVER = (State.DONE, State.DEAD, State.CANCELED, State.EXPIRED)
 VIEWS = {
-    "due_next": View((State.SCHEDULED,), "next_attempt_at", "tasks that wait, by their next attempt"),
-    "running": View((State.LEASED,), "last_attempt_at", "tasks that consumers have now"),
-    "failing": View((State.SCHEDULED,), "last_attempt_at", "tasks that failed and come again", failed=True),
-    "dead": View((State.DEAD,), "finished_at", "tasks that failed for good"),
-    "finished_last": View(_OVER, "finished_at", "tasks that are over, however they ended"),
+    "due_next": View((State.SCHEDULED,), "next_attempt_at", "Waiting tasks, ordered by their next attempt"),
+    "running": View((State.LEASED,), "last_attempt_at", "Tasks that are leased to consumers"),
+    "failing": View((State.SCHEDULED,), "last_attempt_at", "Failed tasks that will be retried", failed=True),
+    "dead": View((State.DEAD,), "finished_at", "Tasks that failed permanently"),
+    "finished_last": View(_OVER, "finished_at", "Finished tasks, regardless of their outcome"),
 }
 
 _OF_VIEWS = replace(

@@ -242,7 +242,7 @@ class QueryService:
         live_rows = await self._ask(planned.plan)
         request = _Request(compiled, planned, context, limits, system_rows, live_rows)
         run = await self._admitted(request)
-        assert run is not None, "what was just compiled can be run"
+        assert run is not None, "a newly compiled query must be runnable"
         return run, compiled
 
     async def _admitted(self, request: _Request) -> QueryRun | None:
@@ -492,7 +492,7 @@ def _limited(query: exp.Expression, select_limit: int | None) -> exp.Expression:
 
 def _whole_table(table: TableDefinition, view: CopyView, request: _Request) -> pa.Table:
     if table.bounded:
-        raise SqlError(f"'{table.name}' was not planned")
+        raise SqlError(f"Internal error: table '{table.name}' is missing from the query plan")
     if table.database == "z4":
         told = request.live_rows.get(table.name)
         if table.name == LANES.name:
@@ -505,7 +505,7 @@ def _whole_table(table: TableDefinition, view: CopyView, request: _Request) -> p
 
 def _system_table(table: TableDefinition, request: _Request) -> pa.Table:
     if request.system_rows is None:
-        raise SqlError(f"Table '{table.database}.{table.name}' has no rows here")
+        raise SqlError(f"Table '{table.database}.{table.name}' cannot be read by this server")
     return request.system_rows(table)
 
 

@@ -140,7 +140,7 @@ class QueryRun:
         try:
             await asyncio.wait_for(self._ended.wait(), _STOP_TIMEOUT_S)
         except TimeoutError:
-            _log.warning("query_does_not_stop", timeout_s=_STOP_TIMEOUT_S)
+            _log.warning("query_cancel_timed_out", timeout_s=_STOP_TIMEOUT_S)
 
     async def _next(self) -> pa.RecordBatch | None:
         if self._over:
@@ -236,8 +236,7 @@ class QueryRun:
         self._require_finite(batch)
         if self._result_bytes_max and self._sent_bytes > self._result_bytes_max:
             raise LimitExceeded(
-                f"The result is larger than {self._result_bytes_max} bytes; select fewer rows or "
-                "columns, or raise the limit (z4_result_bytes_max)"
+                f"The result is larger than {self._result_bytes_max} bytes; select fewer rows or columns"
             )
 
     def _require_finite(self, batch: pa.RecordBatch) -> None:
@@ -311,7 +310,7 @@ class ScannedRelation:
             for batch in first if first is not None else self._source.scan(self._request):
                 # The engine interprets a batch's memory according to the declared schema, without checking
                 # it.
-                require(batch.schema.equals(self._schema), "a batch has the columns of its relation")
+                require(batch.schema.equals(self._schema), "a batch must match the schema of its relation")
                 yield batch
         except SqlError as error:
             self._failures.append(error)

@@ -239,7 +239,7 @@ def limit_clause(query: exp.Expression) -> str:
         if node is not None:
             count = node.expression
             if not isinstance(count, exp.Literal) or not str(count.this).isdecimal():
-                raise unsupported(f"{word.upper()} that is no constant")
+                raise unsupported(f"non-constant {word.upper()}")
             limits += f" {word} {min(int(str(count.this)), 2**62)}"
     return limits
 
@@ -631,7 +631,7 @@ def _flat(query: exp.Expression, distinct: bool) -> list[exp.Expression]:
     if own or not isinstance(query, exp.Union):
         return [query]
     if bool(query.args.get("distinct")) is not distinct:
-        raise unsupported("UNION and UNION ALL in one recursion", by="MySQL")
+        raise unsupported("mixing UNION and UNION ALL in a recursive CTE", by="MySQL")
     return [*_flat(query.this, distinct), query.expression]
 
 

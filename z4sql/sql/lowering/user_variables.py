@@ -29,8 +29,8 @@ FIXED: Final = "fixed"
 """Node metadata key that marks a variable whose value was assigned before the statement started."""
 
 _REMEDY: Final = (
-    "number rows by ROW_NUMBER() OVER (...), add up by SUM(...) OVER (ORDER BY ...), or look at other rows"
-    " by LAG() and LEAD()"
+    "use ROW_NUMBER() OVER (...) to number rows, SUM(...) OVER (ORDER BY ...) for running totals,"
+    " or LAG() and LEAD() to read other rows"
 )
 _SO_FAR: Final = "over (rows between unbounded preceding and current row)"
 
@@ -74,7 +74,7 @@ def assigned_columns(query: exp.Expression, count: int) -> list[tuple[int, str]]
     for at, item in enumerate(items):
         for name in _variables(item):
             if stars and stars[0] < at < stars[-1]:
-                raise _refused("between two '*' whose columns are not named")
+                raise _refused("between two '*' wildcards")
             found.append((at if not stars or at < stars[0] else count - len(items) + at, name))
     return found
 
@@ -100,7 +100,7 @@ def assigned(lowering: Lowering, query: exp.Select, item: exp.Expression) -> Typ
     name, value = variable_name(node.this), node.expression
     if query.args.get("from_") is not None and _reads(value, name):
         if name in lowering.assigned or query.args.get("distinct") is not None:
-            raise _refused("twice, or of DISTINCT rows")
+            raise _refused("that is repeated or combined with DISTINCT")
         return _running(lowering, name, value)
     inner = assigned(lowering, query, value)
     typed = lowering.expression(value) if inner is None else inner
@@ -141,7 +141,7 @@ def _type_of_assignment(types: Types, node: exp.Expression) -> SqlType:
 def _assignment(lowering: Lowering, node: exp.Expression) -> Typed:
     known = lowering.assigned_by.get(id(node))
     if known is None:
-        raise _refused("in this place")
+        raise _refused("in this clause")
     return known
 
 
@@ -159,7 +159,7 @@ def _user_variable(lowering: Lowering, node: exp.Expression) -> Node | Typed:
         if name in lowering.assigned:
             return lowering.assigned[name]
         if name in lowering.to_assign and (len(lowering.scopes) > 1 or lowering.scopes[0].block.tables):
-            raise _refused(f"whose former value is read as well (@{name})")
+            raise _refused(f"whose previous value is also read (@{name})")
     return constant(lowering.context.user_variables.get(name))
 
 
@@ -176,7 +176,7 @@ def _running(lowering: Lowering, name: str, value: exp.Expression) -> Running:
         or isinstance(step, exp.Interval)
         or _reads(step, name)
     ):
-        raise _refused("by itself, other than by adding to it")
+        raise _refused("that refers to itself other than in a running total")
     added = number(lowering.expression(step))
     former = lowering.context.user_variables.get(name)
     begun = number(Typed(constant(former), type_of_value(former)))

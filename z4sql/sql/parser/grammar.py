@@ -848,7 +848,7 @@ class MySQL(mysql.MySQL):
                 shown = data[error.start : error.start + 6].hex().upper()
                 shown += "..." * (len(data) > error.start + 6)
                 set_ = "utf8mb3" if name == "_utf8" else name[1:]
-                other = unsupported("_latin1 with other than ASCII", by="MySQL")
+                other = unsupported("_latin1 with non-ASCII characters", by="MySQL")
                 wrong = SqlError(f"Invalid {set_} character string: '{shown}'", code=1300)
                 self._refuse(other if name == "_latin1" else wrong)
             return exp.Null()
@@ -1421,7 +1421,7 @@ def too_deep() -> SqlError:
 
 
 def _too_long(most: int) -> SqlError:
-    return SqlError(f"A list may have {most} items here: shorten it", code=3170)
+    return SqlError(f"The list exceeds the limit of {most} items; shorten it", code=3170)
 
 
 def _data_type(kind: exp.DType) -> exp.DataType:

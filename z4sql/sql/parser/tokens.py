@@ -462,7 +462,7 @@ def _lex(text: str, modes: Set[str]) -> tuple[list[Token], list[str]]:
         tokens.append(Token(type_, value, 1, start, start, at - 1))
         before, behind = type_, at
         if len(tokens) > TOKENS_MAX:
-            message = f"A statement may have {TOKENS_MAX} words, literals and symbols: shorten its lists"
+            message = f"The statement exceeds the limit of {TOKENS_MAX} tokens; shorten its lists"
             raise SqlError(message, code=3170)
     return tokens, markup.finish(at)
 

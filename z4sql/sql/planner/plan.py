@@ -381,10 +381,10 @@ def explain_plan(planned: Plan, context: StatementContext) -> list[tuple[str, st
     for table in planned.references.values():
         steps += _table(table, context)
     if planned.sorted:
-        steps.append(("order", "by key: no sort, the scan stops at LIMIT"))
+        steps.append(("order", "key order (no sort needed; the scan stops at LIMIT)"))
     if planned.shortcut is not None:
         facts = ", ".join(fact.name.lower() for fact in planned.shortcut.facts)
-        steps.append(("shortcut", f"{facts} from keys alone"))
+        steps.append(("shortcut", f"{facts} from a key-only scan"))
     return steps
 
 
@@ -393,7 +393,7 @@ def _table(table: TablePlan, context: StatementContext) -> list[tuple[str, str]]
         f"namespace = {time_range.namespace!r}, {_describe_range(time_range, table, context)}"
         for time_range in table.ranges
     ]
-    read = read or ["nothing: no row can satisfy the condition"]
+    read = read or ["skipped: no row can satisfy the condition"]
     steps = [
         (f"scan {table.alias}", time_range) for time_range in (*read, *["newest first"] * table.descending)
     ]
@@ -405,7 +405,7 @@ def _describe_range(time_range: TimeRange, table: TablePlan, context: StatementC
     parts = []
     if table.ids is not None:
         column = table.table.column(ID)
-        parts.append(f"{ID if column is None else column.name} in {sorted(table.ids)} looked up one by one")
+        parts.append(f"{ID if column is None else column.name} in {sorted(table.ids)} (point lookups)")
     since, until = time_range.from_us > _FIRST_US, time_range.to_us < _LAST_US
     first, last = _format_timestamp(time_range.from_us, context), _format_timestamp(time_range.to_us, context)
     if since and until:

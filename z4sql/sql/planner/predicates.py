@@ -501,7 +501,7 @@ class Predicates:
         return role if kind == "BINARY" else None
 
     def _constrain(self, subject_name: str, operator: str, constant: Constant) -> Bounds:
-        """Return the bounds for comparing ``subject_name``, a name from `_subject`, with a non-NULL constant."""
+        """Return the bounds for comparing an operand that `_subject` identified with a non-NULL constant."""
         if subject_name in (NAMESPACE, ID):
             text = _as_text(constant)
             if operator != "=" or not isinstance(text, Text):

@@ -147,21 +147,23 @@ def _find_time_conditions(
 def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
     """Return error 1104 for the one or more unbounded table references in the statement ``text``."""
     first = references[0]
-    message = f"Query on {first.display_name} must bound {' and '.join(first.missing)}"
+    message = f"Query on {first.display_name} requires a filter on {' and '.join(first.missing)}"
     if first.branches:
         listed = ", ".join(f'"{branch}"' for branch in first.branches)
-        message += f" in every branch of OR; not bounded: {listed}"
-    message += f": add e.g. {first.hint}"
+        message += f" in every branch of OR; missing in: {listed}"
+    message += f". For example, add {first.hint}"
     for other in references[1:_MAX_REPORTED_REFERENCES]:
         message += f"; and for {other.display_name} {other.hint}"
     if len(references) > _MAX_REPORTED_REFERENCES:
         message += f"; and for {len(references) - _MAX_REPORTED_REFERENCES} more"
     if first.table.definition is TASKS and len(first.missing) > 1:
-        message += f". Views that need no bounds: {', '.join(VIEWS)}"
+        message += f". Views that require no filter: {', '.join(VIEWS)}"
     if len(references) > _MAX_REPORTED_REFERENCES:
         return Unbounded(message)
     corrected, display_name = _correct_statement(references, text)
-    return Unbounded(message if display_name is None else f"{message}. Corrected: {display_name}", corrected)
+    return Unbounded(
+        message if display_name is None else f"{message}. Suggested query: {display_name}", corrected
+    )
 
 
 def _correct_statement(references: Sequence[UnboundedReference], text: str) -> tuple[str, str | None]:

@@ -204,7 +204,7 @@ class SegmentBuilder:
                 did_work = self.visit()
             except Exception as error:
                 # Only prefetching failed. Queries still work because they can read the store directly.
-                _log.warning("segments_not_read", reason=f"{type(error).__name__}: {error}")
+                _log.warning("cache_prefetch_failed", reason=f"{type(error).__name__}: {error}")
                 did_work = False
                 self._stopped.wait(_ERROR_PAUSE_S)
             elapsed_s = time.monotonic() - started_s

@@ -260,7 +260,7 @@ class ScanState:
             numbers = (indices.fill_null(-1) if indices.null_count else indices).to_numpy()
             hits = np.flatnonzero(numbers == codes[0] if len(codes) == 1 else np.isin(numbers, codes))
             rows = hits if rows is None else np.intersect1d(rows, hits, assume_unique=True)
-        require(rows is not None, "there is a needle")
+        require(rows is not None, "row selection requires a metadata filter")
         assert rows is not None
         return rows + first
 
@@ -642,7 +642,7 @@ class CachedSource(TaskSource):
             assert opened.view is not None
             key = prefix + piece.segment.place(row)
             record = opened.view.get(key)
-            require(record is not None, "a segment that was not changed holds what is stored")
+            require(record is not None, "a cached segment must match the store")
             assert record is not None
             yield key, record
 
@@ -679,7 +679,7 @@ class CachedSource(TaskSource):
         remaining = segment.position(hi) - segment.position(lo)
         while remaining:
             found = RawBatch(scan_state, items, min(remaining, scan_state.size), self._limits)
-            require(found.rows > 0, "a segment that was not changed holds what is stored")
+            require(found.rows > 0, "a cached segment must match the store")
             # Cache only a complete segment. This scan does not track writes to rows outside its range.
             whole = found.rows == segment.rows and (lo, hi) == (segment.lo, segment.hi)
             remaining -= found.rows
@@ -845,7 +845,7 @@ class CachedSource(TaskSource):
         arrays = []
         for name in request.columns:
             if name == "namespace":
-                require(isinstance(rows.namespace, str), "ranges are read one by one")
+                require(isinstance(rows.namespace, str), "a batch must belong to a single namespace")
                 arrays.append(_name_column(str(rows.namespace), rows.count))
             elif name == "state":
                 arrays.append(rows.states)

@@ -422,7 +422,7 @@ class SegmentCache:
             places: The concatenated 16-byte key suffixes of the rows.
             columns: The decoded columns, by name.
         """
-        require(cache_fill.lo <= lo < hi <= cache_fill.hi, "what is kept was watched while it was read")
+        require(cache_fill.lo <= lo < hi <= cache_fill.hi, "cached rows must be within the tracked range")
         columns = {name: _detach_values(column) for name, column in columns.items()}
         with self._lock:
             outdated = self.retired or cache_fill.is_outdated
@@ -433,7 +433,7 @@ class SegmentCache:
             space = self._spaces.get(cache_fill.space) or _NamespaceSegments()
             for segment in space.overlapping(lo, hi):
                 if (segment.lo, segment.hi) == (lo, hi):
-                    require(segment.places == places, "a segment that was not changed holds what is stored")
+                    require(segment.places == places, "a cached segment must match the store")
                     columns = segment.columns | columns
                 self._drop(segment)
             for neighbor in space.find_adjacent(lo, hi):
@@ -459,7 +459,7 @@ class SegmentCache:
             for key, saved_segment in self._saved.read():
                 space = self._spaces.get(saved_segment.space)
                 is_disjoint = space is None or not space.overlapping(saved_segment.lo, saved_segment.hi)
-                require(is_disjoint, "a row is deleted with the next one that is saved of its tasks")
+                require(is_disjoint, "saved segments must not overlap")
                 self._add(
                     Segment(*saved_segment[:4], dict(saved_segment.columns), saved=key, unsaved_since_s=None)
                 )
@@ -618,7 +618,7 @@ class _NamespaceSegments:
 
     def remove(self, segment: Segment) -> None:
         at = bisect_left(self.ends, segment.hi)
-        require(self.segments[at] is segment, "a segment is found by its end")
+        require(self.segments[at] is segment, "a segment must be indexed by its upper bound")
         del self.segments[at], self.ends[at]
 
 

@@ -189,7 +189,7 @@ class FollowerCopy:
         with self._lock:
             generation = self._generation
             if generation is None or not generation.is_ready:
-                raise CopyUnavailable(self._unavailable_reason or "the copy of the store is not ready yet")
+                raise CopyUnavailable(self._unavailable_reason or "the SQL replica is not ready yet")
             generation.readers += 1
         try:
             yield CopyView(generation.machine.store, generation.segments)
@@ -216,7 +216,7 @@ class FollowerCopy:
                 except (EOFError, OSError, FeedBroken, RaftError, TaskError) as error:
                     # Log repeated failures at debug level. If the outage lasts, the peer reports the cause.
                     log = _log.info if self._pause_s == _INITIAL_BACKOFF_S else _log.debug
-                    log("copy_disconnected", reason=f"{type(error).__name__}: {error}")
+                    log("sql_replica_disconnected", reason=f"{type(error).__name__}: {error}")
                 self._on_disconnect()
                 await asyncio.sleep(self._pause_s)
                 self._pause_s = min(self._pause_s * 2, _MAX_BACKOFF_S)
@@ -254,7 +254,7 @@ class FollowerCopy:
                     await self._progress.wait()
         except TimeoutError:
             raise CopyUnavailable(
-                f"the copy stands at {self.applied_index} and did not reach {index} in {timeout_s} s"
+                f"the SQL replica is at index {self.applied_index} and did not reach {index} in {timeout_s} s"
             ) from None
 
     async def read_index(self, timeout_s: float) -> int:
@@ -286,12 +286,10 @@ class FollowerCopy:
         try:
             response = await self._request(FrameType.ASK, table.encode(), timeout_s)
             if not response:
-                raise CopyUnavailable(
-                    f"the rows of '{table}' are the leader's to tell, and it is out of reach"
-                )
+                raise CopyUnavailable(f"cannot read table '{table}': the leader is unreachable")
             rows: list[dict[str, object]] = json.loads(response)
         except (TimeoutError, ValueError):
-            raise CopyUnavailable(f"the peer did not tell the rows of '{table}' in {timeout_s} s") from None
+            raise CopyUnavailable(f"reading table '{table}' timed out after {timeout_s} s") from None
         return rows
 
     async def _request(self, kind: FrameType, body: bytes, timeout_s: float) -> bytes:
@@ -322,7 +320,8 @@ class FollowerCopy:
                     await self._connected.wait()
         except TimeoutError:
             reason = (
-                self._unavailable_reason or f"the copy was not connected to its peer within {timeout_s} s"
+                self._unavailable_reason
+                or f"the SQL process could not connect to its peer within {timeout_s} s"
             )
             raise CopyUnavailable(reason) from None
         return writer
@@ -343,7 +342,7 @@ class FollowerCopy:
             elif kind is FrameType.TAIL:
                 self._on_tail(body)
             else:
-                raise FeedBroken(f"unexpected {kind.name}")
+                raise FeedBroken(f"unexpected {kind.name} frame")
             self._writer = writer
             self._connected.set()
             if self.lag == 0:
@@ -356,14 +355,14 @@ class FollowerCopy:
                     (no_contact_ms,) = decode_numbers(CONTACT, body)
                     self._contact_report = _ContactReport(no_contact_ms / 1000, time.monotonic())
                     if self._fail_if_corrupt():
-                        raise FeedBroken("the copy is damaged")
+                        raise FeedBroken("the SQL replica is corrupt")
                 elif kind in (FrameType.READ_INDEX, FrameType.ROWS):
                     (number,) = decode_numbers(READ, body[: READ.size])
                     future = self._pending_requests.get(number)
                     if future is not None and not future.done():
                         future.set_result(body[READ.size :])
                 else:
-                    raise FeedBroken(f"unexpected {kind.name}")
+                    raise FeedBroken(f"unexpected {kind.name} frame")
         finally:
             writer.close()
 
@@ -389,11 +388,11 @@ class FollowerCopy:
         try:
             path, cluster, replica = Path(reply["path"]), str(reply["cluster"]), int(reply["replica"])
         except (KeyError, TypeError, ValueError) as error:
-            raise FeedBroken(f"checkpoint that cannot be read: {error}") from None
+            raise FeedBroken(f"invalid CHECKPOINT frame: {error}") from None
         generation = self._open_generation(path, cluster, replica)
         self._dispose_later(self._replace(generation))
         self._write_handover_file(generation)
-        _log.info("copy_started", index=generation.machine.applied_index)
+        _log.info("sql_replica_started", index=generation.machine.applied_index)
 
     def _open_generation(self, path: Path, cluster: str, replica: int) -> _Generation:
         """Open the copy at `path`, and restore its saved column cache if handover is enabled.
@@ -423,7 +422,7 @@ class FollowerCopy:
         try:
             generation = await asyncio.to_thread(self._open_previous_copy, self._handover_file)
         except (OSError, FeedBroken, LookupError, TypeError, ValueError, RaftError, TaskError) as error:
-            _log.info("former_copy_not_used", reason=f"{type(error).__name__}: {error}")
+            _log.info("sql_replica_reuse_failed", reason=f"{type(error).__name__}: {error}")
             return
         generation.ready_from = _NEVER
         self._replace(generation)
@@ -436,22 +435,22 @@ class FollowerCopy:
         handover_file.unlink()
         path = Path(response["path"])
         if response["release"] != RELEASE or not path.is_dir():
-            raise FeedBroken(f"{path} is gone, or another release's")
+            raise FeedBroken(f"cannot reuse {path}: it is missing or belongs to another release")
         return self._open_generation(path, str(response["cluster"]), int(response["replica"]))
 
     def _on_tail(self, body: bytes) -> None:
         """Handle a TAIL frame, which confirms that the peer will resume the feed from the current copy."""
         generation = self._generation
         if generation is None:
-            raise FeedBroken("a tail without a state")
+            raise FeedBroken("received a TAIL frame before a checkpoint")
         try:
             self._peer_applied = int(decode_object(body)["index"])
         except (LookupError, TypeError, ValueError) as error:
-            raise FeedBroken(f"tail that cannot be read: {error}") from None
+            raise FeedBroken(f"invalid TAIL frame: {error}") from None
         if generation.ready_from == _NEVER:
             generation.ready_from = self._peer_applied
             generation.ready_by_s = time.monotonic() + _CATCH_UP_S
-            _log.info("copy_taken_over", index=generation.machine.applied_index, peer=self._peer_applied)
+            _log.info("sql_replica_reused", index=generation.machine.applied_index, peer=self._peer_applied)
             self._progress.set()
         self._write_handover_file(generation)
 
@@ -471,7 +470,7 @@ class FollowerCopy:
             temporary.write_text(json.dumps(handover))
             temporary.replace(self._handover_file)
         except OSError as error:
-            _log.warning("copy_not_named", reason=str(error))
+            _log.warning("handover_file_write_failed", reason=str(error))
         generation.is_handover_written = True
 
     def _fail_if_corrupt(self) -> bool:
@@ -483,7 +482,7 @@ class FollowerCopy:
             assert self._handover_file is not None
             self._handover_file.unlink(missing_ok=True)
         generation.is_handover_written, generation.failed = False, True
-        _log.warning("copy_damaged", path=str(generation.path), error=str(damage))
+        _log.warning("sql_replica_corrupt", path=str(generation.path), error=str(damage))
         return True
 
     async def _scrub(self, generation: _Generation) -> None:
@@ -499,7 +498,7 @@ class FollowerCopy:
         except Corrupt as error:
             store.damage = error
         except (StorageError, OSError) as error:
-            _log.info("copy_not_scrubbed", reason=str(error))
+            _log.info("sql_replica_scrub_failed", reason=str(error))
         finally:
             await asyncio.to_thread(shutil.rmtree, path, ignore_errors=True)
             self._dispose_later(self._release(generation))
@@ -533,7 +532,7 @@ class FollowerCopy:
         try:
             generation.machine.close()
         except StorageError as error:
-            _log.warning("copy_not_closed", path=str(generation.path), reason=str(error))
+            _log.warning("sql_replica_close_failed", path=str(generation.path), reason=str(error))
         if not generation.keep_files:
             shutil.rmtree(generation.path, ignore_errors=True)
         with self._lock:
@@ -543,9 +542,9 @@ class FollowerCopy:
         """Apply the log entries of an ENTRIES frame in small batches, to avoid blocking the event loop."""
         generation = self._generation
         if generation is None:
-            raise FeedBroken("entries without a state")
+            raise FeedBroken("received log entries before a checkpoint")
         if len(body) < APPLIED.size:
-            raise FeedBroken(f"entries in {len(body)} bytes")
+            raise FeedBroken(f"truncated ENTRIES frame ({len(body)} bytes)")
         (self._peer_applied,) = APPLIED.unpack_from(body)
         if self._behind_since_s is None:
             self._behind_since_s = time.monotonic()
@@ -559,7 +558,7 @@ class FollowerCopy:
             raise
         if not generation.is_ready and time.monotonic() > generation.ready_by_s:
             generation.failed = True
-            raise FeedBroken("the former copy is too far behind")
+            raise FeedBroken("the reused SQL replica did not catch up in time")
         self._write_handover_file(generation)
         self._pause_s = _INITIAL_BACKOFF_S
         if self.lag == 0:

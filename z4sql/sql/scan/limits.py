@@ -62,8 +62,7 @@ class QueryLimits:
             raise TimedOut
         if self._max_rows and self.scanned_rows > self._max_rows:
             error = LimitExceeded(
-                f"The SELECT examined more than {self._max_rows} rows; narrow the range of deliver_at, "
-                "or raise the limit (z4_scanned_rows_max)"
+                f"The SELECT examined more than {self._max_rows} rows; narrow the range of deliver_at"
             )
             self.stop(error)
             raise error

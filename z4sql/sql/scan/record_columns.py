@@ -188,7 +188,7 @@ class Rows:
         self._header = _Headers(self._data, self._starts)
         require(
             bool((self._header["version"] == RECORD_VERSION).all()),
-            "records are of the version that this program reads",
+            "task records must have a supported format version",
         )
 
     @property
@@ -328,7 +328,10 @@ class Rows:
         if payloads:
             external = self.external_payload_rows
             sizes = np.fromiter(map(len, payloads), np.int64, len(payloads))
-            require(bool((sizes == lengths[external]).all()), "a payload has the length that was written")
+            require(
+                bool((sizes == lengths[external]).all()),
+                "a payload must have the length that its record specifies",
+            )
             starts[external] = len(data) - len(_PADDING) + np.cumsum(sizes) - sizes
             data = b"".join((data[: -len(_PADDING)], *payloads, _PADDING))
         return self._views(pa.binary_view(), starts, lengths, data, None)
@@ -442,7 +445,10 @@ class SmallRowBatch:
             case "payload":
                 payloads = [record.payload for record in self._records]
                 lengths = [record.payload_length for record in self._records]
-                require(list(map(len, payloads)) == lengths, "a payload has the length that was written")
+                require(
+                    list(map(len, payloads)) == lengths,
+                    "a payload must have the length that its record specifies",
+                )
                 return payloads
             case _ if name in _EXTRAS:
                 return [extra_value(name, record.extras) for record in self._records]

@@ -335,7 +335,7 @@ class TaskSource:
                     for row in rows.external_payload_rows.tolist()
                 ]
             )
-            require(None not in payloads, "a payload lies where its record says")
+            require(None not in payloads, "a separately stored payload must exist")
             yield self._batch(request, rows, [payload for payload in payloads if payload is not None])
             self._limits.check(0)
 
@@ -369,7 +369,7 @@ def find_matching_rows(needles: Sequence[bytes], records: Sequence[bytes]) -> It
 
 
 def _require_keys_suffice(request: ScanRequest) -> None:
-    require(not request.needles and request.ids is None, "keys alone answer only for whole ranges")
+    require(not request.needles and request.ids is None, "a key-only scan cannot filter by metadata or ID")
 
 
 # The task events table has one row for each event that is stored in a task's record.

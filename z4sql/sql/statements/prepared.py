@@ -292,5 +292,5 @@ def require_room(texts_bytes: Sequence[int], text_bytes: int, statements_max: in
     if len(texts_bytes) >= statements_max:
         raise mysql_error(1461, statements_max)
     if text_bytes + sum(texts_bytes) > TEXTS_MAX:
-        message = f"Prepared statements of a session may have {TEXTS_MAX} bytes of text: close some"
+        message = f"The session's prepared statements exceed {TEXTS_MAX} bytes; close unused statements"
         raise SqlError(message, code=3170)

@@ -185,7 +185,7 @@ class Front:
             SqlError: If the parameters are invalid or the statement fails.
         """
         if not isinstance(statement, PreparedStatement):
-            raise TypeError("a statement this front end did not prepare")
+            raise TypeError("the statement was not prepared by this front end")
         own = _own(session)
         result = self._shown_as_prepared(own, statement, parameters)
         return await self.meter.counted(statement.sql, self._answered(own, result))
@@ -629,7 +629,7 @@ def _noted(session: Session) -> Iterator[None]:
 
 def _own(session: SessionView) -> Session:
     if not isinstance(session, Session):
-        raise TypeError("a session this front end did not open")
+        raise TypeError("the session was not opened by this front end")
     return session
 
 

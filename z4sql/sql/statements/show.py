@@ -331,7 +331,7 @@ class Show:
             Unsupported: For SHOW PROFILE, because queries are not profiled (1235).
         """
         if self._cursor.accept("PROFILE"):
-            raise Unsupported("Queries are not profiled: EXPLAIN ANALYZE tells how long one takes")
+            raise Unsupported("Query profiling is not supported; use EXPLAIN ANALYZE to time a query")
         self._cursor.accept("PROFILES")
         self._cursor.end()
         return result_set(text_columns("Query_ID", "Duration", "Query", nullable=False), [])

@@ -91,17 +91,17 @@ def _read(body: bytes) -> _Request:
         raise _wrong(unknown[:64], f"is unknown; known: {', '.join(_FIELDS)}")
     request = _Request(**{**given, "params": given.get("params") or []})
     if not isinstance(request.query, str) or not request.query.strip():
-        raise _wrong("query", "is required: one SQL statement as text")
+        raise _wrong("query", "is required and must be a string with one SQL statement")
     if not isinstance(request.params, list) or not all(
         one is None or isinstance(one, str | int | float) for one in request.params
     ):
-        raise _wrong("params", "must be a list of texts, numbers, true, false or null, one for each `?`")
+        raise _wrong("params", "must be a list with one string, number, boolean or null for each `?`")
     if request.consistency not in _CONSISTENCIES:
         raise _wrong("consistency", f"must be one of {', '.join(_CONSISTENCIES)}")
     for name, (smallest, largest) in _BOUNDS.items():
         value = getattr(request, name)
         if not isinstance(value, int) or isinstance(value, bool) or not smallest <= value <= largest:
-            raise _wrong(name, f"must be a whole number from {smallest} to {largest}")
+            raise _wrong(name, f"must be an integer from {smallest} to {largest}")
     return request
 
 
@@ -291,7 +291,8 @@ class JsonQueries:
             statement = await self._front.prepare(session, request.query)
             if statement.parameter_count != len(request.params):
                 raise _wrong(
-                    "params", f"has {len(request.params)} values for {statement.parameter_count} `?`"
+                    "params",
+                    f"has {len(request.params)} values for {statement.parameter_count} placeholders",
                 )
             result = await self._front.execute_prepared(session, statement, request.params)
         else:

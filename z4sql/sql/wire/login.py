@@ -407,6 +407,6 @@ async def _read_exactly(accepted: socket.socket, length: int) -> bytes:
     while len(data) < length:
         piece = await loop.sock_recv(accepted, length - len(data))
         if not piece:
-            raise ConnectionResetError("the client left during its login")
+            raise ConnectionResetError("the client disconnected during login")
         data += piece
     return bytes(data)

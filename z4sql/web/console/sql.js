@@ -92,7 +92,7 @@ export async function sql({ query: given }, { session, copy }) {
             "div",
             {},
             h("b", {}, error.code ? `Error ${error.code}: ` : ""),
-            error.corrected ? error.message.split(". Corrected: ")[0] : error.message,
+            error.corrected ? error.message.split(". Suggested query: ")[0] : error.message,
             error.corrected && [
               ". ",
               h(

@@ -64,7 +64,7 @@ def sizes_of(target: exp.Expression) -> list[int]:
             continue
         written = size.this
         if not isinstance(written, exp.Literal) or written.is_string or not written.name.isdecimal():
-            raise SyntaxProblem("The size of a type is a number, as a constant")
+            raise SyntaxProblem("The size of a type must be a constant number")
         if len(written.name) > 10 or int(written.name) > _SIZE_MAX:
             raise mysql_error(1439, _SIZE_MAX)
         sizes.append(int(written.name))

@@ -111,7 +111,7 @@ def _digits(name: str, arguments: Arguments) -> int:
         return 0
     (node,) = arguments
     if not isinstance(node, exp.Literal) or node.is_string or not node.name.isdecimal():
-        raise SyntaxProblem(f"{name} takes a number of digits from 0 to 6, as a constant")
+        raise SyntaxProblem(f"{name} requires a constant precision from 0 to 6")
     digits = int(node.name[:9])
     if digits > 6:
         raise mysql_error(1426, digits, name.lower(), 6)

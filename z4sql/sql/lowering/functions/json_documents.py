@@ -102,7 +102,7 @@ def read_json(text: str) -> JsonValue:
         try:
             _text(value).encode()
         except UnicodeEncodeError as error:
-            raise json.JSONDecodeError("Half of a surrogate pair", text, text.index("\\u")) from error
+            raise json.JSONDecodeError("Unpaired surrogate", text, text.index("\\u")) from error
     return value
 
 

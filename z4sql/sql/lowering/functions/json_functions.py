@@ -308,7 +308,7 @@ def _json_overlaps(lowering: Lowering, arguments: Arguments) -> Node:
 
 absent(
     "JSON_SCHEMA_VALID JSON_SCHEMA_VALIDATION_REPORT",
-    "JSON_TYPE(), JSON_CONTAINS_PATH() and comparisons check documents",
+    "use JSON_TYPE(), JSON_CONTAINS_PATH() or comparisons to validate documents",
 )
 
 

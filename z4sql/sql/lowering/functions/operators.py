@@ -175,7 +175,7 @@ def _interval(lowering: Lowering, node: exp.Expression) -> Node:
     MySQL manual: INTERVAL().
     """
     if not isinstance(node.this, exp.Tuple) or len(node.this.expressions) < 2:
-        raise unsupported("interval in this place")
+        raise unsupported("INTERVAL outside of date arithmetic")
     value, *bounds = (number(lowering.expression(each)).double for each in node.this.expressions)
     below = joined(" ", [clause("when {} < {} then {}", value, bound, at) for at, bound in enumerate(bounds)])
     return clause("(case when {} is null then -1 {} else {} end)::bigint", value, below, len(bounds))
@@ -634,7 +634,7 @@ def _like(lowering: Lowering, node: exp.Expression) -> Node:
     given = node.args.get("escape") or exp.Null()
     escape = "\\" if isinstance(given, exp.Null) else given.name
     if not isinstance(given, (exp.Literal, exp.Null)):
-        raise unsupported("ESCAPE that is no constant")
+        raise unsupported("non-constant ESCAPE")
     if len(escape) > 1:
         raise SqlError("Incorrect arguments to ESCAPE", code=1210)
     value, pattern = lowering.expression(node.this), lowering.expression(node.expression)

@@ -561,9 +561,9 @@ formula("INET_NTOA", TEXT, "my_inet_ntoa({})", integer)
 formula("UUID_TO_BIN", BINARY, "my_uuid_to_bin({}, coalesce({}, 0))", as_text, integer)
 absent(
     "INET6_ATON INET6_NTOA IS_IPV4 IS_IPV6 IS_IPV4_COMPAT IS_IPV4_MAPPED",
-    "REGEXP and LIKE tell addresses apart that are kept as text",
+    "store addresses as strings and match them with REGEXP or LIKE",
 )
-absent("BIN_TO_UUID IS_UUID", "keep UUIDs as text, which HEX() gives of bytes, and REGEXP checks")
+absent("BIN_TO_UUID IS_UUID", "use HEX() to convert a UUID to a string, and REGEXP to validate it")
 
 
 @function("UUID", TEXT, is_steady=False)

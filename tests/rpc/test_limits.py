@@ -22,7 +22,7 @@ from z4sql.rpc.errors import TOO_LARGE, CallError
 from z4sql.rpc.limits import LIMITS, Limit
 from z4sql.rpc.messages import parse
 from z4sql.services.namespaces import MAX_ATOMIC_MATCHES
-from z4sql.web.json_messages import MEMBERS_MAX
+from z4sql.web.json_messages import MAX_MEMBERS
 
 METHODS = [method for service in pb.DESCRIPTOR.services_by_name.values() for method in service.methods]
 MARK = "\N{SECTION SIGN}"
@@ -178,7 +178,7 @@ def test_peer_rejects_each_oversized_field_without_quoting_it(
             else:
                 message = send_json(address, method, request)
             limit, context = get_limit(path[-1]), (method.name, path[-1].full_name, message)
-            if protocol == "json" and limit.max_items >= MEMBERS_MAX and str(MEMBERS_MAX) in message:
+            if protocol == "json" and limit.max_items >= MAX_MEMBERS and str(MAX_MEMBERS) in message:
                 continue  # The JSON reader's own limit comes first, and does not name the field.
             assert message.partition(":")[0].endswith(path[-1].name.replace("pairs", "metadata")), context
             assert message.split()[-1] in (str(limit.max_bytes), str(limit.max_items)), context

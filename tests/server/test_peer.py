@@ -36,7 +36,7 @@ def made(kind: Any, **parts: object) -> Any:
         (MetricsPublisher, "_measure_host"),
         (Health, "obstacle"),
         (MemberReports, "_look"),
-        (ClusterHistory, "_look"),
+        (ClusterHistory, "_poll"),
         (KvShard, "state"),
     ],
 )
@@ -60,7 +60,7 @@ async def test_background_loops_continue_after_an_error(
         MetricsPublisher: lambda: made(MetricsPublisher, _state=PeerState(tmp_path)).run(),
         Health: lambda: made(Health, _changed=asyncio.Event()).run(),
         MemberReports: lambda: made(MemberReports).run(),
-        ClusterHistory: lambda: made(ClusterHistory, _answers={}).run(),
+        ClusterHistory: lambda: made(ClusterHistory, _response_cache={}).run(),
         KvShard: lambda: made(
             KvShard, _leadership=(1, True), _shard=3, _host=SimpleNamespace(leader=lambda _: 1)
         )._sweep(),

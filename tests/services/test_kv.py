@@ -20,7 +20,7 @@ from raftcore.kv._pb import kv_pb2 as kv
 from tests.cli.called import called
 from tests.delivery.streams import wait_for
 from tests.services.contexts import build_context
-from tests.web.test_app_endpoints import Answer, ask
+from tests.web.test_app_endpoints import HttpResponse, ask
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, InvalidArgument, PreconditionFailed
 from z4sql.cluster.kv_stores import KeyStores
@@ -53,7 +53,7 @@ def client(peer: PeerProcess) -> Iterator[Client]:
         yield client
 
 
-def put(port: int, key: str, content: object, headers: dict[str, str] | None = None) -> Answer:
+def put(port: int, key: str, content: object, headers: dict[str, str] | None = None) -> HttpResponse:
     return ask(port, f"/v1/kv/{key}", content, headers, method="PUT")
 
 

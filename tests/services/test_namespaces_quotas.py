@@ -137,9 +137,7 @@ def test_schedule_at_the_quota_is_reported_and_catches_up(peer: PeerProcess) -> 
             a.schedules.run_now("a_ticks")
 
         def find_troubles(user: str) -> list[str]:
-            return [
-                trouble["about"] for trouble in json.loads(post(peer, user, "v1/overview")[1])["troubles"]
-            ]
+            return [trouble["about"] for trouble in json.loads(post(peer, user, "v1/overview")[1])["alerts"]]
 
         wait_for(lambda: "a_ticks" in find_troubles("a"), 60, "the report in the overview")
         assert "a_ticks" not in find_troubles("b")

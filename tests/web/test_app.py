@@ -14,12 +14,12 @@ from starlette.responses import Response
 from raftcore.core.errors import Corrupt, NotLeader, OutcomeUnknown, RaftError, ReadFailed, StoreClosed
 from z4sql.rpc.methods import Methods
 from z4sql.web.app import ServiceApp
-from z4sql.web.bodies import Bodies
+from z4sql.web.bodies import BodyReader
 
 pytestmark = pytest.mark.fast
 
 
-async def answered(error: RaftError) -> tuple[int, dict[str, Any]]:
+async def get_response(error: RaftError) -> tuple[int, dict[str, Any]]:
     """Request an endpoint that raises ``error``, and return the response's status and JSON body."""
 
     async def respond(_request: Request) -> Response:
@@ -41,10 +41,10 @@ async def answered(error: RaftError) -> tuple[int, dict[str, Any]]:
         cast("Any", None),  # No test requests the health endpoints.
         None,
         cast("Any", SimpleNamespace(answer=respond)),
-        bodies=Bodies(),
+        bodies=BodyReader(),
         name="peer1",
         cluster_name="",
-        answers={"/v1/page": respond},
+        handlers={"/v1/page": respond},
         hosts=("localhost",),
         origins=(),
     )
@@ -76,5 +76,5 @@ async def answered(error: RaftError) -> tuple[int, dict[str, Any]]:
 async def test_only_unexpected_raft_errors_are_reported_as_internal(
     error: RaftError, status: int, reason: str
 ) -> None:
-    found, told = await answered(error)
-    assert (found, told["reason"]) == (status, reason)
+    found, content = await get_response(error)
+    assert (found, content["reason"]) == (status, reason)

@@ -46,7 +46,7 @@ CREATE = "/z4.Collection/CreateTask"
 READER, PRODUCER, PARTIAL = (new_token() for _ in range(3))
 
 
-class Answer:
+class HttpResponse:
     def __init__(self, response: http.client.HTTPResponse) -> None:
         self.status = response.status
         self.headers = response.headers
@@ -65,7 +65,7 @@ def ask(
     body: object = None,
     headers: dict[str, str] | None = None,
     method: str = "",
-) -> Answer:
+) -> HttpResponse:
     """Send an HTTP request and return the response.
 
     ``body`` is bytes, an iterable of chunks, or a dict to send as JSON. The method defaults to GET without a
@@ -80,7 +80,7 @@ def ask(
             sent,  # type: ignore[arg-type]
             {**(JSON if body is not None else {}), **(headers or {})},
         )
-        return Answer(connection.getresponse())
+        return HttpResponse(connection.getresponse())
     finally:
         connection.close()
 
@@ -100,15 +100,15 @@ def port(peer: PeerProcess) -> int:
 
 def test_task_created_with_json_is_readable_with_grpc(peer: PeerProcess) -> None:
     request = {"namespace": "json", "payload_text": "größer", "metadata": {"k": "v"}, "ttsSeconds": "60"}
-    answer = ask(peer.ports.service, CREATE, request)
-    assert (answer.status, answer.headers["content-type"]) == (200, "application/json")
-    made = answer.content["task"]
-    assert isinstance(made, dict)
+    response = ask(peer.ports.service, CREATE, request)
+    assert (response.status, response.headers["content-type"]) == (200, "application/json")
+    created = response.content["task"]
+    assert isinstance(created, dict)
     with grpc.insecure_channel(peer.service_address) as channel:
-        data = call(channel, "Collection/GetTask", pb.GetTaskRequest(namespace="json", task_id=made["id"]))
+        data = call(channel, "Collection/GetTask", pb.GetTaskRequest(namespace="json", task_id=created["id"]))
     task = pb.Task.FromString(data)
     assert (task.payload.decode(), dict(task.metadata)) == ("größer", {"k": "v"})
-    assert task.deliver_at.ToJsonString() == made["deliverAt"]
+    assert task.deliver_at.ToJsonString() == created["deliverAt"]
 
 
 def test_change_with_empty_selection_is_rejected(port: int) -> None:
@@ -116,15 +116,15 @@ def test_change_with_empty_selection_is_rejected(port: int) -> None:
     purge = {"namespace": "selected", "change": "purge"}
     empty: dict[str, object]
     for empty in ({"task_ids": []}, {"taskIds": None}, {"states": []}, {"to": None}):
-        answer = ask(port, "/z4.Collection/ChangeTasks", purge | empty)
-        assert (answer.status, [answer.content["field"]]) == (400, list(empty))
+        response = ask(port, "/z4.Collection/ChangeTasks", purge | empty)
+        assert (response.status, [response.content["field"]]) == (400, list(empty))
     assert ask(port, "/z4.Collection/ChangeTasks", purge).content["changed"] == "1"
 
 
 def test_json_error_includes_code_reason_field_and_grpc_details(port: int) -> None:
-    answer = ask(port, CREATE, {"namespace": "x" * 256})
-    error = answer.content
-    assert (answer.status, error["code"], error["reason"]) == (400, "invalid_argument", "INVALID_FIELD")
+    response = ask(port, CREATE, {"namespace": "x" * 256})
+    error = response.content
+    assert (response.status, error["code"], error["reason"]) == (400, "invalid_argument", "INVALID_FIELD")
     assert error["field"] == "namespace"
     assert str(error["message"]).startswith("namespace: ")
     info, bad = ErrorInfo(), BadRequest()
@@ -150,8 +150,8 @@ def test_json_error_includes_code_reason_field_and_grpc_details(port: int) -> No
 )
 def test_http_status_matches_error_code(port: int, path: str, status: int, code: str) -> None:
     body = {"namespace": "json", "task_id": "0" * 26} if path.endswith("GetTask") else {}
-    answer = ask(port, path, body)
-    assert (answer.status, answer.content["code"]) == (status, code)
+    response = ask(port, path, body)
+    assert (response.status, response.content["code"]) == (status, code)
 
 
 @pytest.mark.parametrize(
@@ -165,8 +165,8 @@ def test_http_status_matches_error_code(port: int, path: str, status: int, code:
     ],
 )
 def test_non_json_content_type_is_rejected_to_prevent_csrf(port: int, content_type: str) -> None:
-    answer = ask(port, CREATE, b'{"namespace": "json"}', {"content-type": content_type})
-    assert (answer.status, answer.headers["accept-post"]) == (415, "application/json")
+    response = ask(port, CREATE, b'{"namespace": "json"}', {"content-type": content_type})
+    assert (response.status, response.headers["accept-post"]) == (415, "application/json")
     assert (
         ask(
             port, CREATE, b'{"namespace": "json"}', {"content-type": "Application/JSON; charset=utf-8"}
@@ -178,8 +178,8 @@ def test_non_json_content_type_is_rejected_to_prevent_csrf(port: int, content_ty
 def test_queue_header_must_be_ascii(port: int) -> None:
     """The headers are forwarded to the leader as gRPC metadata, which allows only ASCII."""
     assert ask(port, "/z4.Queue/Push", {}, {"queue": "plain"}).status == 200
-    answer = ask(port, "/z4.Queue/Push", {}, {"queue": "gr\xf6\xdfer"})
-    assert (answer.status, answer.content["field"]) == (400, "queue")
+    response = ask(port, "/z4.Queue/Push", {}, {"queue": "gr\xf6\xdfer"})
+    assert (response.status, response.content["field"]) == (400, "queue")
 
 
 @pytest.mark.parametrize(
@@ -195,9 +195,9 @@ def test_queue_header_must_be_ascii(port: int) -> None:
 def test_errors_use_field_names_of_legacy_request(
     port: int, method: str, request_: dict[str, object], field: str
 ) -> None:
-    answer = ask(port, f"/z4.Queue/{method}", request_)
-    assert (answer.status, answer.content["field"]) == (400, field)
-    assert field == "reference.task_id" or str(answer.content["message"]).startswith(f"{field}: ")
+    response = ask(port, f"/z4.Queue/{method}", request_)
+    assert (response.status, response.content["field"]) == (400, field)
+    assert field == "reference.task_id" or str(response.content["message"]).startswith(f"{field}: ")
 
 
 def test_absolute_form_request_target_is_supported(port: int) -> None:
@@ -219,12 +219,12 @@ def test_request_size_limit_applies_to_plain_and_compressed_bodies(port: int) ->
     assert ask(port, CREATE, packed, {"content-encoding": "gzip"}).status == 200
     chunks = iter([b'{"namespace":', b'"json"', b"}"])
     assert ask(port, CREATE, chunks).status == 200
-    refused = [
+    rejected = [
         ask(port, CREATE, gzip.compress(b" " * (17 << 20)), {"content-encoding": "gzip"}),
         ask(port, CREATE, gzip.compress(b"{}")[:-4], {"content-encoding": "gzip"}),
         ask(port, CREATE, b"{}", {"content-encoding": "br"}),
     ]
-    assert [answer.status for answer in refused] == [413, 400, 501]
+    assert [response.status for response in rejected] == [413, 400, 501]
     with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
         head = f"POST {CREATE} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
         connection.sendall(f"{head}content-length: {17 << 20}\r\nexpect: 100-continue\r\n\r\n".encode())
@@ -269,14 +269,14 @@ def test_largest_batch_has_a_result_for_each_task(port: int) -> None:
     body = json.dumps({"tasks": tasks}).encode()
     results = ask(port, "/z4.Collection/CreateTasks", body).content["results"]
     assert isinstance(results, list)
-    assert len({one["taskId"] for one in results}) == 1_000
+    assert len({item["taskId"] for item in results}) == 1_000
 
 
 def test_timeout_header_interrupts_waiting_call(port: int) -> None:
     late = {"connect-timeout-ms": "200"}
     with within(4):
-        answer = ask(port, "/z4.Admin/CheckState", {"applied_index": "999999999"}, late)
-    assert answer.status in (503, 504)
+        response = ask(port, "/z4.Admin/CheckState", {"applied_index": "999999999"}, late)
+    assert response.status in (503, 504)
     wrong = ask(port, CREATE, {"namespace": "json"}, {"connect-timeout-ms": "soon"})
     assert (wrong.status, wrong.content["field"]) == (400, "connect-timeout-ms")
 
@@ -304,16 +304,16 @@ def test_only_known_paths_and_methods_are_served(port: int) -> None:
     assert ask(port, "/readyz", {}).status == 405
     for method in ("GET", "PUT", "DELETE", "OPTIONS"):
         for path in (CREATE, "/v1/sql"):
-            refused = ask(port, path, method=method)
-            assert (refused.status, refused.headers["allow"]) == (405, "POST")
+            rejected = ask(port, path, method=method)
+            assert (rejected.status, rejected.headers["allow"]) == (405, "POST")
 
 
 def test_foreign_origins_and_hosts_are_rejected(port: int) -> None:
     task = {"namespace": "foreign"}
     assert ask(port, CREATE, task, {"host": f"attacker.example:{port}"}).status == 421
     assert ask(port, "/metrics", headers={"host": "attacker.example"}).status == 421
-    refused = ask(port, CREATE, task, {"origin": "http://attacker.example"})
-    assert (refused.status, refused.content["field"]) == (403, "origin")
+    rejected = ask(port, CREATE, task, {"origin": "http://attacker.example"})
+    assert (rejected.status, rejected.content["field"]) == (403, "origin")
     found = ask(port, "/z4.Collection/ListTasks", {"namespace": "foreign"}).content
     assert found["tasks"] == []
     named = ask(port, CREATE, task, {"origin": "https://tools.example", "sec-fetch-site": "cross-site"})
@@ -335,7 +335,7 @@ def test_the_metrics_port_has_health_and_metrics_only(peer: PeerProcess) -> None
 DOCKERFILE = (Path(__file__).resolve().parents[2] / "Dockerfile").read_text().replace("\\\n", "")
 
 
-def is_healthy_by_the_containers_probe(peer: PeerProcess) -> bool:
+def passes_container_probe(peer: PeerProcess) -> bool:
     """Run the Dockerfile's HEALTHCHECK command against the peer and return whether it succeeds."""
     command = DOCKERFILE.partition("HEALTHCHECK")[2].partition("CMD ")[2].partition("\n")[0]
     environment = {"Z4_METRICS_PORT": str(peer.ports.metrics)}
@@ -350,16 +350,16 @@ def test_container_health_check_uses_under_one_percent_of_a_core(peer: PeerProce
     interval = re.search(r"HEALTHCHECK --interval=(\d+)s", DOCKERFILE)
     assert interval and peer.pid
 
-    def taken_s() -> float:
+    def measure_s() -> float:
         probes = resource.getrusage(resource.RUSAGE_CHILDREN)
         of_peer = time.clock_gettime(~peer.pid << 3 | 2)  # clock_getcpuclockid(3)
         return probes.ru_utime + probes.ru_stime + of_peer
 
     costs_s = []
     for _ in range(10):
-        before_s = taken_s()
-        assert is_healthy_by_the_containers_probe(peer)
-        costs_s.append(taken_s() - before_s)
+        before_s = measure_s()
+        assert passes_container_probe(peer)
+        costs_s.append(measure_s() - before_s)
     assert 0 < min(costs_s) < 0.01 * int(interval[1])
 
 
@@ -369,22 +369,22 @@ def test_readiness_probe_reports_why_peer_is_not_ready(tmp_path: Path) -> None:
         first, second = cluster.peers
 
         def obstacle(peer: PeerProcess) -> str:
-            answers = [ask(port, "/readyz") for port in (peer.ports.service, peer.ports.metrics)]
-            assert {answer.status for answer in answers} <= {200, 503}
-            return answers[0].text if answers[0].status == answers[1].status == 503 else ""
+            responses = [ask(port, "/readyz") for port in (peer.ports.service, peer.ports.metrics)]
+            assert {response.status for response in responses} <= {200, 503}
+            return responses[0].text if responses[0].status == responses[1].status == 503 else ""
 
         second.start()
         cluster.wait_healthy(second, leaderless=True)
         health = ask(second.ports.service, "/z4.Admin/CheckHealth", {})
         assert (health.status, health.content["code"]) == (503, "unavailable")
         assert obstacle(second).startswith("joining: ")
-        assert not is_healthy_by_the_containers_probe(second)
+        assert not passes_container_probe(second)
         second.stop()
         cluster.form()
         assert ask(second.ports.service, "/readyz").status == 200
-        made = ask(second.ports.service, CREATE, {"namespace": "json"}).content
-        assert made["forwardedTo"] == first.service_address
-        assert is_healthy_by_the_containers_probe(second)
+        created = ask(second.ports.service, CREATE, {"namespace": "json"}).content
+        assert created["forwardedTo"] == first.service_address
+        assert passes_container_probe(second)
         first.kill()
         wait_for(lambda: obstacle(second).startswith("leaderless: "), 10, "the leader is missed")
         assert ask(second.ports.service, "/livez").status == 200
@@ -404,7 +404,7 @@ async def test_peer_is_not_ready_while_starting_joining_or_stopping(tmp_path: Pa
 
 
 async def test_peer_is_ready_once_it_has_caught_up_with_leader() -> None:
-    class Lagging:
+    class LaggingHost:
         """A fake `Host` for `Health`: a follower that has not applied all of the leader's log."""
 
         lacks = True
@@ -425,7 +425,7 @@ async def test_peer_is_ready_once_it_has_caught_up_with_leader() -> None:
             if self.lacks:
                 raise ReadFailed("not applied in time")
 
-    host = Lagging()
+    host = LaggingHost()
     health = Health(host, SimpleNamespace(draining=tuple))  # type: ignore[arg-type]  # see there
     health.opened()
     assert await health.obstacle() == "joining: this peer is catching up with the leader (applied index: 17)"
@@ -473,21 +473,21 @@ def test_http_uses_same_tokens_and_roles_as_grpc(tmp_path: Path) -> None:
             403,
             200,
         ]
-        refused = refusal_of(peer, (("authorization", "Bearer "),))
-        assert (refused.code, refused.reason) == (grpc.StatusCode.UNAUTHENTICATED, "TOKEN_REQUIRED")
+        rejected = get_error(peer, (("authorization", "Bearer "),))
+        assert (rejected.code, rejected.reason) == (grpc.StatusCode.UNAUTHENTICATED, "TOKEN_REQUIRED")
         assert [status(path, "") for path in ("/livez", "/readyz", "/")] == [200] * 3
         assert ask(peer.ports.metrics, "/metrics").status == 200
 
 
-def refusal_of(peer: PeerProcess, metadata: tuple[tuple[str, str], ...]) -> CallError:
-    with grpc.insecure_channel(peer.service_address) as channel, pytest.raises(grpc.RpcError) as refused:
+def get_error(peer: PeerProcess, metadata: tuple[tuple[str, str], ...]) -> CallError:
+    with grpc.insecure_channel(peer.service_address) as channel, pytest.raises(grpc.RpcError) as rejected:
         channel.unary_unary(CREATE)(b"", metadata=metadata, timeout=60)
-    return CallError.from_rpc_error(refused.value)
+    return CallError.from_rpc_error(rejected.value)
 
 
 def test_invalid_http_2_header_is_reported_as_malformed(peer: PeerProcess) -> None:
-    refused = refusal_of(peer, (("x-note", "ends with a blank "),))
-    assert (refused.code, refused.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "MALFORMED")
+    rejected = get_error(peer, (("x-note", "ends with a blank "),))
+    assert (rejected.code, rejected.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "MALFORMED")
 
 
 def test_create_with_expired_deadline_times_out_without_affecting_peer(peer: PeerProcess) -> None:

@@ -98,17 +98,17 @@ def test_https_origin_behind_tls_terminating_proxy_is_same_origin(place: str) ->
 
 
 def test_preflight_succeeds_only_for_configured_origins() -> None:
-    asked = {
+    request = {
         "host": "localhost:6355",
         "access-control-request-method": "POST",
         "access-control-request-headers": "authorization,connect-protocol-version,content-type,if-none-match",
         "access-control-request-private-network": "true",
     }
-    status, headers = ask("OPTIONS", {**asked, "origin": TOOLS})
+    status, headers = ask("OPTIONS", {**request, "origin": TOOLS})
     assert status == 200
     assert headers["access-control-allow-origin"] == TOOLS
     assert headers["access-control-allow-private-network"] == "true"
-    status, headers = ask("OPTIONS", {**asked, "origin": "http://attacker.example"})
+    status, headers = ask("OPTIONS", {**request, "origin": "http://attacker.example"})
     assert status == 403
     assert not any(name.startswith("access-control") for name in headers)
 

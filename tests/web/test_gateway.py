@@ -28,10 +28,10 @@ from tests.h2rpc.frames import (
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.methods import Context, Methods
 from z4sql.web import gateway as json_calls
-from z4sql.web.bodies import Bodies
-from z4sql.web.gateway import JsonCalls
+from z4sql.web.bodies import BodyReader
+from z4sql.web.gateway import JsonGateway
 from z4sql.web.json_messages import read_message
-from z4sql.web.kv import KeyPages
+from z4sql.web.kv import KeyValueEndpoints
 
 pytestmark = pytest.mark.fast
 
@@ -69,7 +69,7 @@ class Client:
         self.body += event.get("body", b"")
 
 
-def answering(bodies: Bodies) -> ASGIApp:
+def answering(bodies: BodyReader) -> ASGIApp:
     """Return an application with stub handlers for creating tasks and setting keys."""
 
     async def create(_data: bytes, _context: Context) -> bytes:
@@ -81,20 +81,20 @@ def answering(bodies: Bodies) -> ASGIApp:
     methods = Methods()
     methods.unary(PATH, create)
     methods.unary("/z4.KeyValue/SetKey", set_key)
-    pages = Starlette(routes=KeyPages(methods, bodies).routes())
-    pages.router.default = JsonCalls(methods, pb.DESCRIPTOR, bodies, bytes_max=4 << 20)
+    pages = Starlette(routes=KeyValueEndpoints(methods, bodies).routes())
+    pages.router.default = JsonGateway(methods, pb.DESCRIPTOR, bodies, max_bytes=4 << 20)
     return pages
 
 
 @pytest.fixture
 def calls() -> ASGIApp:
-    return answering(Bodies())
+    return answering(BodyReader())
 
 
 @pytest.mark.parametrize("path", [PATH, "/v1/kv/key"])
 async def test_stalled_uploads_are_evicted_to_admit_others(path: str) -> None:
     """Uploads to all endpoints share one memory limit."""
-    calls = answering(Bodies(held_bytes_max=400_000))
+    calls = answering(BodyReader(max_total_bytes=400_000))
     stuck = [Client(calls, path) for _ in range(4)]
     for client in stuck:
         client.send(b" " * 100_000, more=True)
@@ -166,7 +166,7 @@ async def test_large_requests_of_one_client_do_not_delay_others(
         await asyncio.sleep(0.05)
         assert read == ["much", *["small"] * 4]
         free.set()
-        await asyncio.gather(large.answered, *(one.answered for one in flood))
+        await asyncio.gather(large.answered, *(item.answered for item in flood))
     assert read[5] == "large"
 
 
@@ -181,16 +181,16 @@ async def test_misspelled_path_gets_suggestion(calls: ASGIApp, path: str) -> Non
 
 @pytest.mark.parametrize("version", ["HTTP/1.1", "HTTP/2"])
 async def test_call_interrupted_by_shutdown_reports_unknown_outcome(version: str) -> None:
-    begun = asyncio.Event()
+    started = asyncio.Event()
 
     async def wait(_data: bytes, _context: Context) -> bytes:
-        begun.set()
+        started.set()
         await asyncio.sleep(60)
         raise AssertionError
 
     methods = Methods()
     methods.unary(PATH, wait)
-    listener = Listener(JsonCalls(methods, pb.DESCRIPTOR, Bodies(), bytes_max=1 << 20), "127.0.0.1", 0)
+    listener = Listener(JsonGateway(methods, pb.DESCRIPTOR, BodyReader(), max_bytes=1 << 20), "127.0.0.1", 0)
     await listener.start()
     fields = ((b"content-type", b"application/json"), (b"content-length", b"2"))
     if version == "HTTP/2":
@@ -202,7 +202,7 @@ async def test_call_interrupted_by_shutdown_reports_unknown_outcome(version: str
         sent = b"POST %b HTTP/1.1\r\n%b\r\n{}" % (PATH.encode(), lines)
     answering = asyncio.ensure_future(answer_to(listener.port, sent))
     async with asyncio.timeout(WAIT_S):
-        await begun.wait()
+        await started.wait()
         await listener.stop(0.1)
-        assert b'"code": "unavailable"' in (answer := await answering)
-    assert b'"reason": "OUTCOME_UNKNOWN"' in answer
+        assert b'"code": "unavailable"' in (response := await answering)
+    assert b'"reason": "OUTCOME_UNKNOWN"' in response

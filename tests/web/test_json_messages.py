@@ -52,19 +52,19 @@ def test_list_accepts_64_bit_integers_as_strings() -> None:
     assert read('{"held": ["18446744073709551615", 7]}', pb.LeaseRequest) == pb.LeaseRequest(
         held=[(1 << 64) - 1, 7]
     )
-    with pytest.raises(CallError, match="held: must be a list, each a whole number of 64 bits"):
+    with pytest.raises(CallError, match="held: must be a list .* 64-bit integer"):
         read('{"held": ["1_0"]}', pb.LeaseRequest)
 
 
 @given(st.binary(max_size=12))
 def test_payload_is_returned_as_base64_and_as_text_when_valid_utf8(payload: bytes) -> None:
-    answer = json.loads(write_message(pb.CreateTaskResponse(task=pb.Task(id="x", payload=payload))))
-    assert answer["task"]["payload"] == b64encode(payload).decode()
+    response = json.loads(write_message(pb.CreateTaskResponse(task=pb.Task(id="x", payload=payload))))
+    assert response["task"]["payload"] == b64encode(payload).decode()
     try:
         text: str | None = payload.decode()
     except UnicodeDecodeError:
         text = None
-    assert answer["task"].get("payloadText") == text
+    assert response["task"].get("payloadText") == text
 
 
 def test_a_payload_is_given_as_base64_of_either_alphabet_or_as_text() -> None:
@@ -78,9 +78,9 @@ def test_response_json_is_accepted_in_request() -> None:
     schedule = pb.Schedule(namespace="a", name="b", payload=b"hello", next_times=[Timestamp(seconds=7)])
     text = b'{"schedule": ' + write_message(schedule) + b"}"
     assert read(text, pb.SetScheduleRequest) == pb.SetScheduleRequest(schedule=schedule)
-    with pytest.raises(CallError, match="schedule.payloadText: cannot go with payload: give one of them"):
+    with pytest.raises(CallError, match="schedule.payloadText: cannot be combined with payload"):
         read(text.replace(b"hello", b"changed"), pb.SetScheduleRequest)
-    with pytest.raises(CallError, match="schedule.nextTimes: must be a list, each a time such as"):
+    with pytest.raises(CallError, match="schedule.nextTimes: must be a list .* timestamp"):
         read('{"schedule": {"nextTimes": "2026-12-24T18:00:00Z"}}', pb.SetScheduleRequest)
 
 
@@ -94,51 +94,51 @@ def test_responses_include_fields_with_default_values() -> None:
     [
         ('{"tts_second": 5}', "tts_second", "did you mean tts_seconds?"),
         ('{"colour": 5}', "colour", "known: request_id, namespace"),
-        ('{"namespace": 5}', "namespace", "must be a text, is 5"),
-        ('{"tts_seconds": "soon"}', "tts_seconds", 'must be a whole number of 64 bits, is "soon"'),
+        ('{"namespace": 5}', "namespace", "must be a string, got 5"),
+        ('{"tts_seconds": "soon"}', "tts_seconds", 'must be a 64-bit integer, got "soon"'),
         ('{"tts_seconds": 1.5}', "tts_seconds", "is 1.5"),
-        ('{"tts_seconds": 99999999999999999999}', "tts_seconds", "of 64 bits"),
-        ('{"tts_seconds": NaN}', "tts_seconds", "whole number"),
-        ('{"tts_ms": -1}', "tts_ms", "0 or more"),
-        ('{"metadata": {"a": 5}}', "metadata", "an object whose values are texts"),
-        ('{"metadata": "a=b"}', "metadata", "an object whose values are texts"),
-        ('{"tts_seconds": "1_0"}', "tts_seconds", 'is "1_0"'),
-        ('{"tts_seconds": "\u0665"}', "tts_seconds", "whole number"),
-        ('{"tts_seconds": "+5"}', "tts_seconds", "whole number"),
-        ('{"tts_seconds": "\\t5"}', "tts_seconds", "whole number"),
-        ('{"tts_seconds": ""}', "tts_seconds", "whole number"),
-        ('{"tts_seconds": "0x10"}', "tts_seconds", "whole number"),
-        ('{"tts_seconds": "1.5"}', "tts_seconds", "whole number"),
-        ('{"tts_seconds": "1e999999999"}', "tts_seconds", "whole number"),
-        ('{"tts_seconds": true}', "tts_seconds", "is true"),
-        ('{"metadata": []}', "metadata", "an object whose values are texts"),
-        ('{"metadata": {"a": null}}', "metadata", "an object whose values are texts"),
-        ('{"deliver_at": "2040-01-01T00:00:00+99:99"}', "deliver_at", "a time such as"),
-        ('{"deliver_at": "2040-01-01T00:00:00+24:00"}', "deliver_at", "a time such as"),
-        ('{"deliver_at": "2040-1-1T0:0:0Z"}', "deliver_at", "a time such as"),
-        ('{"deliver_at": "2040-02-30T00:00:00Z"}', "deliver_at", "a time such as"),
-        ('{"deliver_at": "9999-12-31T23:59:59-10:00"}', "deliver_at", "a time such as"),
-        ('{"deliver_at": "\u0662\u0660\u0664\u0660-01-01T00:00:00Z"}', "deliver_at", "a time such as"),
+        ('{"tts_seconds": 99999999999999999999}', "tts_seconds", "64-bit"),
+        ('{"tts_seconds": NaN}', "tts_seconds", "integer"),
+        ('{"tts_ms": -1}', "tts_ms", "unsigned"),
+        ('{"metadata": {"a": 5}}', "metadata", "an object with string values"),
+        ('{"metadata": "a=b"}', "metadata", "an object with string values"),
+        ('{"tts_seconds": "1_0"}', "tts_seconds", 'got "1_0"'),
+        ('{"tts_seconds": "\u0665"}', "tts_seconds", "integer"),
+        ('{"tts_seconds": "+5"}', "tts_seconds", "integer"),
+        ('{"tts_seconds": "\\t5"}', "tts_seconds", "integer"),
+        ('{"tts_seconds": ""}', "tts_seconds", "integer"),
+        ('{"tts_seconds": "0x10"}', "tts_seconds", "integer"),
+        ('{"tts_seconds": "1.5"}', "tts_seconds", "integer"),
+        ('{"tts_seconds": "1e999999999"}', "tts_seconds", "integer"),
+        ('{"tts_seconds": true}', "tts_seconds", "got true"),
+        ('{"metadata": []}', "metadata", "an object with string values"),
+        ('{"metadata": {"a": null}}', "metadata", "an object with string values"),
+        ('{"deliver_at": "2040-01-01T00:00:00+99:99"}', "deliver_at", "timestamp such as"),
+        ('{"deliver_at": "2040-01-01T00:00:00+24:00"}', "deliver_at", "timestamp such as"),
+        ('{"deliver_at": "2040-1-1T0:0:0Z"}', "deliver_at", "timestamp such as"),
+        ('{"deliver_at": "2040-02-30T00:00:00Z"}', "deliver_at", "timestamp such as"),
+        ('{"deliver_at": "9999-12-31T23:59:59-10:00"}', "deliver_at", "timestamp such as"),
+        ('{"deliver_at": "\u0662\u0660\u0664\u0660-01-01T00:00:00Z"}', "deliver_at", "timestamp such as"),
         ('{"payload": "AAAA!"}', "payload", "must be base64"),
         ('{"payload": "AA\\nAA"}', "payload", "must be base64"),
         ('{"payload": "=="}', "payload", "must be base64"),
         ('{"payload": "AA=A"}', "payload", "must be base64"),
-        ('{"deliver_at": "2026-12-24"}', "deliver_at", "a time such as 2026-12-24T18:00:00Z"),
-        ('{"deliver_at": 1798135200}', "deliver_at", "a time such as"),
-        ('{"payload": "%%%"}', "payload", "must be base64; for text there is payload_text"),
+        ('{"deliver_at": "2026-12-24"}', "deliver_at", "timestamp such as 2026-12-24T18:00:00Z"),
+        ('{"deliver_at": 1798135200}', "deliver_at", "timestamp such as"),
+        ('{"payload": "%%%"}', "payload", "must be base64 (use payload_text"),
         ('{"payload": "plain text"}', "payload", "must be base64"),
         ('{"payload": {"json": 1}}', "payload", "must be base64"),
-        ('{"payload_text": 5}', "payload_text", "must be a text"),
+        ('{"payload_text": 5}', "payload_text", "must be a string"),
         ('{"payload_text": "\\ud800"}', "payload_text", "surrogate"),
-        ('{"payload": "aGk=", "payload_text": "ho"}', "payload_text", "cannot go with payload"),
-        ('{"tts_ms": 5, "ttsMs": 6}', "ttsMs", "cannot go with tts_ms"),
+        ('{"payload": "aGk=", "payload_text": "ho"}', "payload_text", "cannot be combined with payload"),
+        ('{"tts_ms": 5, "ttsMs": 6}', "ttsMs", "cannot be combined with tts_ms"),
     ],
 )
 def test_invalid_field_error_states_name_and_expected_type(text: str, field: str, words: str) -> None:
-    with pytest.raises(CallError, match=f"^{field}: ") as refused:
+    with pytest.raises(CallError, match=f"^{field}: ") as rejected:
         read(text)
-    assert refused.value.field == field
-    assert words in refused.value.message
+    assert rejected.value.field == field
+    assert words in rejected.value.message
 
 
 @pytest.mark.parametrize(
@@ -173,17 +173,17 @@ def test_number_may_be_a_string_or_have_an_exponent() -> None:
     ],
 )
 def test_invalid_field_in_batch_is_reported_with_its_index(text: str, field: str) -> None:
-    with pytest.raises(CallError) as refused:
+    with pytest.raises(CallError) as rejected:
         read(text, pb.CreateTasksRequest)
-    assert refused.value.field == field
+    assert rejected.value.field == field
 
 
 @pytest.mark.parametrize("kind", [pb.ChangeTasksRequest, pb.ListTasksRequest])
 @pytest.mark.parametrize("given", ['"states": []', '"states": null', '"from": null', '"to": null'])
 def test_empty_selection_is_rejected_instead_of_selecting_all(kind: type[Message], given: str) -> None:
-    with pytest.raises(CallError, match="selects nothing; leave it out for all") as refused:
+    with pytest.raises(CallError, match="must not be empty") as rejected:
         read(f'{{"namespace": "a", {given}}}', kind)
-    assert refused.value.field == given.split('"')[1]
+    assert rejected.value.field == given.split('"')[1]
 
 
 def test_change_request_accepts_only_one_kind_of_change() -> None:
@@ -195,7 +195,7 @@ def test_change_request_accepts_only_one_kind_of_change() -> None:
     )
     assert read('{"cancel": {}}', pb.ChangeTaskRequest).WhichOneof("change") == "cancel"  # type: ignore[arg-type]
     assert read('{"update": {}}', pb.ChangeTaskRequest).WhichOneof("change") == "update"  # type: ignore[arg-type]
-    with pytest.raises(CallError, match="remove: cannot go with cancel: give one of them"):
+    with pytest.raises(CallError, match="remove: cannot be combined with cancel"):
         read('{"cancel": {}, "remove": {}}', pb.ChangeTaskRequest)
 
 
@@ -203,7 +203,7 @@ def test_number_of_values_in_request_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A few kilobytes of gzip can expand to millions of values."""
-    monkeypatch.setattr(json_messages, "VALUES_MAX", 100_000)
+    monkeypatch.setattr(json_messages, "MAX_VALUES", 100_000)
     read_values = 0
 
     def count() -> None:
@@ -242,9 +242,9 @@ def test_parsing_can_be_aborted_before_any_value() -> None:
 
 def test_error_messages_stay_short_for_huge_input() -> None:
     for text in ('{"%s": 1}', '{"namespace": ["%s"]}', '{"tts_seconds": "%s"}', '{"%s": 1, "%s": 2}'):
-        with pytest.raises(CallError) as refused:
+        with pytest.raises(CallError) as rejected:
             read(text.replace("%s", "x" * 1_000_000))
-        assert len(refused.value.message) < 300
+        assert len(rejected.value.message) < 300
 
 
 @pytest.mark.parametrize(
@@ -263,9 +263,9 @@ def test_error_messages_stay_short_for_huge_input() -> None:
     ],
 )
 def test_malformed_json_request_is_rejected(text: bytes) -> None:
-    with pytest.raises(CallError) as refused:
+    with pytest.raises(CallError) as rejected:
         read(text)
-    assert refused.value.reason == "MALFORMED"
+    assert rejected.value.reason == "MALFORMED"
 
 
 _names = st.sampled_from(
@@ -281,5 +281,5 @@ _anything = st.recursive(
 def test_arbitrary_json_never_causes_internal_error(value: object, kind: type[Message]) -> None:
     try:
         read(json.dumps(value), kind)
-    except CallError as refused:
-        assert refused.reason in ("INVALID_FIELD", "MALFORMED")
+    except CallError as rejected:
+        assert rejected.reason in ("INVALID_FIELD", "MALFORMED")

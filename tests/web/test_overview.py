@@ -26,7 +26,7 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.testing import TestCluster
 from z4sql.web import overview
 from z4sql.web.cluster_history import ClusterHistory
-from z4sql.web.overview import FirstDues, Overview
+from z4sql.web.overview import FirstDueCache, Overview
 from z4sql.web.sql import SqlQueries
 
 SECOND_US = 1_000_000
@@ -38,30 +38,30 @@ def test_first_due_time_is_reread_only_when_it_may_have_changed(
 ) -> None:
     machine = open_machine(tmp_path / "state", with_due_index=True)
     reader = TaskReader(machine.store)
-    looked: list[str] = []
+    reads: list[str] = []
     first_due_us = TaskReader.first_due_us
 
     def counting(self: TaskReader, namespace: str) -> int | None:
-        looked.append(namespace)
+        reads.append(namespace)
         return first_due_us(self, namespace)
 
     monkeypatch.setattr(TaskReader, "first_due_us", counting)
-    dues = FirstDues()
+    dues = FirstDueCache()
 
     def since(now_us: int) -> int | None:
         return dues.since(reader, {"mail": reader.counts("mail")}, now_us).get("mail")
 
     add_tasks(machine, [NewTask("mail", {}, b"", NOW_US + 20 * SECOND_US)])
     assert [since(NOW_US + second * SECOND_US) for second in range(0, 20, 5)] == [None] * 4
-    assert len(looked) == 1, "nothing has changed"
+    assert len(reads) == 1, "nothing has changed"
     assert since(NOW_US + 21 * SECOND_US) == NOW_US + 20 * SECOND_US
-    assert len(looked) == 2, "its time has come"
+    assert len(reads) == 2, "its time has come"
     add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)])
     assert since(NOW_US + 22 * SECOND_US) == NOW_US, "another one came"
     assert since(NOW_US + 23 * SECOND_US) == NOW_US
-    assert len(looked) == 3
+    assert len(reads) == 3
     since(NOW_US + 1000 * SECOND_US)
-    assert len(looked) == 4, "now and then, whatever the counts say"
+    assert len(reads) == 4, "now and then, whatever the counts say"
     machine.close()
 
 
@@ -110,22 +110,22 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
         async def rows(self, _table: str) -> bytes:
             return b"[]"
 
-    monkeypatch.setattr(overview, "_AGE_S", 0.0)
+    monkeypatch.setattr(overview, "_MAX_CACHE_AGE_S", 0.0)
     machine = open_machine(tmp_path / "state", with_due_index=True)
     reader = TaskReader(machine.store)
-    asked = Overview(
+    endpoint = Overview(
         build_context(reader=reader, now_us=NOW_US),
         cast(LiveTables, Leader()),
         cast(SqlQueries, Sql()),
-        cast(ClusterHistory, SimpleNamespace(troubles=tuple)),
+        cast(ClusterHistory, SimpleNamespace(list_alerts=tuple)),
         None,
     )
 
-    async def told() -> dict[str, Any]:
-        return dict(json.loads((await asked.respond(Request({"type": "http"}))).body))
+    async def fetch_overview() -> dict[str, Any]:
+        return dict(json.loads((await endpoint.respond(Request({"type": "http"}))).body))
 
     async def is_complete() -> bool:
-        return bool((await told())["is_complete"])
+        return bool((await fetch_overview())["is_complete"])
 
     assert await is_complete(), "there is nothing to count"
     add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)])
@@ -134,11 +134,11 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
     async with asyncio.timeout(20):
         while not await is_complete():
             await asyncio.sleep(0.01)
-        Sql.problem = CallError(StatusCode.UNAVAILABLE, "this peer serves no SQL")
+        Sql.problem = CallError(StatusCode.UNAVAILABLE, "SQL is disabled")
         add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)] * 9)
-        while not (now := await told())["problem"]:
+        while not (now := await fetch_overview())["chart_error"]:
             await asyncio.sleep(0.01)
-    assert now["problem"] == "this peer serves no SQL" and not now["is_complete"]
+    assert now["chart_error"] == "SQL is disabled" and not now["is_complete"]
     machine.close()
 
 
@@ -147,9 +147,9 @@ def test_blocked_group_raises_alert() -> None:
     """A failing task blocks the rest of its group, even though a consumer has spare capacity."""
     with TestCluster() as cluster:
 
-        def troubles() -> list[str]:
-            with urlopen(f"http://{cluster.address}/v1/overview", timeout=60) as answer:  # noqa: S310
-                return [one["text"] for one in json.load(answer)["troubles"]]
+        def list_alerts() -> list[str]:
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=60) as response:  # noqa: S310
+                return [item["text"] for item in json.load(response)["alerts"]]
 
         cluster.client.namespaces.set("orders", min_backoff=timedelta(hours=1))
         first = cluster.client.create("orders", group="order 7")
@@ -159,7 +159,7 @@ def test_blocked_group_raises_alert() -> None:
             for _ in range(12):
                 cluster.client.create("orders", group="order 7")
             cluster.clock.advance(timedelta(minutes=15))
-            wait_for(lambda: any("'order 7'" in text for text in troubles()), 90, "a word about the group")
-            (told,) = troubles()
-            assert told.startswith("has 12 tasks blocked since ")
-            assert told.endswith(": no task of group 'order 7' has started recently")
+            wait_for(lambda: any("'order 7'" in text for text in list_alerts()), 90, "a word about the group")
+            (fetch_overview,) = list_alerts()
+            assert fetch_overview.startswith("has 12 tasks blocked since ")
+            assert fetch_overview.endswith(": no task of group 'order 7' has started recently")

@@ -63,7 +63,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 
 def test_rows_columns_and_warnings_are_returned_as_json(port: int) -> None:
-    answer = ask(
+    response = ask(
         port,
         "/v1/sql",
         {
@@ -75,18 +75,18 @@ def test_rows_columns_and_warnings_are_returned_as_json(port: int) -> None:
         },
         as_user(READER),
     )
-    told = answer.content
-    assert answer.status == 200, told
-    assert told["rows"] == [["mail_a", "w6k=", "9007199254740993", 1.5, None, 2, "2026-01-02 03:04:05", 0]]
-    assert told["columns"][0] == {"name": "namespace", "type": "string"}  # type: ignore[index]
-    assert told["warnings"][0]["code"] == 1292  # type: ignore[index]
-    assert told["truncated"] is False
+    content = response.content
+    assert response.status == 200, content
+    assert content["rows"] == [["mail_a", "w6k=", "9007199254740993", 1.5, None, 2, "2026-01-02 03:04:05", 0]]
+    assert content["columns"][0] == {"name": "namespace", "type": "string"}  # type: ignore[index]
+    assert content["warnings"][0]["code"] == 1292  # type: ignore[index]
+    assert content["truncated"] is False
 
 
 def test_result_is_truncated_at_max_rows(port: int) -> None:
     query = {"query": f"SELECT id FROM tasks WHERE namespace = 'mail_a' AND {TODAY}", "max_rows": 1}
-    told = ask(port, "/v1/sql", query | {"consistency": "linearizable"}, as_user(READER)).content
-    assert (len(told["rows"]), told["truncated"]) == (1, True)  # type: ignore[arg-type]
+    content = ask(port, "/v1/sql", query | {"consistency": "linearizable"}, as_user(READER)).content
+    assert (len(content["rows"]), content["truncated"]) == (1, True)  # type: ignore[arg-type]
 
 
 def test_result_is_cached_per_user_within_max_age(port: int) -> None:
@@ -94,23 +94,23 @@ def test_result_is_cached_per_user_within_max_age(port: int) -> None:
     first, again, other = (ask(port, "/v1/sql", query, as_user(user)) for user in (READER, READER, PARTIAL))
     assert first.status == 200, first.text
     assert first.text == again.text != other.text
-    anew = {**query, "max_age_ms": 0}
-    assert ask(port, "/v1/sql", anew, as_user(READER)).content["rows"] != first.content["rows"]
+    repeated = {**query, "max_age_ms": 0}
+    assert ask(port, "/v1/sql", repeated, as_user(READER)).content["rows"] != first.content["rows"]
 
 
 def test_concurrent_identical_queries_run_once(port: int) -> None:
     """The test sends more queries than are allowed to run concurrently."""
     query = {"query": "SELECT UUID(), SLEEP(1)", "max_age_ms": 30_000}
     with ThreadPoolExecutor(100) as many:
-        answers = list(many.map(lambda _: ask(port, "/v1/sql", query, as_user(READER)), range(100)))
-    assert {answer.status for answer in answers} == {200}
-    assert len({answer.text for answer in answers}) == 1
+        responses = list(many.map(lambda _: ask(port, "/v1/sql", query, as_user(READER)), range(100)))
+    assert {response.status for response in responses} == {200}
+    assert len({response.text for response in responses}) == 1
 
 
 def test_unbounded_query_error_includes_runnable_correction(port: int) -> None:
-    refused = ask(port, "/v1/sql", {"query": "SELECT * FROM tasks WHERE namespace = 'x';"}, as_user(READER))
-    assert (refused.status, refused.content["code"]) == (400, 1104)
-    corrected = ask(port, "/v1/sql", {"query": refused.content["corrected"]}, as_user(READER))
+    rejected = ask(port, "/v1/sql", {"query": "SELECT * FROM tasks WHERE namespace = 'x';"}, as_user(READER))
+    assert (rejected.status, rejected.content["code"]) == (400, 1104)
+    corrected = ask(port, "/v1/sql", {"query": rejected.content["corrected"]}, as_user(READER))
     assert corrected.status == 200, corrected.text
 
 
@@ -126,14 +126,14 @@ def test_unbounded_query_error_includes_runnable_correction(port: int) -> None:
     ],
 )
 def test_invalid_request_reports_its_field(port: int, body: dict[str, object], field: str) -> None:
-    answer = ask(port, "/v1/sql", body, as_user(READER))
-    assert answer.status == 400
-    assert str(answer.content["message"]).startswith(f"{field}: ")
+    response = ask(port, "/v1/sql", body, as_user(READER))
+    assert response.status == 400
+    assert str(response.content["message"]).startswith(f"{field}: ")
 
 
 def test_query_is_interrupted_at_its_timeout(port: int) -> None:
-    answer = ask(port, "/v1/sql", {"query": "SELECT SLEEP(20)", "timeout_ms": 100}, as_user(READER))
-    assert answer.content.get("code") == 3024 or answer.content.get("rows") == [[1]], answer.text
+    response = ask(port, "/v1/sql", {"query": "SELECT SLEEP(20)", "timeout_ms": 100}, as_user(READER))
+    assert response.content.get("code") == 3024 or response.content.get("rows") == [[1]], response.text
 
 
 def test_query_appears_in_processlist_and_can_be_killed(port: int) -> None:
@@ -143,7 +143,7 @@ def test_query_appears_in_processlist_and_can_be_killed(port: int) -> None:
 
     slow = "SELECT SLEEP(20), 'listed'"
     with ThreadPoolExecutor(1) as pool:
-        asked = pool.submit(ask, port, "/v1/sql", {"query": slow}, as_user(READER))
+        request = pool.submit(ask, port, "/v1/sql", {"query": slow}, as_user(READER))
         wait_for(listed, 20, "the query is listed")
         ((number, user, command),) = listed()
         assert (user, command) == ("reader", "Query")
@@ -151,8 +151,8 @@ def test_query_appears_in_processlist_and_can_be_killed(port: int) -> None:
             ask(port, "/v1/sql", {"query": f"KILL QUERY {number}"}, as_user(PARTIAL)).content["code"] == 1095
         )
         assert ask(port, "/v1/sql", {"query": f"KILL QUERY {number}"}, as_user(READER)).status == 200
-        answer = asked.result(20)
-    assert (answer.status, answer.content["code"]) == (400, 1317)
+        response = request.result(20)
+    assert (response.status, response.content["code"]) == (400, 1317)
     assert listed() == []
 
 
@@ -165,10 +165,10 @@ def test_user_cannot_take_all_query_slots(port: int) -> None:
             connection.request("POST", "/v1/sql", '{"query": "SELECT SLEEP(3600)"}', headers)
 
         def find_responded() -> list[HTTPConnection]:
-            return [one for one in connections if select.select([one.sock], [], [], 0)[0]]
+            return [item for item in connections if select.select([item.sock], [], [], 0)[0]]
 
         wait_for(lambda: len(find_responded()) >= 16, 20, "16 rejected queries")
-        assert {json.load(one.getresponse())["code"] for one in find_responded()} == {1040}
+        assert {json.load(item.getresponse())["code"] for item in find_responded()} == {1040}
         assert ask(port, "/v1/sql", {"query": "SELECT 1"}, as_user(READER)).content["rows"] == [[1]]
     wait_for(lambda: ask(port, "/v1/sql", {"query": "DO 1"}, headers).status == 200, 20, "a free slot")
 
@@ -186,15 +186,15 @@ def test_token_determines_permissions(port: int) -> None:
     assert ask(port, "/v1/overview").status == 401
     assert ask(port, "/v1/overview", headers=as_user(PRODUCER)).status == 403
     whole, part = (ask(port, "/v1/overview", headers=as_user(user)).content for user in (READER, PARTIAL))
-    assert {one["name"] for one in whole["namespaces"]} == {"mail_a", "other"}  # type: ignore[attr-defined]
-    assert [one["name"] for one in part["namespaces"]] == ["mail_a"] and "other" not in str(part)  # type: ignore[attr-defined]
+    assert {item["name"] for item in whole["namespaces"]} == {"mail_a", "other"}  # type: ignore[attr-defined]
+    assert [item["name"] for item in part["namespaces"]] == ["mail_a"] and "other" not in str(part)  # type: ignore[attr-defined]
 
 
 def test_disconnected_clients_do_not_delay_login(port: int) -> None:
-    asked = b"GET /v1/session HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic eDp5\r\n\r\n"
+    request = b"GET /v1/session HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic eDp5\r\n\r\n"
     for _ in range(800):
         with socket.create_connection(("127.0.0.1", port)) as connection:
-            connection.sendall(asked)
+            connection.sendall(request)
     # Each wrong password costs a quarter of a second, so checking all 800 would take over three minutes.
     with within(30, "to sign in"):
         assert ask(port, "/v1/session", headers={"authorization": "Basic eDp5"}).status == 401
@@ -202,13 +202,14 @@ def test_disconnected_clients_do_not_delay_login(port: int) -> None:
 
 def test_explain_requires_read_access_to_namespace(port: int) -> None:
     task = {"namespace": "other", "tts_seconds": 600}
-    made = ask(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).content["task"]
-    path = f"/v1/explain?namespace=other&task_id={made['id']}"  # type: ignore[index]
-    told = ask(port, path, headers=as_user(READER)).content
+    created = ask(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).content["task"]
+    path = f"/v1/explain?namespace=other&task_id={created['id']}"  # type: ignore[index]
+    content = ask(port, path, headers=as_user(READER)).content
     assert (
-        told["lines"][0].startswith("The task is not due yet: it will be due at 20") and told["error"] == ""
+        content["lines"][0].startswith("The task is not due yet: it will be due at 20")
+        and content["error"] == ""
     )  # type: ignore[index]
-    assert "No consumer of 'other' is connected" in told["lines"][1]  # type: ignore[index]
+    assert "No consumer of 'other' is connected" in content["lines"][1]  # type: ignore[index]
     assert ask(port, path, headers=as_user(PARTIAL)).status == 403
     assert ask(port, path.replace("other", "mail_a"), headers=as_user(READER)).status == 404
 
@@ -218,13 +219,13 @@ def test_concurrent_overview_requests_share_sql_queries(port: int) -> None:
         status = ask(port, "/v1/sql", {"query": "SHOW GLOBAL STATUS LIKE 'Questions'"}, as_user(READER))
         return int(status.content["rows"][0][1])  # type: ignore[index]
 
-    def look(_: int = 0) -> dict[str, object]:
+    def fetch_overview(_: int = 0) -> dict[str, object]:
         return ask(port, "/v1/overview", headers=as_user(READER)).content
 
-    wait_for(lambda: look()["is_complete"], 30, "charts")
+    wait_for(lambda: fetch_overview()["is_complete"], 30, "charts")
     before = statements()
     with ThreadPoolExecutor(10) as pool:
-        assert all(told["namespaces"] for told in pool.map(look, range(50)))
+        assert all(content["namespaces"] for content in pool.map(fetch_overview, range(50)))
     assert statements() - before < 50, "it may have grown too old once meanwhile"
 
 
@@ -236,19 +237,19 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
             for at, delivery in enumerate(deliveries):
                 assert (delivery.dead("no route") if at < dead else delivery.ack()) is Outcome.DONE
 
-    def look() -> dict[str, Any] | None:
-        told: dict[str, Any] = ask(port, "/v1/overview", headers=as_user(READER)).content
-        return told if told["done_last_hour"] >= number - dead else None
+    def fetch_overview() -> dict[str, Any] | None:
+        content: dict[str, Any] = ask(port, "/v1/overview", headers=as_user(READER)).content
+        return content if content["done_last_hour"] >= number - dead else None
 
-    told = wait_for(look, 60, "all that are done are told")
-    assert [(one["example"], one["tasks"]) for one in told["errors"]] == [("no route", dead)]
-    assert (told["dead"], told["done_last_hour"]) == (dead, number - dead)
-    assert [one["text"] for one in told["troubles"]] == [f"has {dead} new dead tasks in the last hour"]
+    content = wait_for(fetch_overview, 60, "all that are done are told")
+    assert [(item["example"], item["tasks"]) for item in content["errors"]] == [("no route", dead)]
+    assert (content["dead"], content["done_last_hour"]) == (dead, number - dead)
+    assert [item["text"] for item in content["alerts"]] == [f"has {dead} new dead tasks in the last hour"]
     query = f"SELECT lateness_ms FROM tasks WHERE namespace = 'mail_done' AND {TODAY} ORDER BY lateness_ms"
     rows = ask(port, "/v1/sql", {"query": query}, as_user(READER)).content["rows"]
     exact_ms = rows[number * 99 // 100 - 1][0]  # type: ignore[index]
-    (point,) = told["lateness"][-1:]
-    assert exact_ms <= point["most_ms"] <= 1.5 * (exact_ms + 1)
+    (point,) = content["lateness"][-1:]
+    assert exact_ms <= point["p99_ms"] <= 1.5 * (exact_ms + 1)
     buckets = re.findall(
         r'^z4_task_lateness_seconds_bucket\{le="([0-9.]+)"\} ([0-9.]+)$',
         ask(port, "/metrics", headers=as_user(READER)).text,
@@ -256,14 +257,14 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
     )
     within_s = next(float(le) for le, count in buckets if float(count) >= 0.99 * number)
     below_s = max((float(le) for le, count in buckets if float(count) < 0.99 * number), default=0)
-    assert below_s / 2 <= point["most_ms"] / 1000 <= 2 * within_s + 0.01
+    assert below_s / 2 <= point["p99_ms"] / 1000 <= 2 * within_s + 0.01
 
 
 @pytest.mark.long
 def test_overview_reports_errors_when_many_namespaces_are_overdue(port: int) -> None:
-    def look() -> dict[str, Any]:
-        told: dict[str, Any] = ask(port, "/v1/overview", headers=as_user(PARTIAL)).content
-        return told
+    def fetch_overview() -> dict[str, Any]:
+        content: dict[str, Any] = ask(port, "/v1/overview", headers=as_user(PARTIAL)).content
+        return content
 
     an_hour_ago = datetime.now(UTC) - timedelta(hours=1)
     with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=30) as client:
@@ -271,17 +272,21 @@ def test_overview_reports_errors_when_many_namespaces_are_overdue(port: int) -> 
         client.create("mail_lost")
         with client.consume("mail_lost", limit=1) as deliveries:
             assert next(iter(deliveries)).dead("no such host") is Outcome.DONE
-    before = wait_for(lambda: (told := look())["overdue"] >= 25 and told, 30, "what waits is told")
-    told = wait_for(lambda: (told := look())["from"] > before["from"] and told, 90, "new charts")
-    assert "no such host" in {one["example"] for one in told["errors"]}
+    before = wait_for(
+        lambda: (content := fetch_overview())["overdue"] >= 25 and content, 30, "what waits is told"
+    )
+    content = wait_for(
+        lambda: (content := fetch_overview())["from"] > before["from"] and content, 90, "new charts"
+    )
+    assert "no such host" in {item["example"] for item in content["errors"]}
 
 
 def test_query_is_rejected_when_sql_is_disabled(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(1), sql=False) as cluster:
         cluster.form()
         (peer,) = cluster.peers
-        refused = ask(peer.ports.service, "/v1/sql", {"query": "SELECT 1"})
-        assert refused.status == 503 and "Z4_SQL_ENABLED" in refused.text
+        rejected = ask(peer.ports.service, "/v1/sql", {"query": "SELECT 1"})
+        assert rejected.status == 503 and "Z4_SQL_ENABLED" in rejected.text
         known = wait_for(
             lambda: (info := info_of(peer)) and info.members[0].service_address and info, 10, "its addresses"
         )

@@ -55,10 +55,10 @@ from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.versions import NEWEST
 from z4sql.web.app import ServiceApp
-from z4sql.web.bodies import Bodies
+from z4sql.web.bodies import BodyReader
 from z4sql.web.cluster_history import ClusterHistory
-from z4sql.web.explanations import Explanations
-from z4sql.web.kv import KeyPages
+from z4sql.web.explanations import ExplainEndpoint
+from z4sql.web.kv import KeyValueEndpoints
 from z4sql.web.overview import Overview
 from z4sql.web.sql import SqlQueries
 
@@ -233,7 +233,7 @@ def build_web(
     settings: Settings, guard: Guard | None, cluster: ClusterComponents, services: ServiceComponents
 ) -> WebComponents:
     """Create the application that serves gRPC, JSON, SQL over HTTP and the console on the service port."""
-    methods, bodies = services.methods, Bodies()
+    methods, bodies = services.methods, BodyReader()
     grpc, grpc_services = GrpcApp(admit=make_admission_check(methods)), Services(methods)
     grpc_services.add_to(grpc)
     cluster.health.on_change = lambda state: grpc_services.set_serving(state is Readiness.READY)
@@ -248,12 +248,12 @@ def build_web(
         bodies=bodies,
         name=settings.peer_id,
         cluster_name=settings.cluster_name,
-        answers={
+        handlers={
             OVERVIEW: Overview(cluster, services.live, queries, history, guard).respond,
-            EXPLAIN: Explanations(cluster, services.reads, services.live, guard).respond,
+            EXPLAIN: ExplainEndpoint(cluster, services.reads, services.live, guard).respond,
             HISTORY: history.respond,
         },
-        routes=KeyPages(methods, bodies).routes(),
+        routes=KeyValueEndpoints(methods, bodies).routes(),
         hosts=(settings.advertise_host,),
         origins=settings.http_origins,
     )

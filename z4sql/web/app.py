@@ -29,10 +29,10 @@ from z4sql.rpc.auth import METRICS, SQL, Guard, decode_authorization
 from z4sql.rpc.errors import CallError, truncate
 from z4sql.rpc.health import Health
 from z4sql.rpc.methods import Methods, as_call_error
-from z4sql.web.bodies import Bodies
+from z4sql.web.bodies import BodyReader
 from z4sql.web.console_page import Console
 from z4sql.web.cors import OriginCheck
-from z4sql.web.gateway import JsonCalls, error_response
+from z4sql.web.gateway import JsonGateway, error_response
 from z4sql.web.sql import SqlQueries
 
 _PAGE_HEADERS: Final = {
@@ -45,7 +45,7 @@ _PAGE_HEADERS: Final = {
 }
 
 
-Respond = Callable[[Request], Awaitable[Response]]
+Handler = Callable[[Request], Awaitable[Response]]
 
 
 class ServiceApp:
@@ -59,10 +59,10 @@ class ServiceApp:
         guard: Guard | None,
         queries: SqlQueries,
         *,
-        bodies: Bodies,
+        bodies: BodyReader,
         name: str,
         cluster_name: str,
-        answers: Mapping[str, Respond],
+        handlers: Mapping[str, Handler],
         routes: Sequence[Route] = (),
         hosts: Collection[str],
         origins: Collection[str],
@@ -78,7 +78,7 @@ class ServiceApp:
             bodies: Reads request bodies within a shared memory limit.
             name: The ID of this peer.
             cluster_name: The name of the cluster that the console displays.
-            answers: Handlers for GET requests, by path. Each must authorize its own requests.
+            handlers: Handlers for GET requests, by path. Each must authorize its own requests.
             routes: Additional routes to serve.
             hosts: The host names of this peer. See `OriginCheck`.
             origins: The other origins that may call this peer. See `OriginCheck`.
@@ -86,20 +86,20 @@ class ServiceApp:
         self._grpc = grpc
         self._guard = guard
         self._metrics_page = _metrics_page()
-        calls = JsonCalls(methods, pb.DESCRIPTOR, bodies, bytes_max=MESSAGE_BYTES_MAX)
+        calls = JsonGateway(methods, pb.DESCRIPTOR, bodies, max_bytes=MESSAGE_BYTES_MAX)
         pages = Starlette(
             routes=[
                 *Console(name, cluster_name, guard).routes(),
-                Route(SQL, queries.answer, methods=["POST"]),
+                Route(SQL, queries.respond, methods=["POST"]),
                 Route(METRICS, self._metrics),
-                *(Route(path, _while_open(methods, answer)) for path, answer in answers.items()),
+                *(Route(path, _require_available(methods, handler)) for path, handler in handlers.items()),
                 *routes,
-                *_probes(health),
+                *_probe_routes(health),
             ],
             exception_handlers={
-                HTTPStatus.METHOD_NOT_ALLOWED: _other_method,
-                RaftError: _unable,
-                Exception: _defect,
+                HTTPStatus.METHOD_NOT_ALLOWED: _on_method_not_allowed,
+                RaftError: _on_raft_error,
+                Exception: _on_unexpected_error,
             },
         )
         pages.router.redirect_slashes = False
@@ -111,8 +111,8 @@ class ServiceApp:
             address = address_text(scope.get("client"))
             if delay_s := self._guard.get_rejection_delay_s(decode_authorization(scope["headers"]), address):
                 await asyncio.sleep(delay_s)
-        answering = self._grpc if _is_grpc(scope) else self._pages
-        await answering(scope, receive, send)
+        app = self._grpc if _is_grpc(scope) else self._pages
+        await app(scope, receive, send)
 
     async def _metrics(self, request: Request) -> Response:
         """Serve the metrics. They cover every namespace, so the caller needs read access to all of them."""
@@ -131,33 +131,34 @@ def metrics_app(health: Health, *, hosts: Collection[str] | None, origins: Colle
     See `OriginCheck` for `hosts` and `origins`.
     """
     app = Starlette(
-        routes=[*_probes(health), Route(METRICS, _metrics_page())], exception_handlers={RaftError: _unable}
+        routes=[*_probe_routes(health), Route(METRICS, _metrics_page())],
+        exception_handlers={RaftError: _on_raft_error},
     )
     app.router.redirect_slashes = False
     return OriginCheck(app, origins, hosts)
 
 
-async def _other_method(request: Request, _error: Exception) -> Response:
+async def _on_method_not_allowed(request: Request, _error: Exception) -> Response:
     """Respond with 405 and list the allowed methods of all routes that match the path."""
-    found = (one for one in request.app.routes if one.matches(request.scope)[0] is not Match.NONE)
-    allowed = ", ".join(sorted({method for route in found for method in route.methods or ()}))
-    problem = f"{truncate(request.url.path)} takes {allowed}, and not {truncate(request.method)}"
+    matching = (one for one in request.app.routes if one.matches(request.scope)[0] is not Match.NONE)
+    allowed = ", ".join(sorted({method for route in matching for method in route.methods or ()}))
+    problem = f"method {truncate(request.method)} not allowed for {truncate(request.url.path)}; use {allowed}"
     error = CallError(StatusCode.UNIMPLEMENTED, problem)
     return error_response(error, HTTPStatus.METHOD_NOT_ALLOWED, {"allow": allowed})
 
 
-async def _unable(request: Request, error: Exception) -> Response:
+async def _on_raft_error(request: Request, error: Exception) -> Response:
     """Respond to a Raft error, which occurs when the host is stopping or its state is being replaced."""
     return error_response(as_call_error(error, request.url.path))
 
 
-async def _defect(_request: Request, _error: Exception) -> Response:
+async def _on_unexpected_error(_request: Request, _error: Exception) -> Response:
     """Respond with 500 to an unexpected exception. The listener logs the exception."""
-    return error_response(CallError(StatusCode.INTERNAL, "internal error: see the log of this peer"))
+    return error_response(CallError(StatusCode.INTERNAL, "internal error; see this peer's log for details"))
 
 
-def _while_open(methods: Methods, answer: Respond) -> Respond:
-    """Wrap `answer` so that it fails if the peer rejects all calls or the request is for another cluster."""
+def _require_available(methods: Methods, handler: Handler) -> Handler:
+    """Wrap `handler` so that it fails if the peer rejects all calls or the request is for another cluster."""
 
     async def respond(request: Request) -> Response:
         try:
@@ -165,7 +166,7 @@ def _while_open(methods: Methods, answer: Respond) -> Respond:
         except CallError as error:
             return error_response(error)
         refusal = methods.refusal()
-        return await answer(request) if refusal is None else error_response(refusal)
+        return await handler(request) if refusal is None else error_response(refusal)
 
     return respond
 
@@ -183,7 +184,7 @@ def _is_grpc(scope: Scope) -> bool:
     return False
 
 
-def _probes(health: Health) -> list[Route]:
+def _probe_routes(health: Health) -> list[Route]:
     """Return the routes for the liveness and readiness probes.
 
     ``/livez`` succeeds if the event loop is running. ``/readyz`` succeeds if this peer can accept calls, and
@@ -194,26 +195,26 @@ def _probes(health: Health) -> list[Route]:
         return PlainTextResponse("ok\n", headers=_PAGE_HEADERS)
 
     async def ready(_request: Request) -> Response:
-        obstacle = await health.obstacle()
-        status = HTTPStatus.SERVICE_UNAVAILABLE if obstacle else HTTPStatus.OK
-        return PlainTextResponse(f"{obstacle or 'ok'}\n", status, headers=_PAGE_HEADERS)
+        reason = await health.obstacle()
+        status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
+        return PlainTextResponse(f"{reason or 'ok'}\n", status, headers=_PAGE_HEADERS)
 
     return [Route("/livez", live), Route("/readyz", ready)]
 
 
-def _metrics_page() -> Respond:
+def _metrics_page() -> Handler:
     """Create the handler that renders the Prometheus metrics.
 
     The page can have thousands of lines, so it is rendered in a thread. Only one is rendered at a time,
     because each busy thread slows down the event loop.
     """
-    encoding = asyncio.Lock()
+    render_lock = asyncio.Lock()
 
-    async def answer(request: Request) -> Response:
+    async def render(request: Request) -> Response:
         names = request.query_params.getlist("name[]")
         registry = REGISTRY.restricted_registry(names) if names else REGISTRY
         encode, content_type = choose_encoder(request.headers.get("accept", ""))
-        async with encoding:
+        async with render_lock:
             return Response(await asyncio.to_thread(encode, registry), media_type=content_type)
 
-    return answer
+    return render

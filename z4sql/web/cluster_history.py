@@ -34,12 +34,12 @@ from z4sql.services.context import ServiceContext
 from z4sql.times import format_instant
 from z4sql.web.gateway import CONTENT_TYPE, error_response
 
-_POLL_S: Final = 5.0
-_ANSWER_S: Final = 3.0
+_POLL_INTERVAL_S: Final = 5.0
+_POLL_TIMEOUT_S: Final = 3.0
 """Timeout after which a polled peer is considered unreachable, in seconds."""
-_POINT: Final = timedelta(minutes=1)
-_POINTS: Final = 24 * 60
-_EVENTS: Final = 200
+_POINT_INTERVAL: Final = timedelta(minutes=1)
+_MAX_POINTS: Final = 24 * 60
+_MAX_EVENTS: Final = 200
 
 _log = structlog.get_logger()
 
@@ -54,7 +54,7 @@ class _Peer:
 
     info: pb.ClusterInfo | None
     since: datetime
-    has_answered: bool = False
+    has_responded: bool = False
     """True if the peer has responded at least once since this process started."""
     version: str = ""
     lag_entries: int | None = None
@@ -76,33 +76,33 @@ class ClusterHistory:
         self._admin = admin
         self._guard = guard
         self._leader = ""
-        self._leads_since: datetime | None = None
+        self._leader_since: datetime | None = None
         self._peers: dict[str, _Peer] = {}
-        self._points: deque[tuple[datetime, Mapping[str, int]]] = deque(maxlen=_POINTS)
+        self._points: deque[tuple[datetime, Mapping[str, int]]] = deque(maxlen=_MAX_POINTS)
         """For each minute, the 99th percentile of each peer's log fsync time, in microseconds."""
-        self._events: deque[tuple[datetime, str]] = deque(maxlen=_EVENTS)
-        self._answers: dict[tuple[bool, bool], bytes] = {}
+        self._events: deque[tuple[datetime, str]] = deque(maxlen=_MAX_EVENTS)
+        self._response_cache: dict[tuple[bool, bool], bytes] = {}
         """The encoded responses by (brief, restricted), cached until the next poll."""
 
     async def run(self) -> None:
         """Poll the members periodically until cancelled."""
         while True:
             try:
-                await self._look(datetime.now(UTC))
+                await self._poll(datetime.now(UTC))
             except Exception as error:
                 # A snapshot may be replacing the state. No error may stop this loop.
-                _log.debug("members_not_seen", reason=f"{type(error).__name__}: {error}")
-            self._answers.clear()
-            await asyncio.sleep(_POLL_S)
+                _log.debug("member_poll_failed", reason=f"{type(error).__name__}: {error}")
+            self._response_cache.clear()
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
-    def troubles(self) -> Sequence[Trouble]:
+    def list_alerts(self) -> Sequence[Trouble]:
         """Return the alerts for leaderless shards and unhealthy peers."""
         status = self._host.status()
         if status is None:
             return ()
-        voters = {one.name for one in status.membership.members if one.id in status.membership.voters}
+        voters = {entry.name for entry in status.membership.members if entry.id in status.membership.voters}
         shards = [shard.name for shard in known_shards(self._host, self._registry) if not shard.place.leader]
-        peers = [_now(name, peer) for name, peer in self._peers.items()]
+        peers = [_to_peer_status(name, peer) for name, peer in self._peers.items()]
         return [*leaderless(shards), *of_peers(peers, voters, datetime.now(UTC))]
 
     async def respond(self, request: Request) -> Response:
@@ -112,27 +112,29 @@ class ClusterHistory:
             return error_response(error)
         brief = request.query_params.get("points") == "0"
         restricted = admitted is not None and admitted.user.restricted
-        answer = self._answers.get((brief, restricted))
-        if answer is None:
-            answer = self._answers[brief, restricted] = self._told(brief=brief, restricted=restricted)
-        return Response(answer, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
+        response = self._response_cache.get((brief, restricted))
+        if response is None:
+            response = self._response_cache[brief, restricted] = self._encode_response(
+                brief=brief, restricted=restricted
+            )
+        return Response(response, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
 
-    def _told(self, *, brief: bool, restricted: bool) -> bytes:
+    def _encode_response(self, *, brief: bool, restricted: bool) -> bytes:
         """Encode the response. `brief` omits the history, and `restricted` the load and disk figures."""
         points = () if brief or restricted else tuple(self._points)
-        told = {
+        content = {
             "leader": self._leader,
-            "leads_since": self._leads_since and format_instant(self._leads_since),
+            "leader_since": self._leader_since and format_instant(self._leader_since),
             "peers": {
                 name: {
-                    "silent_since": format_instant(peer.since) if peer.info is None else None,
+                    "unreachable_since": format_instant(peer.since) if peer.info is None else None,
                     "version": peer.version,
                     "lag_entries": peer.lag_entries,
                     "host": None if peer.info is None or restricted else MessageToDict(peer.info.host),
                     "report": None
                     if peer.report is None
                     else _encode_report(peer.report, restricted=restricted),
-                    "sync_us": [syncs.get(name) for _, syncs in points],
+                    "fsync_p99_us": [fsync_p99_us.get(name) for _, fsync_p99_us in points],
                 }
                 for name, peer in sorted(self._peers.items())
             },
@@ -141,56 +143,64 @@ class ClusterHistory:
             if brief
             else [{"at": format_instant(at), "text": text} for at, text in reversed(self._events)],
         }
-        return json.dumps(told).encode()
+        return json.dumps(content).encode()
 
-    async def _look(self, now: datetime) -> None:
+    async def _poll(self, now: datetime) -> None:
         status, reader = self._host.status(), self._state.reader()
         if status is None or reader is None:
             return
         members = {member.name: reader.member(member.name) for member in status.membership.members}
         leader = "" if status.leader_member is None else status.leader_member.name
         if leader != self._leader:
-            self._leader, self._leads_since = leader, now
-            self._events.append((now, f"{leader} leads" if leader else "nobody leads"))
+            self._leader, self._leader_since = leader, now
+            self._events.append(
+                (now, f"{leader} became the leader" if leader else "the cluster has no leader")
+            )
         for name in self._peers.keys() - members.keys():
             del self._peers[name]
-            self._events.append((now, f"{name} is no member any more"))
-        addresses = {name: one.service_address for name, one in members.items() if one is not None}
-        answers = await asyncio.gather(*(self._ask(name, addresses.get(name, "")) for name in members))
-        for name, answer in zip(members, answers, strict=True):
-            self._seen(name, answer, now)
-        for answer in answers:
-            if answer is not None and answer.leader_id == answer.server_id:
-                for member in answer.members:
+            self._events.append((now, f"{name} was removed from the cluster"))
+        addresses = {name: entry.service_address for name, entry in members.items() if entry is not None}
+        responses = await asyncio.gather(
+            *(self._fetch_info(name, addresses.get(name, "")) for name in members)
+        )
+        for name, response in zip(members, responses, strict=True):
+            self._record_status(name, response, now)
+        for response in responses:
+            if response is not None and response.leader_id == response.server_id:
+                for member in response.members:
                     if (peer := self._peers.get(member.id)) is not None:
                         peer.version, peer.report = member.version, member.report
                         peer.lag_entries = member.lag_entries
-        if not self._points or now - self._points[-1][0] >= _POINT:
-            syncs = {name: one.info.host.log_fsync_p99_us for name, one in self._peers.items() if one.info}
-            self._points.append((now, syncs))
+        if not self._points or now - self._points[-1][0] >= _POINT_INTERVAL:
+            fsync_p99_us = {
+                name: entry.info.host.log_fsync_p99_us for name, entry in self._peers.items() if entry.info
+            }
+            self._points.append((now, fsync_p99_us))
 
-    def _seen(self, name: str, info: pb.ClusterInfo | None, now: datetime) -> None:
+    def _record_status(self, name: str, info: pb.ClusterInfo | None, now: datetime) -> None:
         peer = self._peers.setdefault(name, _Peer(info, now))
         if (peer.info is None) != (info is None):
             peer.since = now
-            found = "is silent" if info is None else "is back" if peer.has_answered else "is in touch"
-            self._events.append((now, f"{name} {found}"))
+            change = (
+                "is unreachable" if info is None else "recovered" if peer.has_responded else "is reachable"
+            )
+            self._events.append((now, f"{name} {change}"))
         peer.info = info
-        peer.has_answered |= info is not None
+        peer.has_responded |= info is not None
 
-    async def _ask(self, name: str, address: str) -> pb.ClusterInfo | None:
+    async def _fetch_info(self, name: str, address: str) -> pb.ClusterInfo | None:
         if name == self._name:
             return pb.ClusterInfo.FromString(
-                await self._admin.get_cluster_info(b"", LocalCall((), _ANSWER_S))
+                await self._admin.get_cluster_info(b"", LocalCall((), _POLL_TIMEOUT_S))
             )
         if not address:
             return None
         call = self._leadership.channel(address).unary_unary(Rpc.GET_CLUSTER_INFO)
         try:
-            answer: bytes = await call(b"", timeout=_ANSWER_S)
+            response: bytes = await call(b"", timeout=_POLL_TIMEOUT_S)
         except grpc.aio.AioRpcError:
             return None
-        return pb.ClusterInfo.FromString(answer)
+        return pb.ClusterInfo.FromString(response)
 
 
 def _encode_report(report: pb.MemberReport, *, restricted: bool) -> dict[str, object]:
@@ -200,7 +210,7 @@ def _encode_report(report: pb.MemberReport, *, restricted: bool) -> dict[str, ob
     return MessageToDict(report)
 
 
-def _now(name: str, peer: _Peer) -> PeerNow:
+def _to_peer_status(name: str, peer: _Peer) -> PeerNow:
     if peer.info is None:
         return PeerNow(name, silent_since=peer.since)
     report, faults = peer.report, peer.info.faults
@@ -208,8 +218,10 @@ def _now(name: str, peer: _Peer) -> PeerNow:
     clock_ahead = timedelta(milliseconds=ahead_ms)
     if report is None:
         return PeerNow(name, clock_ahead=clock_ahead, faults=faults)
-    ends = (
+    expires_at = (
         report.certificate_expires_at.ToDatetime(UTC) if report.HasField("certificate_expires_at") else None
     )
-    free_bytes, is_low, trouble = report.disk_free_bytes, report.disk_low, report.disk_error
-    return PeerNow(name, None, free_bytes, is_low, ends, clock_ahead, faults, trouble, report.state_damage)
+    free_bytes, is_low, disk_error = report.disk_free_bytes, report.disk_low, report.disk_error
+    return PeerNow(
+        name, None, free_bytes, is_low, expires_at, clock_ahead, faults, disk_error, report.state_damage
+    )

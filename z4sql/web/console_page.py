@@ -22,7 +22,7 @@ from z4sql.rpc.errors import CallError
 from z4sql.versions import RELEASE
 from z4sql.web.gateway import error_response, while_connected
 
-_TYPES: Final = {
+_MEDIA_TYPES: Final = {
     "html": "text/html",
     "css": "text/css",
     "js": "text/javascript",
@@ -37,7 +37,7 @@ _HEADERS: Final = {
     "x-content-type-options": "nosniff",
 }
 _INDEX: Final = "index.html"
-_LATER: Final = ("codemirror.js", "editor.js")
+_LAZY_MODULES: Final = ("codemirror.js", "editor.js")
 """Modules that are not preloaded, because they are large and only one view needs them."""
 _YEAR_S: Final = 365 * 86_400
 
@@ -58,53 +58,53 @@ class Console:
         self._files = {
             file.name: file.read_bytes()
             for file in sorted(files("z4sql.web").joinpath("console").iterdir(), key=lambda file: file.name)
-            if file.name.rpartition(".")[2] in _TYPES
+            if file.name.rpartition(".")[2] in _MEDIA_TYPES
         }
         self._release = sha256(b"".join(self._files.values())).hexdigest()[:12]
-        self._files[_INDEX] = self._index()
+        self._files[_INDEX] = self._render_index()
 
     def routes(self) -> Sequence[Route]:
         return (
-            Route("/", self._file),
-            Route("/console/{release}/{name}", self._file),
-            Route("/v1/session", self._session),
+            Route("/", self._serve_file),
+            Route("/console/{release}/{name}", self._serve_file),
+            Route("/v1/session", self._serve_session),
         )
 
-    def _index(self) -> bytes:
+    def _render_index(self) -> bytes:
         """Return the index page, with module preload links and versioned URLs that browsers can cache."""
-        modules = [name for name in self._files if name.endswith(".js") and name not in _LATER]
+        modules = [name for name in self._files if name.endswith(".js") and name not in _LAZY_MODULES]
         links = "".join(f'<link rel="modulepreload" href="console/{name}">\n' for name in modules)
         page = self._files[_INDEX].decode().replace("<script", f"{links}<script", 1)
         return page.replace("console/", f"console/{self._release}/").encode()
 
-    async def _file(self, request: Request) -> Response:
+    async def _serve_file(self, request: Request) -> Response:
         name = request.path_params.get("name", _INDEX)
         content = self._files.get(name)
         if content is None:
-            return PlainTextResponse("there is no such file\n", 404)
+            return PlainTextResponse("file not found\n", 404)
         # A page from another release may still be open. Do not let it cache these files under its URLs.
-        stays = request.path_params.get("release") == self._release
-        kept = f"public, max-age={_YEAR_S}, immutable" if stays else "no-cache"
-        headers = _HEADERS | {"cache-control": kept}
-        return Response(content, headers=headers, media_type=_TYPES[name.rpartition(".")[2]])
+        is_current_release = request.path_params.get("release") == self._release
+        cache_control = f"public, max-age={_YEAR_S}, immutable" if is_current_release else "no-cache"
+        headers = _HEADERS | {"cache-control": cache_control}
+        return Response(content, headers=headers, media_type=_MEDIA_TYPES[name.rpartition(".")[2]])
 
-    async def _session(self, request: Request) -> Response:
+    async def _serve_session(self, request: Request) -> Response:
         """Authenticate the caller and return its roles and namespaces, and this peer's name and version.
 
         Without an access file, there are no users and the caller has every role.
         """
-        told: dict[str, object] = {"peer": self._peer, "cluster": self._cluster, "version": RELEASE}
+        session: dict[str, object] = {"peer": self._peer, "cluster": self._cluster, "version": RELEASE}
         try:
             if self._guard is None:
-                told |= {"user": None, "roles": list(UserRole), "namespaces": ["*"]}
+                session |= {"user": None, "roles": list(UserRole), "namespaces": ["*"]}
             else:
                 # A throttled attempt is abandoned if its client disconnects.
                 address = address_text(request.scope.get("client"))
                 signing_in = self._guard.sign_in(request.headers.items(), address)
                 user, token = await while_connected(request, signing_in)
                 roles = [role for role in UserRole if user.has(role)]
-                told |= {"user": user.name, "roles": roles, "namespaces": user.grant.patterns}
-                told |= {"token": token} if token else {}
+                session |= {"user": user.name, "roles": roles, "namespaces": user.grant.patterns}
+                session |= {"token": token} if token else {}
         except CallError as error:
             return error_response(error)
-        return JSONResponse(told, headers={"cache-control": "no-store"})
+        return JSONResponse(session, headers={"cache-control": "no-store"})

@@ -26,7 +26,7 @@ from z4sql.web.gateway import error_response
 SETTING: Final = "Z4_HTTP_ORIGINS"
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([^\[\]:/@\s]+))(?::\d*)?", re.IGNORECASE)
 _PORTS: Final = {"http": ":80", "https": ":443"}
-_HARMLESS: Final = ("GET", "HEAD")
+_SAFE_METHODS: Final = ("GET", "HEAD")
 """Methods that are safe across sites: they change nothing, and the other site cannot read the response."""
 _HEADERS: Final = (
     *("authorization", "connect-protocol-version", "connect-timeout-ms", "queue", "namespace"),
@@ -63,38 +63,38 @@ class OriginCheck:
             )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        refusal = self._refusal(scope["method"], Headers(scope=scope)) if scope["type"] == "http" else None
-        await (refusal or self._app)(scope, receive, send)
+        rejection = (
+            self._check_request(scope["method"], Headers(scope=scope)) if scope["type"] == "http" else None
+        )
+        await (rejection or self._app)(scope, receive, send)
 
-    def _refusal(self, method: str, headers: Headers) -> Response | None:
+    def _check_request(self, method: str, headers: Headers) -> Response | None:
         hosts = headers.getlist("host")
         if len(hosts) > 1:
-            return _refused(HTTPStatus.BAD_REQUEST, "host", "is given several times")
+            return _rejection(HTTPStatus.BAD_REQUEST, "host", "header must appear only once")
         host = hosts[0].lower() if hosts else ""
-        if self._hosts is not None and host and not self._is_own(host):
-            return _refused(
+        if self._hosts is not None and host and not self._is_own_host(host):
+            return _rejection(
                 HTTPStatus.MISDIRECTED_REQUEST,
                 "host",
-                f"{host!r} is no name of this peer, and without an access file no others are served: "
-                f"use its address, or add http://{host} to {SETTING}",
+                f"unknown host {host!r}. With authentication disabled, this peer accepts only its own names; "
+                f"use its IP address, or add http://{host} to {SETTING}",
             )
         origin = headers.get("origin")
         if origin is not None:
-            if origin in self._origins or _is_same(origin, host):
+            if origin in self._origins or _is_same_origin(origin, host):
                 return None
-            return _refused(
+            return _rejection(
                 HTTPStatus.FORBIDDEN,
                 "origin",
-                f"pages of {origin!r} may not call this peer: add it to {SETTING} to let them",
+                f"cross-origin request from {origin!r} rejected; add the origin to {SETTING} to allow it",
             )
         site = headers.get("sec-fetch-site", "same-origin")
-        if method not in _HARMLESS and site != "same-origin":
-            return _refused(
-                HTTPStatus.FORBIDDEN, "sec-fetch-site", "pages of other sites may not call this peer"
-            )
+        if method not in _SAFE_METHODS and site != "same-origin":
+            return _rejection(HTTPStatus.FORBIDDEN, "sec-fetch-site", "cross-site requests are not allowed")
         return None
 
-    def _is_own(self, host: str) -> bool:
+    def _is_own_host(self, host: str) -> bool:
         matched = _HOST.fullmatch(host)
         if matched is None:
             return False
@@ -108,14 +108,14 @@ class OriginCheck:
         return True
 
 
-def _is_same(origin: str, host: str) -> bool:
+def _is_same_origin(origin: str, host: str) -> bool:
     """Return True if `origin` refers to `host`. The scheme may differ, because a proxy can terminate TLS."""
-    scheme, _, place = origin.lower().partition("://")
+    scheme, _, authority = origin.lower().partition("://")
     port = _PORTS.get(scheme, "")
-    return bool(host) and place.removesuffix(port) == host.removesuffix(port)
+    return bool(host) and authority.removesuffix(port) == host.removesuffix(port)
 
 
-def _refused(status: HTTPStatus, header: str, problem: str) -> Response:
+def _rejection(status: HTTPStatus, header: str, problem: str) -> Response:
     """Return the error response for a rejected origin or host. It is not 401, because no token would help."""
     code = StatusCode.INVALID_ARGUMENT if status == HTTPStatus.BAD_REQUEST else StatusCode.PERMISSION_DENIED
     return error_response(

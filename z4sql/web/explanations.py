@@ -21,7 +21,7 @@ from z4sql.services.read_tasks import TaskReads
 from z4sql.web.gateway import error_response
 
 
-class Explanations:
+class ExplainEndpoint:
     """Explains the delivery status of one task. `respond` is the HTTP endpoint."""
 
     def __init__(
@@ -40,25 +40,25 @@ class Explanations:
         which one of the lines ends.
         """
         namespace, task_id = (request.query_params.get(name, "") for name in ("namespace", "task_id"))
-        asked = pb.GetTaskRequest(namespace=namespace, task_id=task_id)
+        get_request = pb.GetTaskRequest(namespace=namespace, task_id=task_id)
         try:
             admitted = self._guard and self._guard.admit_request(EXPLAIN, request)
             if admitted:
-                admitted.check(asked.SerializeToString())
-            task = await self._reads.find(asked, LocalCall((), None))
+                admitted.check(get_request.SerializeToString())
+            task = await self._reads.find(get_request, LocalCall((), None))
             reader, now_us = require_open(self._state.reader()), self._clock.now_us()
             settings = reader.settings(namespace)
         except CallError as error:
             return error_response(error)
-        shown = None if settings is None else namespace_message(namespace, settings, reader.clock())
+        namespace_info = None if settings is None else namespace_message(namespace, settings, reader.clock())
         explanation = explain(
             Task.from_message(task_message(task)),
-            None if shown is None else Namespace.from_message(shown),
+            None if namespace_info is None else Namespace.from_message(namespace_info),
             datetime.fromtimestamp(now_us / 1e6, UTC),
             await self._consumers(namespace),
         )
-        told = {"lines": explanation.lines, "error": task.last_error}
-        return JSONResponse(told, headers={"cache-control": "no-store"})
+        content = {"lines": explanation.lines, "error": task.last_error}
+        return JSONResponse(content, headers={"cache-control": "no-store"})
 
     async def _consumers(self, namespace: str) -> list[ConnectedConsumer] | None:
         """Return the consumers connected to `namespace`, or None if no leader is available to report them."""

@@ -26,22 +26,21 @@ from google.protobuf.message import Message
 from z4sql.rpc.errors import invalid, malformed, truncate
 
 TEXT: Final = "_text"
-MEMBERS_MAX: Final = 10_000
+MAX_MEMBERS: Final = 10_000
 """Maximum number of values in one JSON array or object. No valid request needs more."""
-VALUES_MAX: Final = 1_000_000
+MAX_VALUES: Final = 1_000_000
 """Maximum number of JSON values in a request. The largest batch, with all its metadata, has fewer."""
-_DIGITS_MAX: Final = 1_000
+_MAX_DIGITS: Final = 1_000
 """Maximum number of digits in a JSON integer, which is far more than any field accepts."""
-_SHOWN_MAX: Final = 80
-_WHOLE: Final = "a whole number"
-_TAKES: Final = {
-    FieldDescriptor.CPPTYPE_STRING: "a text",
+_MAX_DISPLAY_CHARS: Final = 80
+_TYPE_NAMES: Final = {
+    FieldDescriptor.CPPTYPE_STRING: "a string",
     FieldDescriptor.CPPTYPE_BOOL: "true or false",
     FieldDescriptor.CPPTYPE_DOUBLE: "a number",
-    FieldDescriptor.CPPTYPE_INT32: f"{_WHOLE} of 32 bits",
-    FieldDescriptor.CPPTYPE_INT64: f"{_WHOLE} of 64 bits",
-    FieldDescriptor.CPPTYPE_UINT32: f"{_WHOLE} of 32 bits, 0 or more",
-    FieldDescriptor.CPPTYPE_UINT64: f"{_WHOLE} of 64 bits, 0 or more",
+    FieldDescriptor.CPPTYPE_INT32: "a 32-bit integer",
+    FieldDescriptor.CPPTYPE_INT64: "a 64-bit integer",
+    FieldDescriptor.CPPTYPE_UINT32: "an unsigned 32-bit integer",
+    FieldDescriptor.CPPTYPE_UINT64: "an unsigned 64-bit integer",
     FieldDescriptor.CPPTYPE_MESSAGE: "an object",
 }
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
@@ -52,7 +51,7 @@ _TIME: Final = re.compile(
 _BASE64: Final = re.compile(r"([A-Za-z0-9+/_-]{2,}={0,2})?")
 _FILTERS: Final = frozenset({"from", "to", "states", "task_ids"})
 _TIMESTAMP: Final = "google.protobuf.Timestamp"
-_FORMER_KEYS: Final = {
+_LEGACY_KEYS: Final = {
     "max_attempts": ("attempts_max", "attemptsMax"),
     "max_tasks": ("tasks_max", "tasksMax"),
     "max_concurrency": ("running_max", "runningMax"),
@@ -68,7 +67,7 @@ _FORMER_KEYS: Final = {
 """The JSON keys that request fields had in release 0.2.0. They are accepted until release 0.4.0."""
 
 
-class _Place(NamedTuple):
+class _FieldRef(NamedTuple):
     """The protobuf field for a JSON key. `as_text` is True if the key is the UTF-8 form of a bytes field."""
 
     field: FieldDescriptor
@@ -101,7 +100,7 @@ def read_json(data: bytes, on_value: Callable[[], None]) -> object:
     try:
         return _decoder(on_value).decode(data.decode("utf-8-sig"))
     except UnicodeDecodeError:
-        raise malformed("the request must be JSON in UTF-8") from None
+        raise malformed("the request body must be UTF-8 encoded JSON") from None
     except RecursionError:
         raise malformed("the request is nested too deeply") from None
     except ValueError as problem:
@@ -110,39 +109,39 @@ def read_json(data: bytes, on_value: Callable[[], None]) -> object:
 
 def write_message(message: Message) -> bytes:
     """Encode `message` as JSON, including fields that have their default value."""
-    found = json_format.MessageToDict(message, always_print_fields_with_no_presence=True)
-    _add_texts(message, found)
-    return json.dumps(found, ensure_ascii=False, separators=(",", ":")).encode()
+    encoded = json_format.MessageToDict(message, always_print_fields_with_no_presence=True)
+    _add_text_fields(message, encoded)
+    return json.dumps(encoded, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
     """Return a "did you mean" hint with the entry of `known` closest to `name`, or "" if none is close."""
-    near = nearest(name, known)
-    return f"did you mean {near}?" if near else ""
+    closest = find_closest(name, known)
+    return f"did you mean {closest}?" if closest else ""
 
 
-def nearest(name: str, known: Iterable[str]) -> str:
+def find_closest(name: str, known: Iterable[str]) -> str:
     """Return the entry of `known` that is most similar to `name`, or an empty string if none is close.
 
     The comparison is slow for long, similar names.
     """
-    near = get_close_matches(name, known, n=1) if len(name) <= _SHOWN_MAX else ()
-    return near[0] if near else ""
+    closest = get_close_matches(name, known, n=1) if len(name) <= _MAX_DISPLAY_CHARS else ()
+    return closest[0] if closest else ""
 
 
-def _whole(digits: str) -> int:
-    if len(digits) > _DIGITS_MAX:
-        raise ValueError(f"a number has {len(digits)} digits")
+def _parse_int(digits: str) -> int:
+    if len(digits) > _MAX_DIGITS:
+        raise ValueError(f"number is too long ({len(digits)} digits)")
     return int(digits)
 
 
 def _decoder(on_value: Callable[[], None]) -> json.JSONDecoder:
     """Create a pure-Python JSON decoder. The C decoder would hold the GIL until it has finished."""
-    decoder = json.JSONDecoder(object_pairs_hook=_unique, parse_int=_whole)
-    left = VALUES_MAX
+    decoder = json.JSONDecoder(object_pairs_hook=_build_object, parse_int=_parse_int)
+    left = MAX_VALUES
 
     def counting(scan: Callable[[str, int], Any]) -> Callable[[str, int], Any]:
-        members_left = MEMBERS_MAX
+        members_left = MAX_MEMBERS
 
         def scan_member(text: str, at: int) -> Any:
             nonlocal left, members_left
@@ -150,117 +149,117 @@ def _decoder(on_value: Callable[[], None]) -> json.JSONDecoder:
             members_left -= 1
             if left < 0 or members_left < 0:
                 raise malformed(
-                    f"the request has more than {MEMBERS_MAX} values in one list or object, "
-                    f"or {VALUES_MAX} in all: split it"
+                    f"the request has more than {MAX_MEMBERS} values in one list or object, "
+                    f"or {MAX_VALUES} in total; split it into smaller requests"
                 )
             on_value()
             return scan(text, at)
 
         return scan_member
 
-    def read_array(place: tuple[str, int], scan: Callable[[str, int], Any]) -> Any:
-        return JSONArray(place, counting(scan))
+    def read_array(ref: tuple[str, int], scan: Callable[[str, int], Any]) -> Any:
+        return JSONArray(ref, counting(scan))
 
     def read_object(
-        place: tuple[str, int], strict: bool, scan: Callable[[str, int], Any], *hooks: object
+        ref: tuple[str, int], strict: bool, scan: Callable[[str, int], Any], *hooks: object
     ) -> Any:
-        return JSONObject(place, strict, counting(scan), *hooks)
+        return JSONObject(ref, strict, counting(scan), *hooks)
 
     decoder.parse_array, decoder.parse_object = read_array, read_object  # type: ignore[attr-defined]
     decoder.scan_once = py_make_scanner(decoder)  # type: ignore[attr-defined]
     return decoder
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     members = dict(pairs)
     "".join(members).encode()  # Raises ValueError if a key contains a lone surrogate.
     if len(members) != len(pairs):
-        ((twice, _),) = Counter(name for name, _ in pairs).most_common(1)
-        raise ValueError(f"{truncate(twice)!r} is given twice")
+        ((duplicate, _),) = Counter(name for name, _ in pairs).most_common(1)
+        raise ValueError(f"duplicate key {truncate(duplicate)!r}")
     return members
 
 
-def _fill(message: Message, given: object, within: str) -> None:
-    """Copy the JSON object `given` into `message`. `within` is its field path, which is empty at the root."""
-    if not isinstance(given, dict):
-        where = within.removesuffix(".")
+def _fill(message: Message, source: object, prefix: str) -> None:
+    """Copy the JSON object `source` into `message`. `prefix` is its field path, empty at the root."""
+    if not isinstance(source, dict):
+        where = prefix.removesuffix(".")
         raise invalid(where, "must be an object") if where else malformed("the request must be an object")
-    places = _places(message.DESCRIPTOR)
+    refs = _fields_by_key(message.DESCRIPTOR)
     filled: dict[str, str] = {}
-    for name, value in given.items():
-        place = places.get(name)
-        if place is None:
+    for name, value in source.items():
+        ref = refs.get(name)
+        if ref is None:
             known = ", ".join(field.name for field in message.DESCRIPTOR.fields) or "none"
-            hint = did_you_mean(name, places.keys() - chain(*_FORMER_KEYS.values())) or f"known: {known}"
-            raise invalid(within + truncate(name), f"there is no such field; {hint}")
-        field = place.field
+            hint = did_you_mean(name, refs.keys() - chain(*_LEGACY_KEYS.values())) or f"valid fields: {known}"
+            raise invalid(prefix + truncate(name), f"unknown field; {hint}")
+        field = ref.field
         # An omitted filter selects all tasks, which an explicitly empty one must never do.
         if field.name in _FILTERS and (value is None or value == []):
-            raise invalid(within + name, "selects nothing; leave it out for all")
+            raise invalid(prefix + name, "must not be empty; omit the field to select all tasks")
         if value is None:
             continue
         choice = field.containing_oneof.name if field.containing_oneof is not None else field.name
         if choice in filled and not (
-            places[filled[choice]].field is field and _says_again(message, place, value)
+            refs[filled[choice]].field is field and _repeats_value(message, ref, value)
         ):
-            raise invalid(within + name, f"cannot go with {filled[choice]}: give one of them")
+            raise invalid(prefix + name, f"cannot be combined with {filled[choice]}; specify only one")
         filled[choice] = name
-        _set(message, place, value, within + name)
+        _set(message, ref, value, prefix + name)
 
 
-def _says_again(message: Message, place: _Place, value: object) -> bool:
+def _repeats_value(message: Message, ref: _FieldRef, value: object) -> bool:
     """Return True if `value` equals the bytes that its field already holds.
 
     A response contains each bytes field both as base64 and as text, and a client may send both back.
     """
-    if place.field.type != FieldDescriptor.TYPE_BYTES or not isinstance(value, str):
+    if ref.field.type != FieldDescriptor.TYPE_BYTES or not isinstance(value, str):
         return False
-    before: bytes = getattr(message, place.field.name)
+    before: bytes = getattr(message, ref.field.name)
     try:
-        return before == (value.encode() if place.as_text else _from_base64(value))
+        return before == (value.encode() if ref.as_text else _from_base64(value))
     except ValueError:
         return False
 
 
-def _set(message: Message, place: _Place, value: object, path: str) -> None:
-    field = place.field
+def _set(message: Message, ref: _FieldRef, value: object, path: str) -> None:
+    field = ref.field
     kind = field.message_type
     if kind is None or kind.GetOptions().map_entry or kind.file is not message.DESCRIPTOR.file:
-        _set_value(message, place, value, path)
+        _set_value(message, ref, value, path)
     elif not field.is_repeated:
         part = getattr(message, field.name)
         part.SetInParent()
         _fill(part, value, f"{path}.")
     elif isinstance(value, list):
-        for number, one in enumerate(value):
-            _fill(getattr(message, field.name).add(), one, f"{path}[{number}].")
+        for number, item in enumerate(value):
+            _fill(getattr(message, field.name).add(), item, f"{path}[{number}].")
     else:
         raise invalid(path, "must be a list")
 
 
-def _set_value(message: Message, place: _Place, value: object, path: str) -> None:
+def _set_value(message: Message, ref: _FieldRef, value: object, path: str) -> None:
     """Set a scalar, map or timestamp field, or a list of such values, from its JSON value."""
-    field = place.field
+    field = ref.field
     try:
-        _check_form(field, value)
-        if place.as_text:
+        _check_format(field, value)
+        if ref.as_text:
             if not isinstance(value, str):
-                raise invalid(path, "must be a text")
+                raise invalid(path, "must be a string")
             setattr(message, field.name, value.encode())
         elif field.type == FieldDescriptor.TYPE_BYTES:
             setattr(message, field.name, _from_base64(value))
         else:
             json_format.ParseDict({field.name: value}, message)
     except (json_format.ParseError, ValueError):
-        raise invalid(path, f"must be {_takes(place)}, is {_shown(value)}") from None
+        raise invalid(path, f"must be {_describe_type(ref)}, got {_format_value(value)}") from None
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     """Return the start of `value` as JSON for an error message, without encoding the rest."""
-    return truncate("".join(islice(json.JSONEncoder().iterencode(value), _SHOWN_MAX + 1)))
+    return truncate("".join(islice(json.JSONEncoder().iterencode(value), _MAX_DISPLAY_CHARS + 1)))
 
 
-def _check_form(field: FieldDescriptor, value: object) -> None:
+def _check_format(field: FieldDescriptor, value: object) -> None:
     """Reject values that the protobuf library accepts but its JSON mapping does not allow.
 
     Examples are the number ``1_0`` and a UTC offset of 99 hours.
@@ -271,19 +270,19 @@ def _check_form(field: FieldDescriptor, value: object) -> None:
     kind = field.message_type
     if kind is not None and kind.full_name == _TIMESTAMP:
         times = value if field.is_repeated else [value]
-        is_right = isinstance(times, list) and all(
-            isinstance(one, str) and _TIME.fullmatch(one) is not None for one in times
+        is_valid = isinstance(times, list) and all(
+            isinstance(item, str) and _TIME.fullmatch(item) is not None for item in times
         )
     elif kind is not None:
-        is_right = isinstance(value, dict)
+        is_valid = isinstance(value, dict)
     elif field.cpp_type in (FieldDescriptor.CPPTYPE_STRING, FieldDescriptor.CPPTYPE_BOOL):
-        is_right = True
+        is_valid = True
     elif field.is_repeated:
-        is_right = isinstance(value, list) and all(map(_is_number, value))
+        is_valid = isinstance(value, list) and all(map(_is_number, value))
     else:
-        is_right = _is_number(value)
-    if not is_right:
-        raise ValueError("another form")
+        is_valid = _is_number(value)
+    if not is_valid:
+        raise ValueError("invalid format")
 
 
 def _is_number(value: object) -> bool:
@@ -293,20 +292,20 @@ def _is_number(value: object) -> bool:
     )
 
 
-def _takes(place: _Place) -> str:
-    field = place.field
-    if place.as_text:
-        return "a text without half of a surrogate pair"
+def _describe_type(ref: _FieldRef) -> str:
+    field = ref.field
+    if ref.as_text:
+        return "a string without unpaired surrogates"
     if field.type == FieldDescriptor.TYPE_BYTES:
-        return f"base64; for text there is {field.name}{TEXT}"
+        return f"base64 (use {field.name}{TEXT} for plain text)"
     kind = field.message_type
     if kind is not None and kind.GetOptions().map_entry:
-        return "an object whose values are texts"
+        return "an object with string values"
     if kind is not None and kind.full_name == _TIMESTAMP:
-        one = "a time such as 2026-12-24T18:00:00Z"
+        item = "an RFC 3339 timestamp such as 2026-12-24T18:00:00Z"
     else:
-        one = _TAKES[field.cpp_type]
-    return f"a list, each {one}" if field.is_repeated else one
+        item = _TYPE_NAMES[field.cpp_type]
+    return f"a list in which each element is {item}" if field.is_repeated else item
 
 
 def _from_base64(value: object) -> bytes:
@@ -321,32 +320,32 @@ def _from_base64(value: object) -> bytes:
     return urlsafe_b64decode(bare + "=" * (-len(bare) % 4))
 
 
-def _add_texts(message: Message, found: dict[str, Any]) -> None:
+def _add_text_fields(message: Message, encoded: dict[str, Any]) -> None:
     for field in message.DESCRIPTOR.fields:
-        if field.type == FieldDescriptor.TYPE_BYTES and field.json_name in found:
+        if field.type == FieldDescriptor.TYPE_BYTES and field.json_name in encoded:
             try:
-                found[f"{field.json_name}Text"] = getattr(message, field.name).decode()
+                encoded[f"{field.json_name}Text"] = getattr(message, field.name).decode()
             except UnicodeDecodeError:
                 continue
         elif field.message_type is not None and field.message_type.file is message.DESCRIPTOR.file:
-            if field.message_type.GetOptions().map_entry or field.json_name not in found:
+            if field.message_type.GetOptions().map_entry or field.json_name not in encoded:
                 continue
             part = getattr(message, field.name)
             if field.is_repeated:
-                for one, one_found in zip(part, found[field.json_name], strict=True):
-                    _add_texts(one, one_found)
+                for item, encoded_item in zip(part, encoded[field.json_name], strict=True):
+                    _add_text_fields(item, encoded_item)
             else:
-                _add_texts(part, found[field.json_name])
+                _add_text_fields(part, encoded[field.json_name])
 
 
 @lru_cache
-def _places(kind: Descriptor) -> dict[str, _Place]:
+def _fields_by_key(kind: Descriptor) -> dict[str, _FieldRef]:
     """Return the fields of a message type by every accepted JSON key, in snake case and camel case."""
-    places = {}
+    refs = {}
     for field in kind.fields:
-        places[field.name] = places[field.json_name] = _Place(field, as_text=False)
-        for former_key in _FORMER_KEYS.get(field.name, ()):
-            places[former_key] = places[field.name]
+        refs[field.name] = refs[field.json_name] = _FieldRef(field, as_text=False)
+        for legacy_key in _LEGACY_KEYS.get(field.name, ()):
+            refs[legacy_key] = refs[field.name]
         if field.type == FieldDescriptor.TYPE_BYTES:
-            places[field.name + TEXT] = places[f"{field.json_name}Text"] = _Place(field, as_text=True)
-    return places
+            refs[field.name + TEXT] = refs[f"{field.json_name}Text"] = _FieldRef(field, as_text=True)
+    return refs

@@ -47,40 +47,40 @@ from z4sql.tasks.schedules import find_error
 from z4sql.times import format_instant
 from z4sql.web.cluster_history import ClusterHistory
 from z4sql.web.gateway import CONTENT_TYPE, error_response
-from z4sql.web.sql import WITHOUT_ACCOUNTS, SqlQueries
+from z4sql.web.sql import ANONYMOUS_USER, SqlQueries
 
-_AGE_S: Final = 4.5
+_MAX_CACHE_AGE_S: Final = 4.5
 """Maximum age of a cached response, in seconds. The console polls every 5 seconds."""
-_REST: Final = 20
-"""Charts are recomputed after this multiple of their computation time, or after `_REST_MAX_S` at most."""
-_REST_MAX_S: Final = 60.0
-_REST_OUTDATED: Final = 4
-"""Replaces `_REST` if the number of tasks or of finished tasks has more than doubled since the last
+_REFRESH_FACTOR: Final = 20
+"""Charts are recomputed after this multiple of their computation time, or after `_MAX_REFRESH_S` at most."""
+_MAX_REFRESH_S: Final = 60.0
+_EARLY_REFRESH_FACTOR: Final = 4
+"""Replaces `_REFRESH_FACTOR` if the number of tasks or of finished tasks has more than doubled since the last
 charts.
 """
 _CHARTS_WAIT_S: Final = 0.7
 """How long a response waits for new charts before it is sent without them, in seconds."""
-_GRANTS_MAX: Final = 64
+_MAX_CACHED_VIEWS: Final = 64
 """Maximum number of cached responses. There is one for each distinct set of permitted namespaces."""
-_CHARTED: Final = 20
+_MAX_CHARTED: Final = 20
 """Maximum number of namespaces in the charts. Those with overdue tasks come first, then the largest."""
-_LISTED: Final = 12
-_COUNTED: Final = 200
+_MAX_LISTED: Final = 12
+_MAX_QUERIED: Final = 200
 """Maximum number of namespaces in one SQL statement."""
 _RETRY_MS: Final = 500
 _STEP_S: Final = 600
 """Width of a chart's time slot, in seconds. The SQL statements below repeat this number."""
-_AROUND: Final = timedelta(hours=6)
+_WINDOW: Final = timedelta(hours=6)
 _HOUR: Final = timedelta(hours=1)
-_LATELY: Final = timedelta(minutes=10)
+_RECENT: Final = timedelta(minutes=10)
 _LATE_US: Final = 1_000_000
-_DUE_KEPT_US: Final = 300_000_000
+_DUE_TTL_US: Final = 300_000_000
 """Average time for which a namespace's first due time is cached while its task counts are unchanged."""
-_READ_ALONE_MAX: Final = 500
+_MAX_SINGLE_READS: Final = 500
 """Number of outdated namespaces above which it is faster to read the first due times of all namespaces."""
 _LATE: Final = timedelta(microseconds=_LATE_US)
 """How long a task must have been due to count as overdue. Until then it is about to be delivered."""
-_OVERDUE_MAX: Final = 100_000
+_MAX_OVERDUE: Final = 100_000
 """Maximum number of overdue tasks that are counted, across all namespaces."""
 _LATE_SCHEDULE_US: Final = 10_000_000
 """A schedule is reported once it is this late, which is longer than an election takes."""
@@ -105,7 +105,7 @@ _ERRORS: Final = (
     " AND state IN ('scheduled', 'dead') AND last_error <> ''"
     " GROUP BY error, namespace ORDER BY n DESC LIMIT 200"
 )
-_HELD_UP: Final = (
+_BLOCKED: Final = (
     "SELECT namespace, group_name, limit_key, SUM(state = 'scheduled' AND next_attempt_at < ?) AS n,"
     " MIN(IF(state = 'scheduled', deliver_at, NULL)) AS since, MAX(last_attempt_at) AS last FROM tasks"
     " WHERE {where} AND (group_name IS NOT NULL OR limit_key IS NOT NULL)"
@@ -142,24 +142,24 @@ class _Charts:
     errors: Sequence[ErrorGroup] = ()
     done: int = 0
     """The number of tasks that were due within the last hour and are done."""
-    tried: Mapping[str, int] = field(default_factory=dict)
+    attempted: Mapping[str, int] = field(default_factory=dict)
     """The number of recently attempted tasks, by namespace."""
     held_up: Sequence[HeldUp] = ()
     counted: tuple[int, int] = (0, 0)
     """The numbers of all tasks and of finished tasks when these charts were computed."""
 
-    def lacks_most(self, counted: tuple[int, int]) -> bool:
+    def is_outdated(self, counted: tuple[int, int]) -> bool:
         """Return True if either number in `counted` has more than doubled since these charts were
         computed.
         """
         return any(now > 2 * then for now, then in zip(counted, self.counted, strict=True))
 
 
-class _Asked(NamedTuple):
+class _ChartScope(NamedTuple):
     """The namespaces to query for the charts, for the errors, and for the counts of the last hour."""
 
     charted: Sequence[str]
-    erring: Sequence[str]
+    for_errors: Sequence[str]
     counted: Sequence[str]
 
 
@@ -167,16 +167,16 @@ class _View:
     """The cached overview for all users who have access to the same namespaces."""
 
     def __init__(self) -> None:
-        self.begun_s = 0.0
-        self.answer: asyncio.Task[bytes] | None = None
+        self.started_s = 0.0
+        self.response: asyncio.Task[bytes] | None = None
         self.charts: _Charts | None = None
         self.problem = ""
         """Why the last computation of the charts failed. Empty if the SQL process was only starting up."""
-        self.charting: asyncio.Task[None] | None = None
-        self.charts_again_s = 0.0
+        self.refresh_task: asyncio.Task[None] | None = None
+        self.refresh_at_s = 0.0
         """The `time.monotonic` time at which the charts are due to be recomputed."""
-        self.outdated_again_s = 0.0
-        """The earlier time that replaces `charts_again_s` if `_Charts.lacks_most` is true."""
+        self.early_refresh_at_s = 0.0
+        """The earlier time that replaces `refresh_at_s` if `_Charts.is_outdated` is true."""
 
 
 class Overview:
@@ -197,18 +197,18 @@ class Overview:
         self._history = history
         self._guard = guard
         self._views: dict[tuple[str, ...], _View] = {}
-        self._dues = FirstDues()
+        self._dues = FirstDueCache()
 
     async def respond(self, request: Request) -> Response:
         try:
             admitted = self._guard and self._guard.admit_request(OVERVIEW, request)
-            user, grant = (admitted.user_name, admitted.grant) if admitted else (WITHOUT_ACCOUNTS, EVERYTHING)
-            answer = await asyncio.shield(self._answer(user, grant))
+            user, grant = (admitted.user_name, admitted.grant) if admitted else (ANONYMOUS_USER, EVERYTHING)
+            response = await asyncio.shield(self._get_or_compute(user, grant))
         except CallError as error:
             return error_response(error)
-        return Response(answer, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
+        return Response(response, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
 
-    def _answer(self, user: str, grant: Grant) -> asyncio.Task[bytes]:
+    def _get_or_compute(self, user: str, grant: Grant) -> asyncio.Task[bytes]:
         """Return the task that computes the overview for `grant`, reusing one that is recent or still
         running.
 
@@ -217,90 +217,94 @@ class Overview:
         key = tuple(sorted(grant.patterns))
         view = self._views.pop(key, None) or _View()
         self._views[key] = view
-        while len(self._views) > _GRANTS_MAX:
+        while len(self._views) > _MAX_CACHED_VIEWS:
             del self._views[next(iter(self._views))]
         now_s = time.monotonic()
-        kept = view.answer
-        if kept is None or (kept.done() and (now_s - view.begun_s > _AGE_S or kept.exception())):
-            view.begun_s = now_s
-            kept = view.answer = asyncio.create_task(self._work_out(view, user, grant))
-        return kept
+        cached = view.response
+        if cached is None or (
+            cached.done() and (now_s - view.started_s > _MAX_CACHE_AGE_S or cached.exception())
+        ):
+            view.started_s = now_s
+            cached = view.response = asyncio.create_task(self._compute(view, user, grant))
+        return cached
 
-    async def _work_out(self, view: _View, user: str, grant: Grant) -> bytes:
+    async def _compute(self, view: _View, user: str, grant: Grant) -> bytes:
         now = datetime.fromtimestamp(self._clock.now_us() / 1e6, UTC)
         reader = require_open(self._state.reader())
         try:
-            spaces = await asyncio.to_thread(_namespaces, reader, grant, now, self._dues)
+            namespaces = await asyncio.to_thread(_read_namespaces, reader, grant, now, self._dues)
         except StorageError:
-            problem = "the state of this peer is being replaced; ask again in a moment"
+            problem = "this peer is installing a snapshot; retry shortly"
             raise CallError(StatusCode.UNAVAILABLE, problem, reason="STARTING", retry_ms=_RETRY_MS) from None
         consumers = await self._consumers(grant)
-        waiting = await asyncio.to_thread(_waiting, reader, spaces, consumers, now)
-        first = {one.namespace: None for one in waiting}
-        largest = [one.name for one in spaces if not one.paused]
-        charted = [*first, *(name for name in largest if name not in first)][:_CHARTED]
+        waiting = await asyncio.to_thread(_find_overdue, reader, namespaces, consumers, now)
+        first = {entry.namespace: None for entry in waiting}
+        largest = [entry.name for entry in namespaces if not entry.paused]
+        charted = [*first, *(name for name in largest if name not in first)][:_MAX_CHARTED]
         # Search for errors in the namespaces with the most dead tasks and then the largest, even if others
         # are overdue.
-        dead = {one.name: one.tasks[State.DEAD] for one in spaces}
-        erring = sorted(largest, key=lambda name: -dead[name])[:_COUNTED]
-        counted = _counted(spaces)
+        dead = {entry.name: entry.tasks[State.DEAD] for entry in namespaces}
+        for_errors = sorted(largest, key=lambda name: -dead[name])[:_MAX_QUERIED]
+        counted = _count_tasks(namespaces)
         charts = view.charts or _Charts(now)
-        if view.charting is None and time.monotonic() >= (
-            view.outdated_again_s if charts.lacks_most(counted) else view.charts_again_s
+        if view.refresh_task is None and time.monotonic() >= (
+            view.early_refresh_at_s if charts.is_outdated(counted) else view.refresh_at_s
         ):
-            asked = _Asked(charted, erring, largest[:_COUNTED])
-            view.charting = asyncio.create_task(self._charts(view, user, asked, counted, now))
-        if view.charting is not None:
-            await asyncio.wait((view.charting,), timeout=_CHARTS_WAIT_S)
+            scope = _ChartScope(charted, for_errors, largest[:_MAX_QUERIED])
+            view.refresh_task = asyncio.create_task(self._refresh_charts(view, user, scope, counted, now))
+        if view.refresh_task is not None:
+            await asyncio.wait((view.refresh_task,), timeout=_CHARTS_WAIT_S)
         charts = view.charts or _Charts(now)
-        is_complete = view.charts is not None and not view.problem and not charts.lacks_most(counted)
+        is_complete = view.charts is not None and not view.problem and not charts.is_outdated(counted)
         if not is_complete and not view.problem:
-            view.begun_s = 0.0
-        overdue = {one.namespace: one for one in waiting}
-        standing = [lane for lane in charts.held_up if lane.namespace not in overdue]
-        troubles = late(waiting, now) + held_up(standing) + failing(charts.errors, charts.tried)
-        troubles += await asyncio.to_thread(_find_late_schedules, reader, grant, self._clock.now_us())
-        troubles = [*self._history.troubles(), *sorted(troubles, key=lambda trouble: -trouble.tasks)]
-        concerned = {name: trouble.kind for trouble in reversed(troubles) for name in trouble.namespaces}
-        # The sort is stable, and `spaces` has the largest first.
-        listed = sorted(spaces, key=lambda one: (one.name not in concerned, one.paused))[:_LISTED]
-        oldest = min(waiting, key=lambda one: one.oldest, default=None)
-        with_dead = max(spaces, key=lambda one: one.tasks[State.DEAD], default=None)
-        told = {
+            view.started_s = 0.0
+        overdue = {entry.namespace: entry for entry in waiting}
+        blocked = [lane for lane in charts.held_up if lane.namespace not in overdue]
+        list_alerts = late(waiting, now) + held_up(blocked) + failing(charts.errors, charts.attempted)
+        list_alerts += await asyncio.to_thread(_find_late_schedules, reader, grant, self._clock.now_us())
+        list_alerts = [*self._history.list_alerts(), *sorted(list_alerts, key=lambda alert: -alert.tasks)]
+        alert_kinds = {name: alert.kind for alert in reversed(list_alerts) for name in alert.namespaces}
+        # The sort is stable, and `namespaces` has the largest first.
+        listed = sorted(namespaces, key=lambda entry: (entry.name not in alert_kinds, entry.paused))[
+            :_MAX_LISTED
+        ]
+        oldest = min(waiting, key=lambda entry: entry.oldest, default=None)
+        with_dead = max(namespaces, key=lambda entry: entry.tasks[State.DEAD], default=None)
+        content = {
             "at": format_instant(now),
             "is_complete": is_complete,
-            "problem": view.problem,
-            "troubles": [asdict(trouble) for trouble in troubles],
-            "namespaces_total": len(spaces),
-            "overdue": sum(one.tasks for one in waiting),
-            "overdue_is_all": len(waiting) == sum(one.due_since is not None for one in spaces)
-            and all(one.is_counted for one in waiting),
+            "chart_error": view.problem,
+            "alerts": [asdict(alert) for alert in list_alerts],
+            "namespaces_total": len(namespaces),
+            "overdue": sum(entry.tasks for entry in waiting),
+            "overdue_is_exact": len(waiting) == sum(entry.due_since is not None for entry in namespaces)
+            and all(entry.is_counted for entry in waiting),
             "oldest_due": oldest and {"at": format_instant(oldest.oldest), "namespace": oldest.namespace},
-            "running": sum(one.tasks[State.LEASED] for one in spaces),
-            "consumers": None if consumers is None else sum(len(some) for some in consumers.values()),
+            "running": sum(entry.tasks[State.LEASED] for entry in namespaces),
+            "consumers": None if consumers is None else sum(len(items) for items in consumers.values()),
             "done_last_hour": charts.done,
-            "dead": sum(one.tasks[State.DEAD] for one in spaces),
+            "dead": sum(entry.tasks[State.DEAD] for entry in namespaces),
             "most_dead": with_dead and {"namespace": with_dead.name, "tasks": with_dead.tasks[State.DEAD]},
-            "charted": len(charted),
+            "charted_namespaces": len(charted),
             "step_s": _STEP_S,
-            "from": format_instant(charts.at - _AROUND),
-            "to": format_instant(charts.at + _AROUND),
-            "bars": _sum(charts.bars.values()),
+            "from": format_instant(charts.at - _WINDOW),
+            "to": format_instant(charts.at + _WINDOW),
+            "bars": _sum_bars(charts.bars.values()),
             "lateness": list(charts.lateness),
             "namespaces": [
                 {
-                    "name": one.name,
-                    "paused": one.paused,
-                    "trouble": concerned.get(one.name),
-                    "scheduled": one.tasks[State.SCHEDULED],
-                    "leased": one.tasks[State.LEASED],
-                    "dead": one.tasks[State.DEAD],
-                    "due_since": one.due_since and format_instant(one.due_since),
-                    "overdue": overdue[one.name].tasks if one.name in overdue else 0,
-                    "consumers": None if consumers is None else len(consumers.get(one.name, ())),
-                    "bars": charts.bars.get(one.name, {}),
+                    "name": entry.name,
+                    "paused": entry.paused,
+                    "alert_kind": alert_kinds.get(entry.name),
+                    "scheduled": entry.tasks[State.SCHEDULED],
+                    "leased": entry.tasks[State.LEASED],
+                    "dead": entry.tasks[State.DEAD],
+                    "due_since": entry.due_since and format_instant(entry.due_since),
+                    "overdue": overdue[entry.name].tasks if entry.name in overdue else 0,
+                    "consumers": None if consumers is None else len(consumers.get(entry.name, ())),
+                    "bars": charts.bars.get(entry.name, {}),
                 }
-                for one in listed
+                for entry in listed
             ],
             "errors": [
                 {
@@ -314,7 +318,7 @@ class Overview:
                 for group in charts.errors
             ],
         }
-        return json.dumps(told).encode()
+        return json.dumps(content).encode()
 
     async def _consumers(self, grant: Grant) -> dict[str, list[Row]] | None:
         """Return the consumers by permitted namespace, or None if no leader is available to report them."""
@@ -327,13 +331,13 @@ class Overview:
                 found[row["namespace"]].append(row)
         return found
 
-    async def _charts(
-        self, view: _View, user: str, asked: _Asked, counted: tuple[int, int], now: datetime
+    async def _refresh_charts(
+        self, view: _View, user: str, scope: _ChartScope, counted: tuple[int, int], now: datetime
     ) -> None:
         """Recompute the charts of `view`. On failure, keep the previous ones and record the problem."""
-        begun_s = time.monotonic()
+        started_s = time.monotonic()
         try:
-            view.charts = replace(await self._charted(user, asked, now), counted=counted)
+            view.charts = replace(await self._query_charts(user, scope, now), counted=counted)
             view.problem = ""
         except CallError as problem:
             if problem.retry_ms:
@@ -342,34 +346,39 @@ class Overview:
                 view.problem = problem.message
             else:
                 # The original message is long and refers to a statement that the user did not write.
-                view.problem = "SQL gave no answer; this peer's log says why"
-            _log.info("overview_without_charts", reason=problem.message)
+                view.problem = "the SQL query failed; see this peer's log for details"
+            _log.info("overview_charts_failed", reason=problem.message)
         finally:
-            took_s = time.monotonic() - begun_s
-            view.charting, view.charts_again_s = None, begun_s + min(_REST * took_s, _REST_MAX_S)
-            view.outdated_again_s = begun_s + min(_REST_OUTDATED * took_s, _REST_MAX_S)
+            elapsed_s = time.monotonic() - started_s
+            view.refresh_task, view.refresh_at_s = (
+                None,
+                started_s + min(_REFRESH_FACTOR * elapsed_s, _MAX_REFRESH_S),
+            )
+            view.early_refresh_at_s = started_s + min(_EARLY_REFRESH_FACTOR * elapsed_s, _MAX_REFRESH_S)
 
-    async def _charted(self, user: str, asked: _Asked, now: datetime) -> _Charts:
-        begin, end = now - _AROUND, now + _AROUND
-        if not asked.charted:
+    async def _query_charts(self, user: str, scope: _ChartScope, now: datetime) -> _Charts:
+        begin, end = now - _WINDOW, now + _WINDOW
+        if not scope.charted:
             return _Charts(now)
-        lately = _for_sql(now - _LATELY)
-        laned = await asyncio.to_thread(_with_lanes, require_open(self._state.reader()), asked.charted)
-        chart, sizes, errors, hour, held = await asyncio.gather(
-            self._select(user, _CHART, asked.charted, begin, end),
-            self._select(user, _LATENESS, asked.charted, begin, now),
-            self._select(user, _ERRORS, asked.erring, begin, end, before=_for_sql(now - _HOUR)),
-            self._select(user, _LAST_HOUR, asked.counted, now - _HOUR, now, before=lately),
-            self._select(user, _HELD_UP, laned, begin, now, before=lately, after=lately),
+        recent = _to_sql(now - _RECENT)
+        with_lanes = await asyncio.to_thread(
+            _filter_with_lanes, require_open(self._state.reader()), scope.charted
+        )
+        chart, sizes, errors, hour, blocked_rows = await asyncio.gather(
+            self._select(user, _CHART, scope.charted, begin, end),
+            self._select(user, _LATENESS, scope.charted, begin, now),
+            self._select(user, _ERRORS, scope.for_errors, begin, end, before=_to_sql(now - _HOUR)),
+            self._select(user, _LAST_HOUR, scope.counted, now - _HOUR, now, before=recent),
+            self._select(user, _BLOCKED, with_lanes, begin, now, before=recent, after=recent),
         )
         return _Charts(
             now,
-            _bars(chart),
+            _build_bars(chart),
             _quantiles(sizes),
-            _groups(errors),
+            _group_errors(errors),
             sum(row["done"] or 0 for row in hour),
             {row["namespace"]: row["tried"] or 0 for row in hour},
-            [_held_up(row) for row in held if row["n"] >= TASKS_MIN],
+            [_to_blocked_lane(row) for row in blocked_rows if row["n"] >= TASKS_MIN],
         )
 
     async def _select(
@@ -390,10 +399,10 @@ class Overview:
         """
         if not names:
             return []
-        places = ", ".join("?" * len(names))
-        where = f"namespace IN ({places}) AND deliver_at >= ? AND deliver_at < ?"
-        params = [before, *names, _for_sql(begin), _for_sql(end), after]
-        return await self._queries.rows(user, query.format(where=where), [one for one in params if one])
+        placeholders = ", ".join("?" * len(names))
+        where = f"namespace IN ({placeholders}) AND deliver_at >= ? AND deliver_at < ?"
+        params = [before, *names, _to_sql(begin), _to_sql(end), after]
+        return await self._queries.rows(user, query.format(where=where), [entry for entry in params if entry])
 
 
 class _FirstDue(NamedTuple):
@@ -402,21 +411,21 @@ class _FirstDue(NamedTuple):
     read_us: int
     until_us: int
 
-    def holds(self, tasks: Mapping[State, int], now_us: int) -> bool:
+    def is_valid(self, tasks: Mapping[State, int], now_us: int) -> bool:
         """Return True if this cached due time is still valid.
 
         It is invalid if the task counts changed or the entry expired. It is also invalid if the due time has
         arrived since it was read, because the task may have been postponed.
         """
-        has_come = self.due_us is not None and self.read_us < self.due_us <= now_us
-        return self.tasks == tasks and now_us <= self.until_us and not has_come
+        became_due = self.due_us is not None and self.read_us < self.due_us <= now_us
+        return self.tasks == tasks and now_us <= self.until_us and not became_due
 
 
-class FirstDues:
+class FirstDueCache:
     """A cache of each namespace's earliest due time. Reading it for thousands of namespaces is too slow."""
 
     def __init__(self) -> None:
-        self._kept: dict[str, _FirstDue] = {}
+        self._entries: dict[str, _FirstDue] = {}
 
     def since(
         self, reader: TaskReader, waiting: Mapping[str, Mapping[State, int]], now_us: int
@@ -431,65 +440,69 @@ class FirstDues:
         outdated = [
             name
             for name, tasks in waiting.items()
-            if name not in self._kept or not self._kept[name].holds(tasks, now_us)
+            if name not in self._entries or not self._entries[name].is_valid(tasks, now_us)
         ]
-        every = reader.first_dues_us() if len(outdated) > _READ_ALONE_MAX else None
+        all_dues = reader.first_dues_us() if len(outdated) > _MAX_SINGLE_READS else None
         for name in outdated:
-            due_us = reader.first_due_us(name) if every is None else every.get(name)
+            due_us = reader.first_due_us(name) if all_dues is None else all_dues.get(name)
             # Add jitter so that the entries do not all expire at the same time.
-            until_us = now_us + int(_DUE_KEPT_US * (0.5 + random()))  # noqa: S311
-            self._kept[name] = _FirstDue(due_us, waiting[name], now_us, until_us)
-        firsts = {name: self._kept[name].due_us for name in waiting}
+            until_us = now_us + int(_DUE_TTL_US * (0.5 + random()))  # noqa: S311
+            self._entries[name] = _FirstDue(due_us, waiting[name], now_us, until_us)
+        firsts = {name: self._entries[name].due_us for name in waiting}
         return {name: due_us for name, due_us in firsts.items() if due_us is not None and due_us <= now_us}
 
 
-def _namespaces(reader: TaskReader, grant: Grant, now: datetime, dues: FirstDues) -> list[_Namespace]:
+def _read_namespaces(
+    reader: TaskReader, grant: Grant, now: datetime, dues: FirstDueCache
+) -> list[_Namespace]:
     """Return the namespaces that `grant` allows, largest first. This reads the store, so run it in a
     thread.
     """
     now_us = int(now.timestamp() * 1e6)
-    counts, none = reader.counts_of_namespaces(), dict.fromkeys(State, 0)
+    counts, no_tasks = reader.counts_of_namespaces(), dict.fromkeys(State, 0)
     paused = {
         name: settings.is_paused(now_us)
         for name, settings in reader.namespaces().items()
         if grant.everything or grant.allows(name)
     }
-    tasks = {name: counts.get(name, none) for name in paused}
-    waiting = {name: some for name, some in tasks.items() if some[State.SCHEDULED] and not paused[name]}
+    tasks = {name: counts.get(name, no_tasks) for name in paused}
+    waiting = {name: items for name, items in tasks.items() if items[State.SCHEDULED] and not paused[name]}
     since = dues.since(reader, waiting, now_us - _LATE_US)
     found = [
         _Namespace(
             name,
             paused[name],
-            some,
+            items,
             datetime.fromtimestamp(since[name] / 1e6, UTC) if name in since else None,
         )
-        for name, some in tasks.items()
+        for name, items in tasks.items()
     ]
-    return sorted(found, key=lambda one: (-one.size, one.name))
+    return sorted(found, key=lambda entry: (-entry.size, entry.name))
 
 
-def _waiting(
+def _find_overdue(
     reader: TaskReader,
-    spaces: Sequence[_Namespace],
+    namespaces: Sequence[_Namespace],
     consumers: Mapping[str, Sequence[Row]] | None,
     now: datetime,
 ) -> list[Waiting]:
-    """Return up to `_COUNTED` namespaces with overdue tasks, longest wait first. Run this in a thread."""
-    since = {one.name: one.due_since for one in spaces if one.due_since is not None}
-    names = sorted(since, key=since.__getitem__)[:_COUNTED]
+    """Return up to `_MAX_QUERIED` namespaces with overdue tasks, longest wait first. Run this in a thread."""
+    since = {entry.name: entry.due_since for entry in namespaces if entry.due_since is not None}
+    names = sorted(since, key=since.__getitem__)[:_MAX_QUERIED]
     late_us = int((now - _LATE).timestamp() * 1e6)
     found = []
     for name in names:
-        most = _OVERDUE_MAX // len(names)
+        limit = _MAX_OVERDUE // len(names)
         try:
-            tasks = reader.count_due(name, late_us, most)
+            tasks = reader.count_due(name, late_us, limit)
         except StorageError:
             tasks = 0  # The state is being replaced.
-        there = None if consumers is None else consumers.get(name, ())
-        credit = sum(0 if one["draining"] else one["credit"] for one in there or ())
-        known = None if there is None else len(there)
-        found.append(Waiting(name, max(1, tasks), since[name], known, credit, is_counted=tasks < most))
+        connected = None if consumers is None else consumers.get(name, ())
+        credit = sum(0 if entry["draining"] else entry["credit"] for entry in connected or ())
+        consumer_count = None if connected is None else len(connected)
+        found.append(
+            Waiting(name, max(1, tasks), since[name], consumer_count, credit, is_counted=tasks < limit)
+        )
     return found
 
 
@@ -497,8 +510,10 @@ def _find_late_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[
     """Return the latest schedules in the namespaces of ``grant``. This runs in a thread."""
     found = []
     try:
-        names = (one for one in reader.late_schedules(now_us - _LATE_SCHEDULE_US) if grant.allows(one[0]))
-        for namespace, name in islice(names, _LISTED):
+        names = (
+            entry for entry in reader.late_schedules(now_us - _LATE_SCHEDULE_US) if grant.allows(entry[0])
+        )
+        for namespace, name in islice(names, _MAX_LISTED):
             if (schedule := reader.schedule(namespace, name)) is not None and schedule.is_due(now_us):
                 error = find_error(schedule, reader.quotas_covering(namespace), now_us)
                 lateness = timedelta(microseconds=schedule.lateness_us(now_us))
@@ -508,7 +523,7 @@ def _find_late_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[
     return found
 
 
-def _with_lanes(reader: TaskReader, names: Iterable[str]) -> list[str]:
+def _filter_with_lanes(reader: TaskReader, names: Iterable[str]) -> list[str]:
     """Return the namespaces in `names` that use groups or limit keys."""
     try:
         return [name for name in names if reader.has_lanes(name)]
@@ -516,22 +531,22 @@ def _with_lanes(reader: TaskReader, names: Iterable[str]) -> list[str]:
         return []  # The state is being replaced. The next charts will include them.
 
 
-def _held_up(row: Row) -> HeldUp:
+def _to_blocked_lane(row: Row) -> HeldUp:
     kind, name = ("group", row["group_name"]) if row["group_name"] else ("limit key", row["limit_key"])
     return HeldUp(row["namespace"], kind, name, int(row["n"]), _from_sql(row["since"]))
 
 
-def _counted(spaces: Iterable[_Namespace]) -> tuple[int, int]:
+def _count_tasks(namespaces: Iterable[_Namespace]) -> tuple[int, int]:
     """Return the number of scheduled, leased, done and dead tasks, and the number of done and dead ones.
 
     Paused namespaces are excluded.
     """
-    tasks = [one.tasks for one in spaces if not one.paused]
-    over = sum(each[State.DONE] + each[State.DEAD] for each in tasks)
-    return over + sum(each[State.SCHEDULED] + each[State.LEASED] for each in tasks), over
+    tasks = [entry.tasks for entry in namespaces if not entry.paused]
+    finished = sum(counts[State.DONE] + counts[State.DEAD] for counts in tasks)
+    return finished + sum(counts[State.SCHEDULED] + counts[State.LEASED] for counts in tasks), finished
 
 
-def _bars(rows: Sequence[Row]) -> dict[str, dict[int, list[int]]]:
+def _build_bars(rows: Sequence[Row]) -> dict[str, dict[int, list[int]]]:
     bars: dict[str, dict[int, list[int]]] = defaultdict(lambda: defaultdict(lambda: [0, 0, 0, 0]))
     for row in rows:
         match row["state"]:
@@ -549,9 +564,9 @@ def _bars(rows: Sequence[Row]) -> dict[str, dict[int, list[int]]]:
     return bars
 
 
-def _sum(of_namespaces: Iterable[Mapping[int, Sequence[int]]]) -> dict[int, list[int]]:
+def _sum_bars(bars_by_namespace: Iterable[Mapping[int, Sequence[int]]]) -> dict[int, list[int]]:
     total: dict[int, list[int]] = {}
-    for bars in of_namespaces:
+    for bars in bars_by_namespace:
         for slot, bar in bars.items():
             total[slot] = [a + b for a, b in zip(total.get(slot, (0, 0, 0, 0)), bar, strict=True)]
     return total
@@ -563,45 +578,45 @@ def _quantiles(rows: Sequence[Row]) -> list[Row]:
     for row in rows:
         slots[row["slot"]].append((row["size"], row["n"]))
 
-    def within(sizes: Sequence[tuple[int, int]], part: float) -> int:
-        wanted, seen = part * sum(count for _, count in sizes), 0
+    def quantile(sizes: Sequence[tuple[int, int]], part: float) -> int:
+        rank, seen = part * sum(count for _, count in sizes), 0
         for size, count in sizes:
             seen += count
-            if seen >= wanted:
+            if seen >= rank:
                 return round(2 ** ((size + 1) / 2) - 1)
         return 0
 
     return [
         {
             "at": format_instant(datetime.fromtimestamp((slot + 0.5) * _STEP_S, UTC)),
-            "half_ms": within(sorted(sizes), 0.5),
-            "most_ms": within(sorted(sizes), 0.99),
+            "p50_ms": quantile(sorted(sizes), 0.5),
+            "p99_ms": quantile(sorted(sizes), 0.99),
         }
         for slot, sizes in sorted(slots.items())
     ]
 
 
-def _groups(rows: Sequence[Row]) -> list[ErrorGroup]:
+def _group_errors(rows: Sequence[Row]) -> list[ErrorGroup]:
     """Merge rows per error and namespace into one group per error, with the most frequent error first."""
     errors: dict[str, list[Row]] = defaultdict(list)
     for row in rows:
         errors[row["error"]].append(row)
     groups = [
         ErrorGroup(
-            example=some[0]["example"],
-            namespaces=[row["namespace"] for row in some],
-            tasks=sum(row["n"] for row in some),
-            dead=sum(row["dead"] for row in some),
-            died_of_late=sum(row["died"] or 0 for row in some),
-            since=min(_from_sql(row["since"]) for row in some),
-            last=max(_from_sql(row["last"] or row["since"]) for row in some),
+            example=items[0]["example"],
+            namespaces=[row["namespace"] for row in items],
+            tasks=sum(row["n"] for row in items),
+            dead=sum(row["dead"] for row in items),
+            died_of_late=sum(row["died"] or 0 for row in items),
+            since=min(_from_sql(row["since"]) for row in items),
+            last=max(_from_sql(row["last"] or row["since"]) for row in items),
         )
-        for some in errors.values()
+        for items in errors.values()
     ]
-    return sorted(groups, key=lambda group: -group.tasks)[:_CHARTED]
+    return sorted(groups, key=lambda group: -group.tasks)[:_MAX_CHARTED]
 
 
-def _for_sql(at: datetime) -> str:
+def _to_sql(at: datetime) -> str:
     return at.strftime("%Y-%m-%d %H:%M:%S.%f")
 
 

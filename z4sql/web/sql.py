@@ -19,14 +19,14 @@ from starlette.responses import Response
 from h2rpc.sockets import socket_name
 from z4sql.rpc.auth import SQL, Guard
 from z4sql.rpc.errors import CallError, invalid
-from z4sql.web.bodies import Bodies
-from z4sql.web.gateway import CONTENT_TYPE, error_response, is_json, until_gone
+from z4sql.web.bodies import BodyReader
+from z4sql.web.gateway import CONTENT_TYPE, error_response, is_json, wait_for_disconnect
 
-_REQUEST_BYTES_MAX: Final = 1 << 20
-ROWS_MAX: Final = 10_000
+_MAX_REQUEST_BYTES: Final = 1 << 20
+MAX_ROWS: Final = 10_000
 """Maximum number of rows in one response."""
 _RETRY_MS: Final = 500
-WITHOUT_ACCOUNTS: Final = "root"
+ANONYMOUS_USER: Final = "root"
 """The user name for queries if authentication is disabled, in which case every client has full access."""
 
 
@@ -37,22 +37,22 @@ class SqlQueries:
     `z4sql.sql.wire.json_queries` describes the protocol.
     """
 
-    def __init__(self, json_socket: Path | None, guard: Guard | None, bodies: Bodies) -> None:
+    def __init__(self, json_socket: Path | None, guard: Guard | None, bodies: BodyReader) -> None:
         self._socket = json_socket
         self._guard = guard
         self._bodies = bodies
 
-    async def answer(self, request: Request) -> Response:
+    async def respond(self, request: Request) -> Response:
         """Handle ``POST /v1/sql``: authorize the request, relay it, and return the result or an error."""
         try:
             admitted = self._guard and self._guard.admit_request(SQL, request)
             if not is_json(request.headers.get("content-type", "")):
                 problem = invalid("content-type", f"must be {CONTENT_TYPE}")
                 return error_response(problem, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
-            user = admitted.user_name if admitted else WITHOUT_ACCOUNTS
+            user = admitted.user_name if admitted else ANONYMOUS_USER
             host = request.client.host if request.client else ""
-            async with self._bodies.read(request, _REQUEST_BYTES_MAX) as body:
-                return await self._asked(request, _message(user, host, body))
+            async with self._bodies.read(request, _MAX_REQUEST_BYTES) as body:
+                return await self._relay(request, _encode_message(user, host, body))
         except CallError as error:
             return error_response(error)
 
@@ -63,33 +63,33 @@ class SqlQueries:
             CallError: UNAVAILABLE if the SQL process is not running, or INTERNAL if it rejects the query,
                 which indicates a bug in z4.
         """
-        body = json.dumps({"query": query, "params": params, "max_rows": ROWS_MAX}).encode()
+        body = json.dumps({"query": query, "params": params, "max_rows": MAX_ROWS}).encode()
         try:
-            status, answer = await self._ask(_message(user, "", body))
+            status, content = await self._send(_encode_message(user, "", body))
         except (OSError, ValueError, asyncio.IncompleteReadError):
-            raise _starting() from None
-        told = json.loads(answer)
+            raise _starting_error() from None
+        result = json.loads(content)
         if status != HTTPStatus.OK:
-            raise CallError(StatusCode.INTERNAL, f"{told['message']}: {query}")
-        names = [column["name"] for column in told["columns"]]
-        return [dict(zip(names, row, strict=True)) for row in told["rows"]]
+            raise CallError(StatusCode.INTERNAL, f"{result['message']}: {query}")
+        names = [column["name"] for column in result["columns"]]
+        return [dict(zip(names, row, strict=True)) for row in result["rows"]]
 
-    async def _asked(self, request: Request, message: bytes) -> Response:
-        asking = asyncio.create_task(self._ask(message))
-        leaving = asyncio.create_task(until_gone(request))
+    async def _relay(self, request: Request, message: bytes) -> Response:
+        query_task = asyncio.create_task(self._send(message))
+        disconnect_task = asyncio.create_task(wait_for_disconnect(request))
         try:
-            await asyncio.wait((asking, leaving), return_when=asyncio.FIRST_COMPLETED)
-            if not asking.done():
-                raise CallError(StatusCode.CANCELLED, "the client went away")
-            status, answer = asking.result()
+            await asyncio.wait((query_task, disconnect_task), return_when=asyncio.FIRST_COMPLETED)
+            if not query_task.done():
+                raise CallError(StatusCode.CANCELLED, "the client disconnected")
+            status, content = query_task.result()
         except (OSError, ValueError, asyncio.IncompleteReadError):
-            raise _starting() from None
+            raise _starting_error() from None
         finally:
-            leaving.cancel()
-            asking.cancel()
-        return Response(answer, status, {"cache-control": "no-store"}, CONTENT_TYPE)
+            disconnect_task.cancel()
+            query_task.cancel()
+        return Response(content, status, {"cache-control": "no-store"}, CONTENT_TYPE)
 
-    async def _ask(self, message: bytes) -> tuple[int, bytes]:
+    async def _send(self, message: bytes) -> tuple[int, bytes]:
         """Send `message` to the SQL process, and return the HTTP status and body of its response.
 
         Raises:
@@ -98,7 +98,7 @@ class SqlQueries:
             CallError: If SQL is disabled on this peer.
         """
         if self._socket is None:
-            raise _off()
+            raise _disabled_error()
         with socket_name(self._socket) as name:
             reader, writer = await asyncio.open_unix_connection(name)
         try:
@@ -110,22 +110,22 @@ class SqlQueries:
             writer.close()
 
 
-def _message(user: str, host: str, body: bytes) -> bytes:
+def _encode_message(user: str, host: str, body: bytes) -> bytes:
     return json.dumps([user, host, len(body)]).encode() + b"\n" + body
 
 
-def _off() -> CallError:
+def _disabled_error() -> CallError:
     return CallError(
         StatusCode.UNAVAILABLE,
-        "this peer serves no SQL (Z4_SQL_ENABLED): ask another one",
+        "SQL is disabled on this peer (Z4_SQL_ENABLED); use another peer",
         reason="SQL_OFF",
     )
 
 
-def _starting() -> CallError:
+def _starting_error() -> CallError:
     return CallError(
         StatusCode.UNAVAILABLE,
-        "the SQL process is starting; retry in a moment, or ask another peer",
+        "the SQL process is starting; retry shortly or use another peer",
         reason="SQL_STARTING",
         retry_ms=_RETRY_MS,
     )

@@ -17,7 +17,7 @@ NOW = "2026-12-24T08:30:00Z"
 
 
 @pytest.fixture(scope="module")
-def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def module_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Copy the console's scripts to a folder in which Node.js loads them as ES modules."""
     folder = tmp_path_factory.mktemp("modules")
     for file in MODULES.glob("*.js"):
@@ -26,7 +26,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def told(page: Path, module: str, script: str, given: object) -> object:
+def run_script(module_dir: Path, module: str, script: str, given: object) -> object:
     """Run ``script`` in Node.js with ``module`` and ``given`` in scope, and return its result."""
     whole = f"""
         Object.defineProperty(globalThis, "localStorage", {{ value: {{ getItem: () => null }} }});
@@ -35,7 +35,7 @@ def told(page: Path, module: str, script: str, given: object) -> object:
         process.stdout.write(JSON.stringify(await work({json.dumps(given)})), () => process.exit());
     """
     command = [str(NODE), "--input-type=module", "--eval", whole]
-    done = subprocess.run(command, cwd=page, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, cwd=module_dir, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 
@@ -50,31 +50,37 @@ TIMES = {
     "18:00": "2026-12-24T18:00:00Z",
     "9:15:30": "2026-12-24T09:15:30Z",
 }
-NO_TIMES = (
+INVALID_TIMES = (
     *("", "-", "Z", "9", "9:0", "tomorrow 9:00", "2 hours", "+1.5h", "+2w", "1h30m", "+1:30", "+01:00"),
     *("30.12.2026", "12/30/2026", "2026-12-30 9 pm", "2026-12-30 25:00", "2026-02-30", "2026-13-01"),
 )
 
 
-def test_time_parser_accepts_valid_input_and_returns_null_otherwise(page: Path) -> None:
+def test_time_parser_accepts_valid_input_and_returns_null_otherwise(module_dir: Path) -> None:
     wrong = f"""
         const now = Date.parse("{NOW}");
-        return given.filter(([text, at]) => module.bound(text, now) !== (at && Date.parse(at)));
+        return given.filter(([text, at]) => module.parseTimeInput(text, now) !== (at && Date.parse(at)));
     """
-    assert told(page, "times.js", wrong, [*TIMES.items(), *((text, None) for text in NO_TIMES)]) == []
+    assert (
+        run_script(module_dir, "times.js", wrong, [*TIMES.items(), *((text, None) for text in INVALID_TIMES)])
+        == []
+    )
 
 
-def test_csv_export_escapes_spreadsheet_formulas(page: Path) -> None:
+def test_csv_export_escapes_spreadsheet_formulas(module_dir: Path) -> None:
     formulas = ["=1+1", "+1+1", "@SUM(A1)", "-2+3+cmd|' /C calc'!A0", "-1-1", "\t=1+1", " =1", '-"x"']
     harmless = ["-5", "-0.25", "-9007199254740993", "a=1", "Zürich", "", -5]
-    written = told(
-        page, "files.js", 'return module.csv(["cell"], given)', [[each] for each in formulas + harmless]
+    written = run_script(
+        module_dir,
+        "download.js",
+        'return module.toCsv(["cell"], given)',
+        [[each] for each in formulas + harmless],
     )
     cells = [row[0] if row else "" for row in csv.reader(str(written).split("\r\n"))]
     assert cells == ["cell", *(f"'{each}" for each in formulas), *map(str, harmless)]
 
 
-def test_search_covers_all_namespaces_beyond_one_page(page: Path) -> None:
+def test_search_covers_all_namespaces_beyond_one_page(module_dir: Path) -> None:
     """A peer returns at most 10,000 rows per query."""
     searched = """
         const name = (at) => `n${String(at).padStart(6, "0")}`,
@@ -85,10 +91,10 @@ def test_search_covers_all_namespaces_beyond_one_page(page: Path) -> None:
             answer = { columns: [{ name: "name" }, { name: "size" }, { name: "tasks_done" }], rows };
           return { ok: true, text: async () => JSON.stringify(answer) };
         };
-        return module.searches(new URLSearchParams({ q: "x" })).then(({ names, parts }) => [
+        return module.planSearch(new URLSearchParams({ q: "x" })).then(({ names, parts }) => [
           new Set(names).size, new Set(parts.flatMap((part) => part.names)).size, names[0] ?? ""
         ]);
     """
     for count in (0, 10_000, 23_456):
-        found = told(page, "searching.js", searched, count)
+        found = run_script(module_dir, "search.js", searched, count)
         assert found == [count, count, "n000006" if count else ""]

@@ -38,13 +38,13 @@ from playwright.sync_api import (
 )
 
 from tests.delivery.streams import wait_for
-from tests.web.test_app_endpoints import Answer, ask
+from tests.web.test_app_endpoints import HttpResponse, ask
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Dead, NewTask, Task, Worker
 
-PROGRAM = shutil.which("chromium")
-pytestmark = pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed")
+CHROMIUM = shutil.which("chromium")
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
 ADMIN, READER, TEAM, NEWCOMER, MAILER = (new_token() for _ in range(5))
 USERS = {
     "admin": ('["admin"]', '["*"]', ADMIN),
@@ -59,12 +59,12 @@ ERROR = "connection to smtp.example.com:587 refused"
 MARKUP = "<img src=x onerror=alert(1)>"
 HOUR = timedelta(hours=1)
 AXE = Path(__file__).parents[3] / ".axe" / "node_modules" / "axe-core" / "axe.min.js"
-PATIENCE_MS = 30_000
+TIMEOUT_MS = 30_000
 """The timeout for browser actions and assertions. It is long because the machine may be busy."""
-expect.set_options(timeout=PATIENCE_MS)
+expect.set_options(timeout=TIMEOUT_MS)
 
 
-class Shop:
+class ConsoleCluster:
     """A cluster of three peers with authentication enabled, and an admin client."""
 
     def __init__(self, cluster: LocalCluster) -> None:
@@ -72,7 +72,7 @@ class Shop:
         self.addresses = [peer.service_address for peer in cluster.peers]
         self.client = Client(self.addresses, token=ADMIN, timeout_s=30)
 
-    def ask(self, path: str, body: object = None, *, token: str = ADMIN, peer: int = 0) -> Answer:
+    def ask(self, path: str, body: object = None, *, token: str = ADMIN, peer: int = 0) -> HttpResponse:
         headers = {"authorization": f"Bearer {token}"}
         return ask(self.cluster.peers[peer].ports.service, path, body, headers)
 
@@ -80,11 +80,11 @@ class Shop:
         """Count the tasks due within a day of now that match ``where``, using a linearizable read."""
         today = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY"
         query = f"SELECT COUNT(*) FROM tasks WHERE namespace = ? AND {today} AND {where}"
-        asked = {"query": query, "params": [namespace], "consistency": "linearizable"}
-        return int(self.ask("/v1/sql", asked).content["rows"][0][0])  # type: ignore[index]
+        request = {"query": query, "params": [namespace], "consistency": "linearizable"}
+        return int(self.ask("/v1/sql", request).content["rows"][0][0])  # type: ignore[index]
 
     @contextmanager
-    def working(self, namespace: str, work: Callable[[Task], None]) -> Iterator[None]:
+    def run_worker(self, namespace: str, work: Callable[[Task], None]) -> Iterator[None]:
         worker = Worker(self.addresses, name=f"{namespace}-1", token=ADMIN)
         worker.handler(namespace, concurrency=32)(work)
         running = threading.Thread(target=worker.run, daemon=True)
@@ -100,7 +100,7 @@ class Shop:
         before = self.count("last_error <> ''", namespace)
         self.client.namespaces.set(namespace, min_backoff=timedelta(minutes=30))
         user = {"user_id": "newuser@example.com"}
-        with self.working(namespace, fail):
+        with self.run_worker(namespace, fail):
             self.client.create_many([NewTask(namespace, metadata=user, payload=b"Hi")] * number)
             wait_for(
                 lambda: self.count("last_error <> ''", namespace) >= before + number,
@@ -113,12 +113,12 @@ def fail(_task: Task) -> None:
     raise ConnectionError(ERROR)
 
 
-def die(_task: Task) -> None:
+def fail_permanently(_task: Task) -> None:
     raise Dead("no such mailbox")
 
 
 @pytest.fixture(scope="module")
-def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleCluster]:
     folder = tmp_path_factory.mktemp("console")
     access = folder / "access.toml"
     access.write_text(
@@ -134,32 +134,32 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         for peer in cluster.peers:
             peer.environment |= {"Z4_ACCESS_FILE": str(access), "Z4_CLUSTER_NAME": "shop, tests"}
         cluster.form()
-        shop = Shop(cluster)
+        env = ConsoleCluster(cluster)
         for at in range(len(cluster.peers)):
-            wait_sql(shop, at)
-        yield shop
-        shop.client.close()
+            wait_for_sql(env, at)
+        yield env
+        env.client.close()
 
 
-def wait_sql(shop: Shop, peer: int) -> None:
-    wait_for(lambda: shop.ask("/v1/sql", {"query": "DO 1"}, peer=peer).status == 200, 60, "SQL")
+def wait_for_sql(env: ConsoleCluster, peer: int) -> None:
+    wait_for(lambda: env.ask("/v1/sql", {"query": "DO 1"}, peer=peer).status == 200, 60, "SQL")
 
 
 @pytest.fixture(scope="module")
-def chromium(shop: Shop) -> Iterator[Browser]:
+def chromium(env: ConsoleCluster) -> Iterator[Browser]:
     """Launch Chromium after the peers, because Playwright's event loop excludes others in this thread."""
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=PROGRAM)
+        browser = playwright.chromium.launch(executable_path=CHROMIUM)
         yield browser
         browser.close()
 
 
-class Desk:
+class ConsoleBrowser:
     """Opens the console in new browser contexts and collects their page errors in ``problems``."""
 
-    def __init__(self, chromium: Browser, shop: Shop) -> None:
+    def __init__(self, chromium: Browser, env: ConsoleCluster) -> None:
         self._chromium = chromium
-        self._shop = shop
+        self._shop = env
         self.problems: list[str] = []
 
     def open(
@@ -197,7 +197,7 @@ class Desk:
             color_scheme="dark" if dark else "light",
             permissions=["clipboard-read", "clipboard-write"],
         )
-        context.set_default_timeout(PATIENCE_MS)
+        context.set_default_timeout(TIMEOUT_MS)
         page = context.new_page()
         page.on("pageerror", lambda error: self.problems.append(str(error)))
         page.on("console", self._note)
@@ -211,12 +211,12 @@ class Desk:
 
 
 @pytest.fixture
-def desk(chromium: Browser, shop: Shop) -> Iterator[Desk]:
-    desk = Desk(chromium, shop)
-    yield desk
+def console(chromium: Browser, env: ConsoleCluster) -> Iterator[ConsoleBrowser]:
+    console = ConsoleBrowser(chromium, env)
+    yield console
     for context in chromium.contexts:
         context.close()
-    assert desk.problems == []
+    assert console.problems == []
 
 
 def title(page: Page) -> Locator:
@@ -227,13 +227,13 @@ def rows(page: Page) -> Locator:
     return page.locator("main tbody tr")
 
 
-def fits(page: Page) -> bool:
+def fits_window(page: Page) -> bool:
     """Return whether the page fits the width of its window."""
     width = "document.documentElement.scrollWidth <= document.documentElement.clientWidth"
     return bool(page.evaluate(width))
 
 
-def copied(page: Page) -> str:
+def read_clipboard(page: Page) -> str:
     return str(page.evaluate("navigator.clipboard.readText()"))
 
 
@@ -248,9 +248,9 @@ def find(page: Page, text: str) -> None:
     expect(title(page)).to_have_text("Tasks")
 
 
-def views(shop: Shop, namespace: str) -> list[str]:
+def view_urls(env: ConsoleCluster, namespace: str) -> list[str]:
     """Return the URL fragment of every view, using ``namespace`` and one of its tasks."""
-    (task, *_) = shop.client.list(namespace)
+    (task, *_) = env.client.list(namespace)
     name = quote(namespace, safe="")
     return [
         *("#/", "#/tasks", "#/namespaces", "#/cluster", "#/keys", "#/sql"),
@@ -258,16 +258,18 @@ def views(shop: Shop, namespace: str) -> list[str]:
     ]
 
 
-def see(page: Page, address: str) -> None:
+def open_view(page: Page, address: str) -> None:
     """Navigate to a view and wait until it has rendered."""
     page.evaluate("document.querySelector('main').replaceChildren()")
     page.evaluate("address => { location.hash = address; dispatchEvent(new Event('hashchange')); }", address)
     expect(page.locator("main:not([aria-busy])").locator("h1").first).to_be_visible()
 
 
-def test_01_search_by_email_finds_task_and_explains_its_next_step(shop: Shop, desk: Desk) -> None:
-    shop.fail("welcome_emails", 1)
-    page = desk.open()
+def test_01_search_by_email_finds_task_and_explains_its_next_step(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    env.fail("welcome_emails", 1)
+    page = console.open()
     find(page, "newuser@example.com")
     expect(rows(page)).to_have_count(1)
     rows(page).get_by_role("link").first.click()
@@ -275,7 +277,7 @@ def test_01_search_by_email_finds_task_and_explains_its_next_step(shop: Shop, de
     expect(page.locator(".explanation code")).to_contain_text(ERROR)
     press(page, "Copy explanation")
     expect(page.get_by_role("status")).to_contain_text("Copied")
-    text = copied(page)
+    text = read_clipboard(page)
     assert (
         text.startswith("The task will be retried at") and ERROR in text and "#/tasks/welcome_emails/" in text
     )
@@ -287,90 +289,96 @@ def test_01_search_by_email_finds_task_and_explains_its_next_step(shop: Shop, de
 
 
 @pytest.mark.long
-def test_02_missing_worker_raises_alert_that_clears_when_it_returns(shop: Shop, desk: Desk) -> None:
-    shop.client.create_many([NewTask("payouts")] * 3)
-    page = desk.open()
-    expect(title(page)).to_have_text("1 alert", timeout=70_000 + PATIENCE_MS)
+def test_02_missing_worker_raises_alert_that_clears_when_it_returns(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    env.client.create_many([NewTask("payouts")] * 3)
+    page = console.open()
+    expect(title(page)).to_have_text("1 alert", timeout=70_000 + TIMEOUT_MS)
     expect(page.locator(".alerts li")).to_contain_text("payouts has no consumer: 3 tasks are overdue")
     assert page.title().startswith("(1) ")
     page.get_by_role("link", name="View tasks").click()
     expect(rows(page)).to_have_count(3)
-    with shop.working("payouts", lambda _task: None):
+    with env.run_worker("payouts", lambda _task: None):
         page.get_by_role("link", name="Overview").click()
-        expect(title(page)).to_have_text("No alerts", timeout=10_000 + PATIENCE_MS)
+        expect(title(page)).to_have_text("No alerts", timeout=10_000 + TIMEOUT_MS)
 
 
 @pytest.mark.long
-def test_03_copied_link_shows_same_tasks_later_on_another_peer(shop: Shop, desk: Desk) -> None:
+def test_03_copied_link_shows_same_tasks_later_on_another_peer(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
     def create(number: int) -> None:
-        shop.client.create_many([NewTask("reports", metadata={"kind": "daily"})] * number)
+        env.client.create_many([NewTask("reports", metadata={"kind": "daily"})] * number)
 
     create(3)
-    page = desk.open("#/tasks?ns=reports&q=kind:daily&from=-1h&to=%2B0s")
+    page = console.open("#/tasks?ns=reports&q=kind:daily&from=-1h&to=%2B0s")
     expect(rows(page)).to_have_count(3)
     press(page, "Copy link")
     expect(page.get_by_role("status")).to_contain_text("Copied")
     press(page, "Pin")
     expect(page.get_by_role("navigation", name="Pinned")).to_contain_text("reports, kind:daily3")
     create(2)
-    other = desk.open("#" + copied(page).partition("#")[2], zone="America/New_York", peer=1)
+    other = console.open("#" + read_clipboard(page).partition("#")[2], zone="America/New_York", peer=1)
     expect(rows(other)).to_have_count(3)
     press(other, "Local: America/New_York")
     expect(other.get_by_role("columnheader", name="Due, America/New_York")).to_be_visible()
 
 
 @pytest.mark.long
-def test_new_rows_are_not_inserted_until_requested(shop: Shop, desk: Desk) -> None:
-    shop.client.create_many([NewTask("arrivals")] * 3)
-    page = desk.open("#/tasks?ns=arrivals")
+def test_new_rows_are_not_inserted_until_requested(env: ConsoleCluster, console: ConsoleBrowser) -> None:
+    env.client.create_many([NewTask("arrivals")] * 3)
+    page = console.open("#/tasks?ns=arrivals")
     expect(rows(page)).to_have_count(3)
-    shop.client.create_many([NewTask("arrivals")] * 2)
+    env.client.create_many([NewTask("arrivals")] * 2)
     fresh = page.get_by_role("button", name="2 new")
     # A list is polled every ten seconds, or less often if responses are slow.
-    expect(fresh).to_be_visible(timeout=3 * PATIENCE_MS)
+    expect(fresh).to_be_visible(timeout=3 * TIMEOUT_MS)
     expect(rows(page)).to_have_count(3)
     fresh.click()
     expect(rows(page)).to_have_count(5)
     # A chart's bar links to its tasks, even in a view that has no task list.
-    see(page, "#/namespaces/arrivals")
-    page.locator("main .pointed").last.click(force=True)
+    open_view(page, "#/namespaces/arrivals")
+    page.locator("main .hit-area").last.click(force=True)
     expect(title(page)).to_have_text("Tasks")
     expect(rows(page)).to_have_count(5)
     assert "from=20" in page.url and "ns=arrivals" in page.url
 
 
 @pytest.mark.long
-def test_04_bulk_change_affects_only_the_counted_tasks(shop: Shop, desk: Desk) -> None:
-    shop.fail("mail_bulk", 5000)
-    page = desk.open()
+def test_04_bulk_change_affects_only_the_counted_tasks(env: ConsoleCluster, console: ConsoleBrowser) -> None:
+    env.fail("mail_bulk", 5000)
+    page = console.open()
     line = page.locator(".errors li").filter(has_text=ERROR)
-    expect(line).to_have_count(1, timeout=60_000 + PATIENCE_MS)
-    see(page, "#/tasks?ns=mail_bulk&state=failing")
+    expect(line).to_have_count(1, timeout=60_000 + TIMEOUT_MS)
+    open_view(page, "#/tasks?ns=mail_bulk&state=failing")
     page.get_by_label("Select this page").check()
     press(page, "Select all 5,000 matching tasks")
     press(page, "Run now")
     dialog = page.get_by_role("dialog")
     expect(dialog.get_by_role("heading")).to_have_text("Run 5,000 tasks in mail_bulk?")
     expect(dialog).to_contain_text("No consumers are connected. The tasks will wait until one connects.")
-    shop.fail("mail_bulk", 10)
+    env.fail("mail_bulk", 10)
     dialog.get_by_role("button", name="Run 5,000 tasks").click()
     expect(page.get_by_role("status")).to_have_text("5,000 set to run", timeout=60_000)
-    assert shop.count("next_attempt_at <= NOW(6)", "mail_bulk") == 5000
-    assert shop.count("next_attempt_at > NOW(6)", "mail_bulk") == 10
+    assert env.count("next_attempt_at <= NOW(6)", "mail_bulk") == 5000
+    assert env.count("next_attempt_at > NOW(6)", "mail_bulk") == 10
 
 
 @pytest.mark.long
-def test_05_purged_tasks_can_be_restored_from_downloaded_file(shop: Shop, desk: Desk, tmp_path: Path) -> None:
+def test_05_purged_tasks_can_be_restored_from_downloaded_file(
+    env: ConsoleCluster, console: ConsoleBrowser, tmp_path: Path
+) -> None:
     payload = b"\x00\xff not text"
-    with shop.working("mail_dead", die):
-        shop.client.create_many(
+    with env.run_worker("mail_dead", fail_permanently):
+        env.client.create_many(
             [
                 NewTask("mail_dead", metadata={"n": str(n)}, payload=payload, priority=7, limit_key=f"to-{n}")
                 for n in range(41)
             ]
         )
-        wait_for(lambda: shop.count("state = 'dead'", "mail_dead") == 41, 60, "41 dead tasks")
-    page = desk.open("#/tasks?ns=mail_dead&state=dead")
+        wait_for(lambda: env.count("state = 'dead'", "mail_dead") == 41, 60, "41 dead tasks")
+    page = console.open("#/tasks?ns=mail_dead&state=dead")
     page.get_by_label("Select this page").check()
     press(page, "Purge")
     dialog = page.get_by_role("dialog")
@@ -379,48 +387,50 @@ def test_05_purged_tasks_can_be_restored_from_downloaded_file(shop: Shop, desk: 
     with page.expect_download() as saved:
         dialog.get_by_role("button", name="Purge 41 tasks").click()
     expect(page.get_by_role("status")).to_contain_text("41 purged")
-    assert shop.count("TRUE", "mail_dead") == 0
+    assert env.count("TRUE", "mail_dead") == 0
     file = tmp_path / "tasks.jsonl"
     saved.value.save_as(file)
-    command = [sys.executable, "-m", "z4sql.cli.z4t", "-t", shop.addresses[0], "produce", str(file)]
+    command = [sys.executable, "-m", "z4sql.cli.z4t", "-t", env.addresses[0], "produce", str(file)]
     subprocess.run(command, check=True, timeout=60)
-    assert shop.count("state = 'scheduled' AND next_attempt_at <= NOW(6)", "mail_dead") == 41
-    again = {(task.metadata["n"], task.priority, task.limit_key) for task in shop.client.list("mail_dead")}
+    assert env.count("state = 'scheduled' AND next_attempt_at <= NOW(6)", "mail_dead") == 41
+    again = {(task.metadata["n"], task.priority, task.limit_key) for task in env.client.list("mail_dead")}
     assert again == {(str(n), 7, f"to-{n}") for n in range(41)}
-    assert shop.client.get("mail_dead", next(iter(shop.client.list("mail_dead"))).id).payload == payload
+    assert env.client.get("mail_dead", next(iter(env.client.list("mail_dead"))).id).payload == payload
 
 
 @pytest.mark.long
-def test_06_readers_cannot_make_changes_and_teams_see_only_their_namespaces(shop: Shop, desk: Desk) -> None:
+def test_06_readers_cannot_make_changes_and_teams_see_only_their_namespaces(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
     for namespace in ("mail_news", "billing"):
-        shop.client.create(namespace, delay=HOUR)
-    page = desk.open(token=READER)
-    shop.client.schedule("billing", cron="0 0 1 1 *")
-    shop.client.namespaces.set_limit("billing", "acme", max_concurrency=0)
+        env.client.create(namespace, delay=HOUR)
+    page = console.open(token=READER)
+    env.client.schedule("billing", cron="0 0 1 1 *")
+    env.client.namespaces.set_limit("billing", "acme", max_concurrency=0)
     changing = re.compile(
         "^(Run now|Cancel|Edit|Resch|Pause|Resume|Purge|Redrive|Send|Remove|Drain|Make leader|New|Delete)"
     )
-    for address in views(shop, "billing"):
-        see(page, address)
+    for address in view_urls(env, "billing"):
+        open_view(page, address)
         expect(page.locator("main").get_by_role("button", name=changing)).to_have_count(0)
         expect(page.locator("main input[type=checkbox]")).to_have_count(0)
-    (task,) = shop.client.list("billing")
+    (task,) = env.client.list("billing")
     change = {"namespace": "billing", "task_id": task.id, "cancel": {}}
-    assert shop.ask("/z4.Collection/ChangeTask", change, token=READER).status == 403
-    page = desk.open(token=TEAM)
-    for address in views(shop, "mail_news"):
-        see(page, address)
+    assert env.ask("/z4.Collection/ChangeTask", change, token=READER).status == 403
+    page = console.open(token=TEAM)
+    for address in view_urls(env, "mail_news"):
+        open_view(page, address)
         expect(page.locator("body")).not_to_contain_text("billing")
-    see(page, "#/namespaces/mail_news")
+    open_view(page, "#/namespaces/mail_news")
     press(page, "Pause")
     expect(page.get_by_role("status")).to_contain_text("Paused")
     press(page, "Undo")
     expect(page.get_by_role("status")).to_contain_text("Undone")
-    assert not shop.client.namespaces.get("mail_news").paused
+    assert not env.client.namespaces.get("mail_news").paused
 
 
-def test_09_rejected_query_runs_after_suggested_correction(desk: Desk) -> None:
-    page = desk.open("#/sql")
+def test_09_rejected_query_runs_after_suggested_correction(console: ConsoleBrowser) -> None:
+    page = console.open("#/sql")
     page.get_by_label("Query").press("Control+A")
     page.keyboard.type("SELECT * FROM tasks WHERE namespace = 'welcome_emails'")
     page.keyboard.press("Control+Enter")
@@ -430,19 +440,21 @@ def test_09_rejected_query_runs_after_suggested_correction(desk: Desk) -> None:
     # An unexecuted query is preserved after a visit to another view.
     page.get_by_label("Query").press("Control+A")
     page.keyboard.type("SELECT 'half of a query")
-    see(page, "#/cluster")
-    see(page, "#/sql")
+    open_view(page, "#/cluster")
+    open_view(page, "#/sql")
     expect(page.get_by_label("Query")).to_contain_text("half of a query")
 
 
 @pytest.mark.long
-def test_10_fifty_open_pages_cause_about_as_many_queries_as_one(shop: Shop, desk: Desk) -> None:
+def test_10_fifty_open_pages_cause_about_as_many_queries_as_one(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
     """One client is a real browser, and the other 49 send the same requests."""
-    page = desk.open()
+    page = console.open()
 
     def statements() -> int:
-        asked = shop.ask("/v1/sql", {"query": "SHOW GLOBAL STATUS LIKE 'Questions'"})
-        return int(asked.content["rows"][0][1])  # type: ignore[index]
+        request = env.ask("/v1/sql", {"query": "SHOW GLOBAL STATUS LIKE 'Questions'"})
+        return int(request.content["rows"][0][1])  # type: ignore[index]
 
     def during(seconds: float) -> int:
         before = statements()
@@ -452,24 +464,24 @@ def test_10_fifty_open_pages_cause_about_as_many_queries_as_one(shop: Shop, desk
     alone = during(20)
     ended = time.monotonic() + 20
 
-    def look(_: int) -> None:
+    def poll(_: int) -> None:
         while time.monotonic() < ended:
-            assert shop.ask("/v1/overview").status == 200
-            assert shop.ask("/v1/cluster/history?points=0").status == 200
-            assert shop.ask("/z4.Admin/GetClusterInfo", {}).status == 200
+            assert env.ask("/v1/overview").status == 200
+            assert env.ask("/v1/cluster/history?points=0").status == 200
+            assert env.ask("/z4.Admin/GetClusterInfo", {}).status == 200
             time.sleep(5)
 
     with ThreadPoolExecutor(49) as pool:
-        looking = [pool.submit(look, number) for number in range(49)]
+        pollers = [pool.submit(poll, number) for number in range(49)]
         together = during(20)
-        for one in looking:
-            one.result()
+        for item in pollers:
+            item.result()
     # Charts are refreshed more often when they are cheap, so measure the baseline before and after.
     alone = max(alone, during(20))
     assert 0 < together <= 1.5 * alone + 10, (alone, together)
 
 
-ROUNDS = """async (address) => {
+MEASURE_VIEW_JS = """async (address) => {
   const main = document.querySelector("main"), begun = performance.now();
   main.replaceChildren();
   const shown = new Promise((resolve) => {
@@ -489,7 +501,7 @@ ROUNDS = """async (address) => {
   return [Math.max(0, ...asked.map(({ round }) => round)), asked.length, end - begun];
 }"""
 """A script that opens a view and returns its sequential round trips, requests and milliseconds."""
-VIEW_CPU_MAX_S = 0.5
+MAX_VIEW_CPU_S = 0.5
 
 
 def cpu_s(pid: int) -> float:
@@ -519,18 +531,18 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
             )
             (task, *_) = client.list("n0007")
         page = chromium.new_page()
-        page.set_default_timeout(PATIENCE_MS)
+        page.set_default_timeout(TIMEOUT_MS)
         page.goto(f"http://{peer.service_address}/#/keys")
         expect(title(page)).to_be_visible()
         # The overview is computed once for all viewers, and its charts once a minute, so warm them up.
-        see(page, "#/")
-        expect(title(page)).to_contain_text(re.compile("alerts?$"), timeout=3 * PATIENCE_MS)
+        open_view(page, "#/")
+        expect(title(page)).to_contain_text(re.compile("alerts?$"), timeout=3 * TIMEOUT_MS)
         assert peer.pid is not None
         # Measure the peer's idle CPU usage, so that it can be subtracted however long a view takes.
-        before_s, begun_s = cpu_s(peer.pid), time.monotonic()
+        before_s, started_s = cpu_s(peer.pid), time.monotonic()
         page.goto("about:blank")
         page.wait_for_timeout(3000)
-        idle = (cpu_s(peer.pid) - before_s) / (time.monotonic() - begun_s)
+        idle = (cpu_s(peer.pid) - before_s) / (time.monotonic() - started_s)
         page.goto(f"http://{peer.service_address}/#/keys")
         expect(title(page)).to_be_visible()
         for address in (
@@ -548,27 +560,27 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
             # A view reloads if the leader was briefly unreachable, which can happen on a busy machine.
             for _ in range(5):
                 before_s = cpu_s(peer.pid)
-                rounds, requests, took_ms = page.evaluate(ROUNDS, address)
+                rounds, requests, took_ms = page.evaluate(MEASURE_VIEW_JS, address)
                 spent_s = cpu_s(peer.pid) - before_s - idle * took_ms / 1000
                 fewest, least_s = min(fewest, rounds), min(least_s, spent_s)
                 print(
                     f"{address}: {requests} requests, {rounds} rounds, {spent_s:.2f} s CPU, {took_ms:.0f} ms"
                 )
-                see(page, "#/keys")
-                if fewest <= 2 and least_s < VIEW_CPU_MAX_S:
+                open_view(page, "#/keys")
+                if fewest <= 2 and least_s < MAX_VIEW_CPU_S:
                     break
             assert fewest <= 2, address
-            assert least_s < VIEW_CPU_MAX_S, address
+            assert least_s < MAX_VIEW_CPU_S, address
         page.close()
 
 
-def test_11_markup_is_escaped_in_every_view(shop: Shop, desk: Desk) -> None:
-    shop.client.create(MARKUP, delay=HOUR, metadata={MARKUP: MARKUP}, payload=MARKUP.encode())
-    shop.client.keys.set(MARKUP, MARKUP)
-    with shop.working(MARKUP, fail):
-        page = desk.open()
-        for address in views(shop, MARKUP):
-            see(page, address)
+def test_11_markup_is_escaped_in_every_view(env: ConsoleCluster, console: ConsoleBrowser) -> None:
+    env.client.create(MARKUP, delay=HOUR, metadata={MARKUP: MARKUP}, payload=MARKUP.encode())
+    env.client.keys.set(MARKUP, MARKUP)
+    with env.run_worker(MARKUP, fail):
+        page = console.open()
+        for address in view_urls(env, MARKUP):
+            open_view(page, address)
             # In the list of all tasks, the task may be on another page.
             if address not in ("#/sql", "#/tasks"):
                 expect(page.locator("main")).to_contain_text(MARKUP)
@@ -576,11 +588,11 @@ def test_11_markup_is_escaped_in_every_view(shop: Shop, desk: Desk) -> None:
 
 
 @pytest.mark.long
-def test_12_cross_origin_page_cannot_make_changes(shop: Shop, desk: Desk) -> None:
-    shop.client.create("payments", delay=HOUR)
-    page = desk.open()
+def test_12_cross_origin_page_cannot_make_changes(env: ConsoleCluster, console: ConsoleBrowser) -> None:
+    env.client.create("payments", delay=HOUR)
+    page = console.open()
     purge = '{"namespace": "payments", "change": "purge"}'
-    address = f"http://{shop.addresses[0]}/z4.Collection/ChangeTasks"
+    address = f"http://{env.addresses[0]}/z4.Collection/ChangeTasks"
     page.context.route(
         "http://foreign.example/*",
         lambda route: route.fulfill(body="<form></form>", content_type="text/html"),
@@ -601,30 +613,30 @@ def test_12_cross_origin_page_cannot_make_changes(shop: Shop, desk: Desk) -> Non
         }}"""
     )
     foreign.wait_for_load_state()
-    assert shop.count("TRUE", "payments") == 1
+    assert env.count("TRUE", "payments") == 1
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("width", [1360, 390])
 @pytest.mark.parametrize("dark", [False, True])
 def test_13_views_support_keyboard_fit_screen_and_pass_axe_checks(
-    shop: Shop, desk: Desk, width: int, dark: bool
+    env: ConsoleCluster, console: ConsoleBrowser, width: int, dark: bool
 ) -> None:
     if not AXE.exists():
         pytest.skip("axe-core is not installed; run `make test-console` to install it")
-    if not shop.count("last_error <> ''", "welcome_emails"):
-        shop.fail("welcome_emails", 1)
-    shop.client.schedule("welcome_emails", cron="0 0 1 1 *")
-    shop.client.namespaces.set_limit("welcome_emails", "acme", max_concurrency=0)
-    page = desk.open(width=width, dark=dark)
+    if not env.count("last_error <> ''", "welcome_emails"):
+        env.fail("welcome_emails", 1)
+    env.client.schedule("welcome_emails", cron="0 0 1 1 *")
+    env.client.namespaces.set_limit("welcome_emails", "acme", max_concurrency=0)
+    page = console.open(width=width, dark=dark)
     find(page, "newuser@example.com")
     expect(rows(page).first).to_be_visible()
     page.keyboard.press("j")
     page.keyboard.press("Enter")
     expect(page.get_by_role("heading", name="History")).to_be_visible()
-    for address in views(shop, "welcome_emails"):
-        see(page, address)
-        assert fits(page), address
+    for address in view_urls(env, "welcome_emails"):
+        open_view(page, address)
+        assert fits_window(page), address
         page.evaluate(AXE.read_text())
         found = page.evaluate(
             """axe.run().then(({ violations }) => violations.map(({ id, nodes }) =>
@@ -634,135 +646,139 @@ def test_13_views_support_keyboard_fit_screen_and_pass_axe_checks(
 
 
 @pytest.mark.long
-def test_single_changes_can_be_undone_and_errors_preserve_input(shop: Shop, desk: Desk) -> None:
-    done = shop.client.create("mail_edit", metadata={"a": "1"}, payload=b"first", priority=4, group="account")
-    with shop.working("mail_edit", lambda _task: None):
-        wait_for(lambda: shop.count("state = 'done'", "mail_edit"), 60, "it is done")
+def test_single_changes_can_be_undone_and_errors_preserve_input(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    done = env.client.create("mail_edit", metadata={"a": "1"}, payload=b"first", priority=4, group="account")
+    with env.run_worker("mail_edit", lambda _task: None):
+        wait_for(lambda: env.count("state = 'done'", "mail_edit"), 60, "it is done")
     metadata = {"a": "1", "b": "two\nlines"}
-    later = shop.client.create("mail_edit", delay=HOUR, metadata=metadata, payload=b"old\r\nlines")
-    before = shop.client.get("mail_edit", later)
-    page = desk.open(f"#/tasks/mail_edit/{later}")
-    said = page.get_by_role("status")
+    later = env.client.create("mail_edit", delay=HOUR, metadata=metadata, payload=b"old\r\nlines")
+    before = env.client.get("mail_edit", later)
+    page = console.open(f"#/tasks/mail_edit/{later}")
+    status = page.get_by_role("status")
     dialog = page.get_by_role("dialog")
 
     press(page, "Edit")
     dialog.get_by_label("Value").first.fill("2")
     press(page, "Save")
-    expect(said).to_contain_text("Saved")
-    task = shop.client.get("mail_edit", later)
+    expect(status).to_contain_text("Saved")
+    task = env.client.get("mail_edit", later)
     assert (task.metadata, task.payload) == (metadata | {"a": "2"}, b"old\r\nlines")
     press(page, "Undo")
-    expect(said).to_contain_text("Undone")
+    expect(status).to_contain_text("Undone")
     press(page, "Edit")
     dialog.get_by_label("Payload").fill("new")
     press(page, "Save")
-    expect(said).to_contain_text("Saved")
-    task = shop.client.get("mail_edit", later)
+    expect(status).to_contain_text("Saved")
+    task = env.client.get("mail_edit", later)
     assert (task.metadata, task.payload) == (metadata, b"new")
     press(page, "Undo")
-    expect(said).to_contain_text("Undone")
-    task = shop.client.get("mail_edit", later)
+    expect(status).to_contain_text("Undone")
+    task = env.client.get("mail_edit", later)
     assert (task.metadata, task.payload) == (metadata, b"old\r\nlines")
 
     # Concurrent changes by other users are preserved and do not prevent saving.
     press(page, "Edit")
     dialog.get_by_label("Payload").fill("mine")
-    shop.client.reschedule("mail_edit", later, datetime.now(UTC) + HOUR)
+    env.client.reschedule("mail_edit", later, datetime.now(UTC) + HOUR)
     press(page, "Save")
     expect(dialog).to_have_count(0)
-    assert shop.client.get("mail_edit", later).payload == b"mine"
+    assert env.client.get("mail_edit", later).payload == b"mine"
     press(page, "Edit")
     dialog.get_by_label("Value").first.fill("mine")
-    shop.client.update("mail_edit", later, metadata={"a": "1", "b": "theirs", "c": "3"})
+    env.client.update("mail_edit", later, metadata={"a": "1", "b": "theirs", "c": "3"})
     press(page, "Save")
     expect(dialog.get_by_role("alert")).to_contain_text("Another user changed b, c")
     press(page, "Save")
     expect(dialog).to_have_count(0)
-    assert shop.client.get("mail_edit", later).metadata == {"a": "mine", "b": "theirs", "c": "3"}
+    assert env.client.get("mail_edit", later).metadata == {"a": "mine", "b": "theirs", "c": "3"}
     # A dialog closes when the user leaves its view.
     press(page, "Edit")
     page.evaluate("() => { location.hash = '#/cluster'; }")
     expect(dialog).to_have_count(0)
-    see(page, f"#/tasks/mail_edit/{later}")
-    shop.client.reschedule("mail_edit", later, datetime.now(UTC) + HOUR)
-    before = shop.client.get("mail_edit", later)
-    see(page, f"#/tasks/mail_edit/{later}")
+    open_view(page, f"#/tasks/mail_edit/{later}")
+    env.client.reschedule("mail_edit", later, datetime.now(UTC) + HOUR)
+    before = env.client.get("mail_edit", later)
+    open_view(page, f"#/tasks/mail_edit/{later}")
 
     press(page, "Reschedule")
     page.get_by_label("Due at").fill("+3h")
     press(page, "Set")
-    expect(said).to_contain_text("Due at")
-    assert shop.client.get("mail_edit", later).deliver_at > before.deliver_at + HOUR
+    expect(status).to_contain_text("Due at")
+    assert env.client.get("mail_edit", later).deliver_at > before.deliver_at + HOUR
     press(page, "Undo")
-    expect(said).to_contain_text("Undone")
-    assert shop.client.get("mail_edit", later).deliver_at == before.deliver_at
+    expect(status).to_contain_text("Undone")
+    assert env.client.get("mail_edit", later).deliver_at == before.deliver_at
 
     # An invalid or past time is rejected and does not make the task due.
     press(page, "Reschedule")
-    for text, answer in (("30.12.2090", "Invalid time"), ("2020-01-01 9:00", "is in the past")):
+    for text, response in (("30.12.2090", "Invalid time"), ("2020-01-01 9:00", "is in the past")):
         page.get_by_label("Due at").fill(text)
         press(page, "Set")
-        expect(said).to_contain_text(answer)
-    assert shop.client.get("mail_edit", later).deliver_at == before.deliver_at
+        expect(status).to_contain_text(response)
+    assert env.client.get("mail_edit", later).deliver_at == before.deliver_at
 
     # For a failed task, undo restores the time of its next attempt, not its original delivery time.
-    shop.fail("mail_failed", 1)
-    (failed,) = shop.client.list("mail_failed")
-    see(page, f"#/tasks/mail_failed/{failed.id}")
+    env.fail("mail_failed", 1)
+    (failed,) = env.client.list("mail_failed")
+    open_view(page, f"#/tasks/mail_failed/{failed.id}")
     press(page, "Reschedule")
     page.get_by_label("Due at").fill("+3h")
     press(page, "Set")
-    expect(said).to_contain_text("Due at")
+    expect(status).to_contain_text("Due at")
     press(page, "Undo")
-    expect(said).to_contain_text("Undone")
-    assert shop.client.get("mail_failed", failed.id).next_attempt_at == failed.next_attempt_at
+    expect(status).to_contain_text("Undone")
+    assert env.client.get("mail_failed", failed.id).next_attempt_at == failed.next_attempt_at
 
-    see(page, "#/namespaces/mail_edit")
+    open_view(page, "#/namespaces/mail_edit")
     press(page, "Edit")
     attempts = dialog.get_by_label("Max attempts")
     attempts.fill("0")
     press(page, "Save")
     expect(dialog.get_by_role("alert")).to_contain_text("max_attempts")
     attempts.fill("3")
-    shop.client.namespaces.set("mail_edit", min_backoff=timedelta(seconds=2))
+    env.client.namespaces.set("mail_edit", min_backoff=timedelta(seconds=2))
     press(page, "Save")
-    expect(said).to_contain_text("Saved")
-    now = shop.client.namespaces.get("mail_edit")
+    expect(status).to_contain_text("Saved")
+    now = env.client.namespaces.get("mail_edit")
     assert (now.max_attempts, now.min_backoff) == (3, timedelta(seconds=2))
     press(page, "Undo")
-    expect(said).to_contain_text("Undone")
-    assert shop.client.namespaces.get("mail_edit").max_attempts == 20
-    paused = shop.client.namespaces.pause("mail_edit", until=datetime.now(UTC) + HOUR)
-    see(page, "#/namespaces/mail_edit")
+    expect(status).to_contain_text("Undone")
+    assert env.client.namespaces.get("mail_edit").max_attempts == 20
+    paused = env.client.namespaces.pause("mail_edit", until=datetime.now(UTC) + HOUR)
+    open_view(page, "#/namespaces/mail_edit")
     press(page, "Resume")
-    expect(said).to_contain_text("Resumed")
+    expect(status).to_contain_text("Resumed")
     press(page, "Undo")
-    expect(said).to_contain_text("Undone")
-    assert shop.client.namespaces.get("mail_edit").paused_until == paused.paused_until
+    expect(status).to_contain_text("Undone")
+    assert env.client.namespaces.get("mail_edit").paused_until == paused.paused_until
     # A namespace whose pause has expired is not shown as paused.
     over = datetime.now(UTC) + HOUR / 3600
-    shop.client.namespaces.pause("mail_edit", until=over)
+    env.client.namespaces.pause("mail_edit", until=over)
     wait_for(lambda: datetime.now(UTC) > over, 10, "the end of the pause")
-    see(page, "#/namespaces/mail_edit")
+    open_view(page, "#/namespaces/mail_edit")
     expect(page.get_by_role("button", name="Pause", exact=True)).to_be_visible()
-    see(page, "#/namespaces?name=mail_edit")
+    open_view(page, "#/namespaces?name=mail_edit")
     expect(rows(page)).to_have_count(1)
     expect(rows(page)).not_to_contain_text("paused")
 
-    see(page, f"#/tasks/mail_edit/{done}")
+    open_view(page, f"#/tasks/mail_edit/{done}")
     press(page, "Send again")
-    expect(said).to_contain_text("Sent again")
+    expect(status).to_contain_text("Sent again")
     expect(page.locator(".crumbs")).not_to_contain_text(done)
-    sent = [task for task in shop.client.list("mail_edit", with_payload=True) if task.payload == b"first"]
+    sent = [task for task in env.client.list("mail_edit", with_payload=True) if task.payload == b"first"]
     assert [(task.priority, task.group) for task in sent] == [(4, "account")] * 2
 
 
 @pytest.mark.long
-def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(shop: Shop, desk: Desk) -> None:
-    shop.client.namespaces.set_limit("held", "acme", max_concurrency=0)
-    shop.client.create("held", limit_key="acme")
-    first, second = (shop.client.create("held", group="order 7", unique_key=str(n)) for n in range(2))
-    page = desk.open(f"#/tasks/held/{second}")
+def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    env.client.namespaces.set_limit("held", "acme", max_concurrency=0)
+    env.client.create("held", limit_key="acme")
+    first, second = (env.client.create("held", group="order 7", unique_key=str(n)) for n in range(2))
+    page = console.open(f"#/tasks/held/{second}")
     expect(title(page)).to_contain_text("in its group 'order 7' the task")
     title(page).get_by_role("link", name=first).click()
     expect(page.locator(".crumbs")).to_contain_text(first)
@@ -770,8 +786,8 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(shop: Sh
     expect(rows(page)).to_have_count(2)
     expect(rows(page).first).to_contain_text("in the group order 7")
 
-    see(page, "#/namespaces/held")
-    said = page.get_by_role("status")
+    open_view(page, "#/namespaces/held")
+    status = page.get_by_role("status")
     dialog = page.get_by_role("dialog")
     key = rows(page).filter(has_text="acme")
     expect(key).to_contain_text("paused")
@@ -779,7 +795,7 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(shop: Sh
     dialog.get_by_label("Max concurrency").fill("3")
     press(page, "Save")
     expect(key).to_contain_text("3 concurrent")
-    assert shop.client.namespaces.limit("held", "acme").max_concurrency == 3
+    assert env.client.namespaces.limit("held", "acme").max_concurrency == 3
     press(page, "Undo")
     expect(key).to_contain_text("paused")
 
@@ -787,24 +803,24 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(shop: Sh
     dialog.get_by_label("Max concurrency").first.fill("5")
     press(page, "Save")
     expect(page.locator(".facts")).to_contain_text("5 concurrent")
-    now = shop.client.namespaces.get("held")
+    now = env.client.namespaces.get("held")
     assert (now.max_concurrency, now.rate_limit, now.max_concurrency_per_key) == (5, None, None)
     press(page, "Undo")
-    expect(said).to_contain_text("Undone")
-    assert shop.client.namespaces.get("held").max_concurrency is None
-    shop.client.namespaces.set("held", max_concurrency=0)
-    see(page, "#/namespaces/held")
+    expect(status).to_contain_text("Undone")
+    assert env.client.namespaces.get("held").max_concurrency is None
+    env.client.namespaces.set("held", max_concurrency=0)
+    open_view(page, "#/namespaces/held")
     expect(page.locator(".top")).to_contain_text("paused by concurrency limit")
 
 
 @pytest.mark.long
-def test_search_accepts_metadata_errors_ids_and_links(shop: Shop, desk: Desk) -> None:
+def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     note = "dial tcp: lookup db:5432 failed"
     metadata = {"user_id": "finder@example.com", "city": "New York", "note": note}
-    found = shop.client.create("found", metadata=metadata)
-    with shop.working("found", fail):
-        wait_for(lambda: shop.count("last_error <> ''", "found") == 1, 60, "a failure")
-    page = desk.open("#/cluster")
+    found = env.client.create("found", metadata=metadata)
+    with env.run_worker("found", fail):
+        wait_for(lambda: env.count("last_error <> ''", "found") == 1, 60, "a failure")
+    page = console.open("#/cluster")
     for text in (
         *(
             "finder@example.com",
@@ -826,11 +842,11 @@ def test_search_accepts_metadata_errors_ids_and_links(shop: Shop, desk: Desk) ->
         find(page, text)
         expect(rows(page), text).to_have_count(1)
         expect(rows(page), text).to_contain_text(found[-7:])
-        see(page, "#/cluster")
+        open_view(page, "#/cluster")
     for text in ("smtp.example.com:587 refused", ERROR, "found"):
         find(page, text)
         expect(rows(page).filter(has_text=found[-7:]), text).to_have_count(1)
-        see(page, "#/cluster")
+        open_view(page, "#/cluster")
     find(page, "finder")
     page.get_by_role("link", name="Search for values that contain finder").click()
     expect(rows(page)).to_have_count(1)
@@ -839,28 +855,30 @@ def test_search_accepts_metadata_errors_ids_and_links(shop: Shop, desk: Desk) ->
         page.keyboard.type(text)
         page.keyboard.press("Enter")
         expect(page.locator(".crumbs")).to_contain_text(found)
-        see(page, "#/cluster")
+        open_view(page, "#/cluster")
 
 
 @pytest.mark.long
-def test_export_includes_all_tasks_when_results_are_paginated(shop: Shop, desk: Desk) -> None:
-    def answer(route: Route) -> None:
-        asked = route.request.post_data_json
-        if asked.get("max_rows") == 10_000:
-            asked["max_rows"] = 2
-        route.continue_(post_data=json.dumps(asked))
+def test_export_includes_all_tasks_when_results_are_paginated(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    def response(route: Route) -> None:
+        request = route.request.post_data_json
+        if request.get("max_rows") == 10_000:
+            request["max_rows"] = 2
+        route.continue_(post_data=json.dumps(request))
 
-    wanted = shop.client.create_many([NewTask("saved", metadata={"city": "Zürich"})] * 5)
-    page = desk.open("#/tasks?ns=saved")
+    expected = env.client.create_many([NewTask("saved", metadata={"city": "Zürich"})] * 5)
+    page = console.open("#/tasks?ns=saved")
     expect(rows(page)).to_have_count(5)
-    page.route("**/v1/sql", answer)
+    page.route("**/v1/sql", response)
     with page.expect_download() as saved:
         press(page, "Export")
     expect(page.get_by_role("status")).to_contain_text("5 tasks exported to tasks.csv")
     # The file starts with a byte order mark, from which Excel detects UTF-8.
     with saved.value.path().open(encoding="utf-8-sig", newline="") as file:
         found = list(csv.DictReader(file))
-    assert sorted(task["id"] for task in found) == sorted(map(str, wanted))
+    assert sorted(task["id"] for task in found) == sorted(map(str, expected))
     assert {task["metadata"] for task in found} == {'{"city": "Zürich"}'}
 
 
@@ -878,12 +896,14 @@ PIECES = [
 
 
 @pytest.mark.long
-def test_search_matches_arbitrary_values_and_errors_literally(shop: Shop, desk: Desk) -> None:
+def test_search_matches_arbitrary_values_and_errors_literally(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
     """The test uses random strings in addition to ones that were encountered in practice."""
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
-    chance = random.Random(seed)
-    met = [
+    rng = random.Random(seed)
+    known = [
         '50% off "q"',
         '"quoted"',
         'unexpected "<" at 1, in "a"',
@@ -892,34 +912,34 @@ def test_search_matches_arbitrary_values_and_errors_literally(shop: Shop, desk: 
         "it's",
         "100%",
     ]
-    made = ["".join(chance.choices(PIECES, k=chance.randrange(1, 9))).strip() for _ in range(60)]
-    texts = [text for text in dict.fromkeys(met + made) if text]
-    values = shop.client.create_many([NewTask("odd", metadata={text: text}) for text in texts])
-    errors = shop.client.create_many([NewTask("odd_errors", payload=text.encode()) for text in texts])
+    generated = ["".join(rng.choices(PIECES, k=rng.randrange(1, 9))).strip() for _ in range(60)]
+    texts = [text for text in dict.fromkeys(known + generated) if text]
+    values = env.client.create_many([NewTask("odd", metadata={text: text}) for text in texts])
+    errors = env.client.create_many([NewTask("odd_errors", payload=text.encode()) for text in texts])
 
     def work(task: Task) -> None:
         raise ConnectionError(task.payload.decode())
 
-    with shop.working("odd_errors", work):
-        wait_for(lambda: shop.count("last_error <> ''", "odd_errors") == len(texts), 60, "all failures")
-    page = desk.open("#/cluster")
+    with env.run_worker("odd_errors", work):
+        wait_for(lambda: env.count("last_error <> ''", "odd_errors") == len(texts), 60, "all failures")
+    page = console.open("#/cluster")
     missed = page.evaluate(
         """async (wanted) => {
           const { src } = document.querySelector("script[type=module]");
-          const { searches, exactly } = await import(new URL("searching.js", src));
-          const { rows } = await import(new URL("peer.js", src));
-          const missed = [];
-          const look = async (ns, q, id) => {
-            const { parts: [{ where, params }] } = await searches(new URLSearchParams({ ns, q }));
-            const found = await rows(`SELECT id FROM tasks WHERE ${where}`, params, { timeout_ms: 30_000 });
+          const { planSearch, exactTerm } = await import(new URL("search.js", src));
+          const { queryRows } = await import(new URL("api.js", src));
+          const missed = [], options = { timeout_ms: 30_000 };
+          const search = async (ns, q, id) => {
+            const { parts: [{ where, params }] } = await planSearch(new URLSearchParams({ ns, q }));
+            const found = await queryRows(`SELECT id FROM tasks WHERE ${where}`, params, options);
             if (!found.some((task) => task.id === id)) missed.push([ns, q]);
             return found.length;
           };
           for (const [text, value, error] of wanted) {
-            await look("odd", text, value);
-            await look("odd_errors", text, error);
-            const found = await look("odd", exactly(text, text), value);
-            if (found !== 1) missed.push([text, "not it alone", found]);
+            await search("odd", text, value);
+            await search("odd_errors", text, error);
+            const found = await search("odd", exactTerm(text, text), value);
+            if (found !== 1) missed.push([text, "not an exact match", found]);
           }
           return missed;
         }""",
@@ -929,17 +949,19 @@ def test_search_matches_arbitrary_values_and_errors_literally(shop: Shop, desk: 
 
 
 @pytest.mark.long
-def test_users_can_sign_in_with_token_or_password_and_sign_out(shop: Shop, desk: Desk) -> None:
-    page = desk.open(token=NEWCOMER)
+def test_users_can_sign_in_with_token_or_password_and_sign_out(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    page = console.open(token=NEWCOMER)
     expect(title(page)).to_have_text("No tasks yet")
     expect(page.locator("main pre")).to_have_count(0)
     # An application's token can sign in but not view anything, and the user can sign out again.
-    page = desk.open(token=MAILER)
+    page = console.open(token=MAILER)
     expect(title(page)).to_have_text("Permission denied")
-    expect(page.locator(".foot")).to_contain_text("mailer (roles:")
+    expect(page.locator(".footer")).to_contain_text("mailer (roles:")
     press(page, "Sign out")
     expect(page.get_by_label("Token")).to_be_visible()
-    page = desk.visit("#/cluster")
+    page = console.visit("#/cluster")
     press(page, "Use a password instead")
     page.get_by_label("User").fill("reader")
     page.get_by_label("Password").fill("wrong")
@@ -947,15 +969,15 @@ def test_users_can_sign_in_with_token_or_password_and_sign_out(shop: Shop, desk:
     expect(page.get_by_role("alert").filter(has_text="Invalid user name or password")).to_be_visible()
     page.get_by_label("Password").fill(PASSWORD)
     page.get_by_label("Password").press("Enter")
-    expect(page.locator(".foot")).to_contain_text("reader (roles: read)")
+    expect(page.locator(".footer")).to_contain_text("reader (roles: read)")
     expect(title(page)).to_contain_text("All 3 peers are reachable")
     press(page, "Sign out")
     expect(page.get_by_label("Token")).to_be_visible()
 
 
 @pytest.mark.long
-def test_slow_view_can_be_stopped_and_reloaded(desk: Desk) -> None:
-    page = desk.open()
+def test_slow_view_can_be_stopped_and_reloaded(console: ConsoleBrowser) -> None:
+    page = console.open()
     page.route("**/v1/sql", lambda _route: None)
     page.get_by_role("link", name="Namespaces").first.click()
     expect(page.locator(".nav [aria-current]")).to_contain_text("Namespaces")
@@ -967,49 +989,53 @@ def test_slow_view_can_be_stopped_and_reloaded(desk: Desk) -> None:
 
 
 @pytest.mark.long
-def test_search_has_longer_timeout_than_automatic_queries(shop: Shop, desk: Desk) -> None:
-    def answer(route: Route) -> None:
-        asked = route.request.post_data_json
-        if asked["timeout_ms"] == 2000 and asked["query"].startswith("SELECT namespace, id"):
+def test_search_has_longer_timeout_than_automatic_queries(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    def response(route: Route) -> None:
+        request = route.request.post_data_json
+        if request["timeout_ms"] == 2000 and request["query"].startswith("SELECT namespace, id"):
             route.fulfill(status=400, json={"code": 3024, "message": "Query execution was interrupted"})
         else:
             route.continue_()
 
-    shop.client.create("slow", metadata={"user_id": "slow@example.com"})
-    page = desk.open("#/tasks?ns=slow&from=-2d&to=-1d")
+    env.client.create("slow", metadata={"user_id": "slow@example.com"})
+    page = console.open("#/tasks?ns=slow&from=-2d&to=-1d")
     expect(page.locator("main")).to_contain_text("No matching tasks")
     expect(page.locator("main")).not_to_contain_text("undefined")
-    page.route("**/v1/sql", answer)
-    see(page, "#/tasks?ns=slow&q=slow@example.com")
+    page.route("**/v1/sql", response)
+    open_view(page, "#/tasks?ns=slow&q=slow@example.com")
     expect(rows(page)).to_have_count(1)
     # If one section of a view times out, the other sections are still shown.
-    see(page, "#/namespaces/slow")
+    open_view(page, "#/namespaces/slow")
     expect(title(page)).to_have_text("slow")
     expect(page.locator("section", has_text="Recent errors")).to_contain_text("The query timed out")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("width", [1360, 390])
-def test_long_names_and_errors_do_not_overflow_any_view(shop: Shop, desk: Desk, width: int) -> None:
-    if next(iter(shop.client.list(LONG_NAME)), None) is None:
-        shop.client.create(
+def test_long_names_and_errors_do_not_overflow_any_view(
+    env: ConsoleCluster, console: ConsoleBrowser, width: int
+) -> None:
+    if next(iter(env.client.list(LONG_NAME)), None) is None:
+        env.client.create(
             LONG_NAME,
             metadata={"k" * 200: "v" * 500},
             payload=b"p" * 500,
             group="g" * 200,
             unique_key="u" * 200,
         )
-        shop.client.schedule(LONG_NAME, name="s" * 200, cron="0 0 1 1 *")
+        env.client.schedule(LONG_NAME, name="s" * 200, cron="0 0 1 1 *")
 
         def work(_task: Task) -> None:
             raise ConnectionError("e" * 300)
 
-        with shop.working(LONG_NAME, work):
-            wait_for(lambda: shop.count("last_error <> ''", LONG_NAME) == 1, 60, "a failure")
-    page = desk.open(width=width)
-    for address in views(shop, LONG_NAME):
-        see(page, address)
-        assert fits(page), address
+        with env.run_worker(LONG_NAME, work):
+            wait_for(lambda: env.count("last_error <> ''", LONG_NAME) == 1, 60, "a failure")
+    page = console.open(width=width)
+    for address in view_urls(env, LONG_NAME):
+        open_view(page, address)
+        assert fits_window(page), address
 
 
 class Proxy(BaseHTTPRequestHandler):
@@ -1024,10 +1050,10 @@ class Proxy(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=40)
         connection.request(self.command, self.path.removeprefix("/queues"), body, dict(self.headers))
-        answer = connection.getresponse()
-        content = answer.read()
-        self.send_response(answer.status)
-        for name, value in answer.getheaders():
+        response = connection.getresponse()
+        content = response.read()
+        self.send_response(response.status)
+        for name, value in response.getheaders():
             if name.lower() not in ("transfer-encoding", "content-length", "connection"):
                 self.send_header(name, value)
         self.send_header("content-length", str(len(content)))
@@ -1042,37 +1068,39 @@ class Proxy(BaseHTTPRequestHandler):
 
 
 @pytest.mark.long
-def test_schedules_can_be_run_and_paused_from_namespace_view(shop: Shop, desk: Desk) -> None:
-    shop.client.schedule("weekly", cron="0 9 * * MON", time_zone="Europe/Berlin")
-    page = desk.open("#/namespaces/weekly")
+def test_schedules_can_be_run_and_paused_from_namespace_view(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    env.client.schedule("weekly", cron="0 9 * * MON", time_zone="Europe/Berlin")
+    page = console.open("#/namespaces/weekly")
     row = page.locator("section", has_text="Schedules").get_by_role("row", name="0 9 * * MON Europe/Berlin")
     row.get_by_role("button", name="Run now").click()
     expect(page.get_by_text("Task created")).to_be_visible()
-    wait_for(lambda: len(list(shop.client.list("weekly"))) == 1, 10, "the task")
+    wait_for(lambda: len(list(env.client.list("weekly"))) == 1, 10, "the task")
     row.get_by_role("button", name="Pause").click()
     expect(row).to_contain_text("paused")
-    wait_for(lambda: shop.client.schedules.get("weekly").paused, 10, "the pause")
+    wait_for(lambda: env.client.schedules.get("weekly").paused, 10, "the pause")
     press(page, "Undo")
     expect(row.get_by_role("button", name="Pause")).to_be_visible()
-    wait_for(lambda: not shop.client.schedules.get("weekly").paused, 10, "its end")
+    wait_for(lambda: not env.client.schedules.get("weekly").paused, 10, "its end")
 
 
 @pytest.mark.long
-def test_namespace_view_shows_archive_progress(shop: Shop, desk: Desk) -> None:
-    shop.client.create("invoices")
+def test_namespace_view_shows_archive_progress(env: ConsoleCluster, console: ConsoleBrowser) -> None:
+    env.client.create("invoices")
     archive = {"namespace": "invoices", "location": "/var/archive"}
-    assert shop.ask("/z4.Archives/SetArchive", {"archive": archive}).status == 200
-    page = desk.open("#/namespaces/invoices")
+    assert env.ask("/z4.Archives/SetArchive", {"archive": archive}).status == 200
+    page = console.open("#/namespaces/invoices")
     expect(page.get_by_text("nothing archived yet, in /var/archive")).to_be_visible()
-    shop.client.namespaces.set("invoices", retention=timedelta(0))
-    see(page, "#/namespaces/invoices")
+    env.client.namespaces.set("invoices", retention=timedelta(0))
+    open_view(page, "#/namespaces/invoices")
     expect(page.locator(".facts")).to_contain_text("none (finished tasks are deleted)")
 
 
 @pytest.mark.long
-def test_keys_are_read_edited_and_deleted(shop: Shop, desk: Desk) -> None:
-    shop.client.keys.set("flows/a", '{"to": "10.0.0.2:443"}')
-    page = desk.open("#/keys?prefix=flows/")
+def test_keys_are_read_edited_and_deleted(env: ConsoleCluster, console: ConsoleBrowser) -> None:
+    env.client.keys.set("flows/a", '{"to": "10.0.0.2:443"}')
+    page = console.open("#/keys?prefix=flows/")
     page.get_by_role("link", name="flows/a", exact=True).click()
     expect(page.locator("main pre")).to_contain_text("10.0.0.2:443")
     press(page, "Edit")
@@ -1081,41 +1109,41 @@ def test_keys_are_read_edited_and_deleted(shop: Shop, desk: Desk) -> None:
     expect(page.locator("main pre")).to_have_text("changed")
     press(page, "Undo")
     expect(page.locator("main pre")).to_contain_text("10.0.0.2:443")
-    shop.client.keys.set("flows/b", "comes by itself")
+    env.client.keys.set("flows/b", "comes by itself")
     expect(rows(page)).to_have_count(2)
     press(page, "Delete")
     page.get_by_role("dialog").get_by_role("button", name="Delete", exact=True).click()
     expect(rows(page)).to_have_count(1)
-    assert [key.key for key in shop.client.keys.list("flows/")] == ["flows/b"]
-    shop.client.keys.set("flows/b", "two\r\nlines\r\n")
-    see(page, "#/keys?prefix=flows/&key=flows/b")
+    assert [key.key for key in env.client.keys.list("flows/")] == ["flows/b"]
+    env.client.keys.set("flows/b", "two\r\nlines\r\n")
+    open_view(page, "#/keys?prefix=flows/&key=flows/b")
     press(page, "Edit")
     press(page, "Save")
     expect(page.get_by_role("status")).to_contain_text("Saved")
-    assert [key.value for key in shop.client.keys.list("flows/")] == [b"two\r\nlines\r\n"]
-    shop.client.keys.set("flows/b", b"\xff")
-    see(page, "#/keys?prefix=flows/&key=flows/b")
+    assert [key.value for key in env.client.keys.list("flows/")] == [b"two\r\nlines\r\n"]
+    env.client.keys.set("flows/b", b"\xff")
+    open_view(page, "#/keys?prefix=flows/&key=flows/b")
     press(page, "Edit")
     press(page, "Save")
     expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("replace the binary value")
 
 
 @pytest.mark.long
-def test_peer_can_be_drained_and_returned_to_service(shop: Shop, desk: Desk) -> None:
-    page = desk.open("#/cluster")
+def test_peer_can_be_drained_and_returned_to_service(env: ConsoleCluster, console: ConsoleBrowser) -> None:
+    page = console.open("#/cluster")
     peer = rows(page).filter(has_text="peer2").first
     peer.get_by_role("button", name="Drain").click()
     expect(page.locator("main")).to_contain_text("Blocked: peer2")
-    assert [member["id"] for member in members(shop) if member.get("draining")] == ["peer2"]
+    assert [member["id"] for member in members(env) if member.get("draining")] == ["peer2"]
     expect(peer).to_contain_text(", draining")
     peer.get_by_role("button", name="Undrain").click()
     expect(peer.get_by_role("button", name="Drain")).to_be_visible()
-    assert not any(member.get("draining") for member in members(shop))
+    assert not any(member.get("draining") for member in members(env))
 
 
 @pytest.mark.long
-def test_another_peer_can_be_made_the_leader(shop: Shop, desk: Desk) -> None:
-    page = desk.open("#/cluster")
+def test_another_peer_can_be_made_the_leader(env: ConsoleCluster, console: ConsoleBrowser) -> None:
+    page = console.open("#/cluster")
     expect(page.locator("section", has_text="Shards").get_by_role("row", name="keys")).to_be_visible()
     follower = page.get_by_role("row").filter(has_text="follower").first
     name = follower.locator(".peer b").inner_text()
@@ -1124,25 +1152,27 @@ def test_another_peer_can_be_made_the_leader(shop: Shop, desk: Desk) -> None:
     expect(page.get_by_role("row").filter(has_text=name).first).to_contain_text("leader")
 
 
-def members(shop: Shop) -> list[dict[str, object]]:
+def members(env: ConsoleCluster) -> list[dict[str, object]]:
     """Return the cluster's members as the console receives them."""
-    told = shop.ask("/z4.Admin/GetClusterInfo", {}).content
-    return told["members"]  # type: ignore[index,return-value]
+    content = env.ask("/z4.Admin/GetClusterInfo", {}).content
+    return content["members"]  # type: ignore[index,return-value]
 
 
 @pytest.mark.long
-def test_14_console_works_under_url_prefix_and_stops_polling_when_hidden(shop: Shop, desk: Desk) -> None:
-    shop.client.create("a/b", delay=HOUR)
-    Proxy.port = shop.cluster.peers[0].ports.service
+def test_14_console_works_under_url_prefix_and_stops_polling_when_hidden(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    env.client.create("a/b", delay=HOUR)
+    Proxy.port = env.cluster.peers[0].ports.service
     server = ThreadingHTTPServer(("127.0.0.1", 0), Proxy)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     try:
-        page = desk.open(base=f"http://127.0.0.1:{server.server_port}/queues/")
-        for address in views(shop, "a/b"):
-            see(page, address)
+        page = console.open(base=f"http://127.0.0.1:{server.server_port}/queues/")
+        for address in view_urls(env, "a/b"):
+            open_view(page, address)
             if "/a%2Fb" in address:
                 expect(page.locator("main")).to_contain_text("a/b")
-        see(page, "#/")
+        open_view(page, "#/")
         page.evaluate("Object.defineProperty(document, 'hidden', { get: () => true })")
         page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
         page.wait_for_timeout(3000)
@@ -1155,37 +1185,39 @@ def test_14_console_works_under_url_prefix_and_stops_polling_when_hidden(shop: S
 
 
 @pytest.mark.long
-def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(shop: Shop, desk: Desk) -> None:
+def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
     """This test must run last, because it kills peers."""
-    peers = shop.cluster.peers
-    shop.client.create("welcome_emails", delay=HOUR)
+    peers = env.cluster.peers
+    env.client.create("welcome_emails", delay=HOUR)
 
     def leader() -> int:
-        info = shop.ask("/z4.Admin/GetClusterInfo", {}, peer=served).content
+        info = env.ask("/z4.Admin/GetClusterInfo", {}, peer=served).content
         return next((at for at, peer in enumerate(peers) if peer.name == info["leaderId"]), -1)
 
     served = 0
     first = leader()
     served = (first + 1) % 3
-    page = desk.open("#/tasks?ns=welcome_emails", peer=served)
+    page = console.open("#/tasks?ns=welcome_emails", peer=served)
     field = page.get_by_placeholder("user_id:user@example.com")
     field.fill("half of a word")
     outage = page.get_by_role("alert").first
     peers[first].kill()
     # A new leader may be elected before the page polls again.
-    expect(page.locator(".foot")).to_contain_text(re.compile(f"leader (?!{peers[first].name})peer."))
+    expect(page.locator(".footer")).to_contain_text(re.compile(f"leader (?!{peers[first].name})peer."))
     expect(outage).to_be_empty()
     expect(field).to_have_value("half of a word")
     second = next(at for at in range(3) if at not in (first, served))
     peers[second].kill()
     expect(outage).to_contain_text(re.compile("No leader since .* 2 of 3 peers"))
-    see(page, "#/namespaces/welcome_emails")
+    open_view(page, "#/namespaces/welcome_emails")
     expect(page.locator("main")).to_contain_text("Only the leader can list consumers")
     for at in (first, second):
         peers[at].start()
     for at in (first, second):
-        shop.cluster.wait_healthy(peers[at], 60)
-        wait_sql(shop, at)
+        env.cluster.wait_healthy(peers[at], 60)
+        wait_for_sql(env, at)
     expect(outage).to_be_empty()
     peers[served].kill()
     expect(outage).to_contain_text("This peer is not responding")
@@ -1195,7 +1227,7 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(shop: Sho
     page.get_by_label("Token").fill(ADMIN)
     page.get_by_label("Token").press("Enter")
     expect(title(page)).to_have_text("welcome_emails")
-    see(page, "#/cluster")
+    open_view(page, "#/cluster")
     lost = peers[served].name
     row = rows(page).filter(has=page.locator(".peer", has_text=lost))
     row.get_by_role("button", name="Remove").click()

@@ -93,7 +93,7 @@ def _first(options: argparse.Namespace, shown: Access) -> Told:
         passed_s = time.monotonic() - begun_s
         try:
             told = _overview(options, shown)
-            patience_s = TIMEOUT_S if told["problem"] else _BUSY_S
+            patience_s = TIMEOUT_S if told["chart_error"] else _BUSY_S
             if told["is_complete"] or passed_s >= (options.timeout_s or patience_s):
                 return told
         except CommandError as problem:
@@ -146,11 +146,11 @@ def _page(told: Told, problem: str = "") -> Group:
     if problem:
         lines.append(Text(f"showing stale data: {problem}", "red"))
     lines.append(Text())
-    for trouble in told["troubles"]:
+    for trouble in told["alerts"]:
         said = _INSTANT.sub(lambda at: f"{datetime.fromisoformat(at[0]):%Y-%m-%d %H:%M} UTC", trouble["text"])
         lines.append(Text.assemble(("! ", "bold red"), (_short(trouble["about"]), "bold"), " ", said))
-    if not told["troubles"]:
-        unknown = told["problem"] or "counting tasks"
+    if not told["alerts"]:
+        unknown = told["chart_error"] or "counting tasks"
         lines.append(Text("no alerts", "green") if told["is_complete"] else Text(unknown, "yellow"))
     parts: list[Text | Table] = [*lines, Text(), *_chart(told), Text(), _namespaces(told, now)]
     if told["errors"]:
@@ -227,7 +227,7 @@ def _namespaces(told: Told, now: datetime) -> Table:
             *(str(one[name]) for name in ("scheduled", "leased", "dead", "overdue")),
             "paused" if one["paused"] else "" if since is None else _ago(since, now),
             "?" if one["consumers"] is None else str(one["consumers"]),
-            style="dim" if one["paused"] else "bold" if one["trouble"] else None,
+            style="dim" if one["paused"] else "bold" if one["alert_kind"] else None,
         )
     return table
 

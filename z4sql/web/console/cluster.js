@@ -1,102 +1,108 @@
 // The cluster view, which shows fault tolerance, the status of each peer and shard, and the connected consumers.
 
-import { overTime } from "./charts.js";
-import { changing, confirmed, empty, h, mark, panel, table } from "./dom.js";
+import { latencyChart } from "./charts.js";
+import { actionButton, confirmAction, emptyState, h, stateIcon, panel, table } from "./dom.js";
 import { toNamespace, toNamespaces, toSql } from "./links.js";
-import { TOOK_TOO_LONG, call, history, rows } from "./peer.js";
-import { clock, count, plural, read, span, zone } from "./times.js";
+import { QUERY_TIMEOUT, call, fetchHistory, queryRows } from "./api.js";
+import { formatTime, formatCount, plural, parseTimestamp, formatDuration, zoneName } from "./times.js";
 
-const CONSUMERS = "SELECT name, namespace, leases, credit, draining FROM consumers ORDER BY leases DESC, name LIMIT 50";
-const BUSY = 0.8,
-  SLOW_SYNC_US = 20_000;
+const CONSUMERS_QUERY =
+  "SELECT name, namespace, leases, credit, draining FROM consumers ORDER BY leases DESC, name LIMIT 50";
+const HIGH_UTILIZATION = 0.8,
+  SLOW_FSYNC_US = 20_000;
 
 // Fetch the status of all peers as this peer sees it. `brief` omits the history.
-export async function members(brief = false) {
-  const [info, past] = await Promise.all([call("Admin/GetClusterInfo"), history(brief)]);
-  const peers = (info.members ?? []).map((member) => ({ ...member, ...past.peers[member.id] })),
-    silent = peers.filter(({ silent_since }) => silent_since);
+export async function fetchClusterStatus(brief = false) {
+  const [info, history] = await Promise.all([call("Admin/GetClusterInfo"), fetchHistory(brief)]);
+  const peers = (info.members ?? []).map((member) => ({ ...member, ...history.peers[member.id] })),
+    unreachable = peers.filter(({ unreachable_since }) => unreachable_since);
   const voters = peers.filter(({ voter }) => voter).length,
-    there = voters - silent.filter(({ voter }) => voter).length;
-  return { info, peers, silent, past, spare: there - (Math.floor(voters / 2) + 1) };
+    reachableVoters = voters - unreachable.filter(({ voter }) => voter).length;
+  return { info, peers, unreachable, history, faultTolerance: reachableVoters - (Math.floor(voters / 2) + 1) };
 }
 
-const meter = (part) => {
+const meter = (ratio) => {
   const filled = h("i", {});
-  filled.style.setProperty("--part", `${Math.round(part * 100)}%`);
-  return h("span", { class: `meter${part > BUSY ? " high" : ""}` }, filled, `${Math.round(part * 100)} %`);
+  filled.style.setProperty("--part", `${Math.round(ratio * 100)}%`);
+  return h(
+    "span",
+    { class: `meter${ratio > HIGH_UTILIZATION ? " high" : ""}` },
+    filled,
+    `${Math.round(ratio * 100)} %`,
+  );
 };
 // A consumer can subscribe to a namespace prefix, which ends in `*`.
-const toConsumed = (name) => (name.endsWith("*") ? toNamespaces({ name: name.slice(0, -1) }) : toNamespace(name));
+const toSubscription = (name) => (name.endsWith("*") ? toNamespaces({ name: name.slice(0, -1) }) : toNamespace(name));
 const unknown = () => h("span", { class: "muted" }, "unknown");
 // Render the placeholder that replaces the consumer list if its query failed.
-export const consumersUnknown = ({ code, message }) =>
-  empty(
+export const consumersUnavailable = ({ code, message }) =>
+  emptyState(
     "Unavailable",
-    code === TOOK_TOO_LONG
+    code === QUERY_TIMEOUT
       ? "The query timed out. Retrying automatically."
       : code
         ? "Only the leader can list consumers, and it did not respond in time."
         : message,
   );
-const busiest = (host) => Math.max(host.raftLoopRatio ?? 0, host.applyingRatio ?? 0, host.flushingRatio ?? 0);
-const sync = (us) => (us ? h("span", { class: us > SLOW_SYNC_US && "warn" }, span(us / 1000)) : "–");
-const disk = ({ diskFreeBytes: free, diskLow: low }) =>
+const utilization = (host) => Math.max(host.raftLoopRatio ?? 0, host.applyingRatio ?? 0, host.flushingRatio ?? 0);
+const fsyncLatency = (us) => (us ? h("span", { class: us > SLOW_FSYNC_US && "warn" }, formatDuration(us / 1000)) : "–");
+const diskFree = ({ diskFreeBytes: free, diskLow: low }) =>
   h(
     "span",
     { class: low && "bad" },
-    free >= 1e10 ? `${count(Math.round(free / 1e9))} GB` : `${count(Math.round(free / 1e6))} MB`,
+    free >= 1e10 ? `${formatCount(Math.round(free / 1e9))} GB` : `${formatCount(Math.round(free / 1e6))} MB`,
   );
 
 // Render the table of shards, with the leader and replicas of each.
-const shards = ({ shards: all = [] }) =>
+const shardsPanel = ({ shards: all = [] }) =>
   h(
     "div",
-    { class: "next" },
+    { class: "spaced" },
     panel(
       "Shards",
       "each shard is a separate Raft group",
       table(
-        ["Shard", "Leader", "Voters", ["Learners", "less"], ["Applied index", "num less"]],
+        ["Shard", "Leader", "Voters", ["Learners", "optional"], ["Applied index", "num optional"]],
         all.map(({ name, leaderId, memberIds = [], learnerIds = [], appliedIndex }) => [
           h("b", {}, name),
           leaderId || h("span", { class: "bad" }, "none"),
           memberIds.join(", "),
           learnerIds.join(", ") || "–",
-          appliedIndex ? count(appliedIndex) : "–",
+          appliedIndex ? formatCount(appliedIndex) : "–",
         ]),
       ),
     ),
   );
 
 // Chart each peer's Raft log fsync latency over the last day.
-function syncs({ points, peers }) {
-  const times = points.map(read),
-    lines = Object.entries(peers).map(([name, { sync_us }]) => ({
+function fsyncChart({ points, peers }) {
+  const times = points.map(parseTimestamp),
+    lines = Object.entries(peers).map(([name, { fsync_p99_us }]) => ({
       name,
-      points: sync_us.map((us, at) => ({ at: times[at], ms: us && us / 1000 })).filter(({ ms }) => ms),
+      points: fsync_p99_us.map((us, at) => ({ at: times[at], ms: us && us / 1000 })).filter(({ ms }) => ms),
     }));
   return lines.some((line) => line.points.length > 1)
-    ? overTime(lines, times[0], times.at(-1))
-    : empty("No data yet", "This peer records one data point per minute.");
+    ? latencyChart(lines, times[0], times.at(-1))
+    : emptyState("No data yet", "This peer records one data point per minute.");
 }
 
-export async function cluster(_route, { session, may, act }) {
-  const [{ info, peers, silent, past, spare }, consumers, plan] = await Promise.all([
-    members(),
-    rows(CONSUMERS).catch((error) => error),
+export async function clusterView(_route, { session, hasRole, runAction }) {
+  const [{ info, peers, unreachable, history, faultTolerance }, consumers, plan] = await Promise.all([
+    fetchClusterStatus(),
+    queryRows(CONSUMERS_QUERY).catch((error) => error),
     call("Admin/GetPlan").catch(() => ({})),
   ]);
-  const planned = [
+  const planLines = [
     ...(plan.steps ?? []).map((step) => `Next: ${step}.`),
     ...(plan.deferredSteps ?? []).map((event) => `Later: ${event}.`),
-    ...(plan.obstacles ?? []).map((why) => `Blocked: ${why}.`),
+    ...(plan.obstacles ?? []).map((reason) => `Blocked: ${reason}.`),
   ];
   const drain = (memberId, undo) => call("Admin/DrainMember", { memberId, undo });
-  const emptying = ({ id, draining }) =>
-    changing(
+  const drainButton = ({ id, draining }) =>
+    actionButton(
       draining ? "Undrain" : "Drain",
       () =>
-        act(
+        runAction(
           () => drain(id, draining),
           draining
             ? `${id} is back in service`
@@ -106,11 +112,11 @@ export async function cluster(_route, { session, may, act }) {
       "quiet",
     );
   const leader = info.leaderId;
-  const lead = ({ id }) =>
-    changing(
+  const makeLeaderButton = ({ id }) =>
+    actionButton(
       "Make leader",
       () =>
-        act(
+        runAction(
           () => call("Admin/MoveLeader", { memberId: id }),
           ({ leaderId }) => `${leaderId} is now the leader`,
           () => call("Admin/MoveLeader", { memberId: leader }),
@@ -118,13 +124,13 @@ export async function cluster(_route, { session, may, act }) {
       "quiet",
     );
   // This button is offered only for draining or unreachable peers.
-  const remove = ({ id }) =>
-    changing(
+  const removeButton = ({ id }) =>
+    actionButton(
       "Remove",
       () =>
-        act(
+        runAction(
           async () =>
-            (await confirmed(
+            (await confirmAction(
               `Remove ${id}?`,
               "The peer leaves the cluster and its replicas are discarded. To add it again, start it with empty data directories.",
               `Remove ${id}`,
@@ -137,22 +143,22 @@ export async function cluster(_route, { session, may, act }) {
     );
   const title = !leader
     ? "No leader: writes and deliveries are stopped"
-    : silent.length
-      ? `${silent.map(({ id }) => id).join(" and ")} ${silent.length === 1 ? "is" : "are"} unreachable: ${spare > 0 ? `the cluster can tolerate ${plural(spare, "more failure")}` : "the cluster cannot tolerate another failure"}`
+    : unreachable.length
+      ? `${unreachable.map(({ id }) => id).join(" and ")} ${unreachable.length === 1 ? "is" : "are"} unreachable: ${faultTolerance > 0 ? `the cluster can tolerate ${plural(faultTolerance, "more failure")}` : "the cluster cannot tolerate another failure"}`
       : peers.length === 1
         ? "Single peer: no fault tolerance"
-        : `All ${peers.length} peers are reachable: the cluster can tolerate ${spare === 0 ? "no failures" : plural(spare, "failure")}`;
+        : `All ${peers.length} peers are reachable: the cluster can tolerate ${faultTolerance === 0 ? "no failures" : plural(faultTolerance, "failure")}`;
   return {
     title: "Cluster",
-    every_s: 5,
+    refreshInterval_s: 5,
     nodes: [
       h(
         "section",
-        { class: "panel verdict" },
+        { class: "panel summary" },
         h(
           "div",
           { class: "top" },
-          h("h1", {}, mark(!leader ? "dead" : silent.length ? "late" : "done"), title),
+          h("h1", {}, stateIcon(!leader ? "dead" : unreachable.length ? "late" : "done"), title),
           h("span", { class: "grow" }),
           h("span", { class: "live" }),
         ),
@@ -160,13 +166,13 @@ export async function cluster(_route, { session, may, act }) {
           h(
             "p",
             { class: "muted" },
-            `${leader} is the leader in term ${info.term}${past.leader === leader && past.leads_since ? `, since at least ${clock(read(past.leads_since))}` : ""}.`,
+            `${leader} is the leader in term ${info.term}${history.leader === leader && history.leader_since ? `, since at least ${formatTime(parseTimestamp(history.leader_since))}` : ""}.`,
           ),
-        planned.map((text) => h("p", { class: "muted" }, text)),
+        planLines.map((text) => h("p", { class: "muted" }, text)),
       ),
       h(
         "div",
-        { class: "next" },
+        { class: "spaced" },
         panel(
           "Peers",
           "",
@@ -175,12 +181,12 @@ export async function cluster(_route, { session, may, act }) {
               "Peer",
               "Role",
               ["Replication lag", "num"],
-              ["Utilization", "less"],
-              ["Fsync latency", "num less"],
-              ["Disk free", "num less"],
-              ["SQL", "less"],
-              ["Version", "less"],
-              ...(may("admin") ? ["Actions"] : []),
+              ["Utilization", "optional"],
+              ["Fsync latency", "num optional"],
+              ["Disk free", "num optional"],
+              ["SQL", "optional"],
+              ["Version", "optional"],
+              ...(hasRole("admin") ? ["Actions"] : []),
             ],
             peers.map((peer) => {
               const { host, report, version, lag_entries: lag } = peer;
@@ -199,10 +205,10 @@ export async function cluster(_route, { session, may, act }) {
                 ),
                 h(
                   "span",
-                  { class: `tag ${peer.id === leader ? "lead" : silent.includes(peer) ? "unreachable" : ""}` },
+                  { class: `tag ${peer.id === leader ? "lead" : unreachable.includes(peer) ? "unreachable" : ""}` },
                   peer.id === leader
                     ? "leader"
-                    : silent.includes(peer)
+                    : unreachable.includes(peer)
                       ? "unreachable"
                       : peer.voter
                         ? "follower"
@@ -215,18 +221,18 @@ export async function cluster(_route, { session, may, act }) {
                   : lag === undefined || lag === null
                     ? unknown()
                     : plural(lag, "entry", "entries"),
-                host ? meter(busiest(host)) : unknown(),
-                host ? sync(Number(host.logFsyncP99Us ?? 0)) : unknown(),
-                report?.diskFreeBytes ? disk(report) : unknown(),
+                host ? meter(utilization(host)) : unknown(),
+                host ? fsyncLatency(Number(host.logFsyncP99Us ?? 0)) : unknown(),
+                report?.diskFreeBytes ? diskFree(report) : unknown(),
                 peer.sqlAddress || "–",
                 version || "–",
-                ...(may("admin")
+                ...(hasRole("admin")
                   ? [
                       [
-                        emptying(peer),
-                        peer.draining || silent.includes(peer)
-                          ? remove(peer)
-                          : leader && peer.id !== leader && peer.voter && lead(peer),
+                        drainButton(peer),
+                        peer.draining || unreachable.includes(peer)
+                          ? removeButton(peer)
+                          : leader && peer.id !== leader && peer.voter && makeLeaderButton(peer),
                       ],
                     ]
                   : []),
@@ -235,50 +241,52 @@ export async function cluster(_route, { session, may, act }) {
           ),
         ),
       ),
-      shards(info),
+      shardsPanel(info),
       h(
         "div",
         { class: "columns wide-left" },
-        panel("Fsync latency", "p99, Raft log", syncs(past)),
+        panel("Fsync latency", "p99, Raft log", fsyncChart(history)),
         panel(
           `Events observed by ${session.peer}`,
-          zone(),
-          past.events.length
+          zoneName(),
+          history.events.length
             ? h(
                 "ol",
-                { class: "errors seen" },
-                past.events
+                { class: "errors events" },
+                history.events
                   .slice(0, 8)
-                  .map(({ at, text }) => h("li", {}, h("span", {}, text), h("span", {}, clock(read(at))))),
+                  .map(({ at, text }) =>
+                    h("li", {}, h("span", {}, text), h("span", {}, formatTime(parseTimestamp(at)))),
+                  ),
               )
-            : empty("No events", "Nothing has changed since this peer started."),
+            : emptyState("No events", "Nothing has changed since this peer started."),
         ),
       ),
       h(
         "section",
-        { class: "panel next" },
+        { class: "panel spaced" },
         h(
           "header",
           {},
           h("h2", {}, "Consumers"),
           h("span", { class: "muted" }, Array.isArray(consumers) ? "sorted by number of leases" : ""),
           h("span", { class: "grow" }),
-          h("a", { href: toSql(CONSUMERS) }, "Open as SQL"),
+          h("a", { href: toSql(CONSUMERS_QUERY) }, "Open as SQL"),
         ),
         !Array.isArray(consumers)
-          ? consumersUnknown(consumers)
+          ? consumersUnavailable(consumers)
           : !consumers.length
-            ? empty("No consumers connected", "Due tasks wait until a consumer connects.")
+            ? emptyState("No consumers connected", "Due tasks wait until a consumer connects.")
             : table(
-                ["Consumer", "Namespace", ["Leases", "num"], ["Free slots", "num less"], "Status"],
-                consumers.map((each) => [
-                  each.name,
-                  h("a", { href: toConsumed(each.namespace) }, each.namespace),
-                  count(each.leases),
-                  count(each.credit),
-                  each.draining
+                ["Consumer", "Namespace", ["Leases", "num"], ["Free slots", "num optional"], "Status"],
+                consumers.map((consumer) => [
+                  consumer.name,
+                  h("a", { href: toSubscription(consumer.namespace) }, consumer.namespace),
+                  formatCount(consumer.leases),
+                  formatCount(consumer.credit),
+                  consumer.draining
                     ? h("span", { class: "muted" }, "draining")
-                    : each.credit < 1
+                    : consumer.credit < 1
                       ? h("span", { class: "warn" }, "full")
                       : "",
                 ]),

@@ -1,102 +1,104 @@
 // The console's entry point. It renders the sidebar, handles sign-in and routing, and refreshes the visible view.
 
-import { cluster, members } from "./cluster.js";
-import { h, hinder, icon, logo, mark } from "./dom.js";
-import { listen } from "./keyboard.js";
-import { keys } from "./keys.js";
-import { route, toCluster, toKeys, toNamespaces, toSql, toTask, toTasks } from "./links.js";
-import { namespace, namespaces } from "./namespaces.js";
-import { overview } from "./overview.js";
+import { clusterView, fetchClusterStatus } from "./cluster.js";
+import { h, disableActions, icon, logo, stateIcon } from "./dom.js";
+import { installShortcuts } from "./keyboard.js";
+import { keysView } from "./keys.js";
+import { parseRoute, toCluster, toKeys, toNamespaces, toSql, toTask, toTasks } from "./links.js";
+import { namespaceView, namespaceListView } from "./namespaces.js";
+import { overviewView } from "./overview.js";
 import {
-  Refused,
-  Silent,
-  Stopped,
-  askOtherTabs,
+  ApiError,
+  UnreachableError,
+  AbortedError,
+  requestCredentialsFromTabs,
   call,
-  signIn as identify,
-  session as askSession,
+  signIn as authenticate,
+  fetchSession,
   signOut,
-  stopReading,
-} from "./peer.js";
-import { isPinned, pin, pinned, unpin } from "./pins.js";
-import { isId, taskOfId } from "./searching.js";
-import { sql } from "./sql.js";
-import { task } from "./task.js";
-import { tasks } from "./tasks.js";
-import { clock, count, isLocal, setLocal } from "./times.js";
+  abortViewRequests,
+} from "./api.js";
+import { isPinned, pin, pinList, unpin } from "./pins.js";
+import { isId, findTaskById } from "./search.js";
+import { sqlView } from "./sql.js";
+import { taskView } from "./task.js";
+import { taskListView } from "./tasks.js";
+import { formatTime, formatCount, isLocal, setLocal } from "./times.js";
 
 // The views, keyed by the first segment of their URL. Pressing `g` and then a view's `key` opens it.
 const VIEWS = {
   overview: {
-    show: overview,
+    load: overviewView,
     title: "Overview",
     href: "#/",
     key: "o",
-    sign: "M2 12.5V8.5M6 12.5v-9M10 12.5V6.5M14 12.5v-11",
+    iconPath: "M2 12.5V8.5M6 12.5v-9M10 12.5V6.5M14 12.5v-11",
   },
   tasks: {
-    show: (at, help) => (at.names.length === 2 ? task : tasks)(at, help),
+    load: (currentRoute, context) => (currentRoute.names.length === 2 ? taskView : taskListView)(currentRoute, context),
     title: "Tasks",
     href: toTasks(),
     key: "t",
-    sign: "M2 4h1M6 4h8M2 8h1M6 8h8M2 12h1M6 12h8",
+    iconPath: "M2 4h1M6 4h8M2 8h1M6 8h8M2 12h1M6 12h8",
   },
   namespaces: {
-    show: (at, help) => (at.names.length === 1 ? namespace : namespaces)(at, help),
+    load: (currentRoute, context) =>
+      (currentRoute.names.length === 1 ? namespaceView : namespaceListView)(currentRoute, context),
     title: "Namespaces",
     href: toNamespaces(),
     key: "n",
-    sign: "M8 2l6 3-6 3-6-3zM2 8l6 3 6-3M2 11l6 3 6-3",
+    iconPath: "M8 2l6 3-6 3-6-3zM2 8l6 3 6-3M2 11l6 3 6-3",
   },
   cluster: {
-    show: cluster,
+    load: clusterView,
     title: "Cluster",
     href: toCluster(),
     key: "c",
-    sign: "M8 2.2a1.8 1.8 0 1 0 0 3.6a1.8 1.8 0 1 0 0-3.6M3.5 10.2a1.8 1.8 0 1 0 0 3.6a1.8 1.8 0 1 0 0-3.6M12.5 10.2a1.8 1.8 0 1 0 0 3.6a1.8 1.8 0 1 0 0-3.6M7 5.5l-2.6 4.9M9 5.5l2.6 4.9M5.3 12h5.4",
+    iconPath:
+      "M8 2.2a1.8 1.8 0 1 0 0 3.6a1.8 1.8 0 1 0 0-3.6M3.5 10.2a1.8 1.8 0 1 0 0 3.6a1.8 1.8 0 1 0 0-3.6M12.5 10.2a1.8 1.8 0 1 0 0 3.6a1.8 1.8 0 1 0 0-3.6M7 5.5l-2.6 4.9M9 5.5l2.6 4.9M5.3 12h5.4",
   },
   keys: {
-    show: keys,
+    load: keysView,
     title: "Keys",
     href: toKeys(),
     key: "k",
-    sign: "M5 5a3 3 0 1 0 0 6a3 3 0 1 0 0-6M8 8h6M11.5 8v2.5M14 8v2",
+    iconPath: "M5 5a3 3 0 1 0 0 6a3 3 0 1 0 0-6M8 8h6M11.5 8v2.5M14 8v2",
   },
-  sql: { show: sql, title: "SQL", href: toSql(), key: "s", sign: "M2.5 4l4 4-4 4M8 12.5h5.5" },
+  sql: { load: sqlView, title: "SQL", href: toSql(), key: "s", iconPath: "M2.5 4l4 4-4 4M8 12.5h5.5" },
 };
-const EVERY_S = 5,
-  SHARE = 20,
-  REST_MAX_S = 30,
-  RETRY_MAX_S = 10,
-  NOTE_MS = 10_000,
-  WATCH_MS = 2000,
-  WATCH_PATIENCE_MS = 5000,
-  READING_MS = 400;
+const DEFAULT_REFRESH_S = 5,
+  REFRESH_BACKOFF_FACTOR = 20,
+  MAX_REFRESH_S = 30,
+  MAX_RETRY_S = 10,
+  TOAST_MS = 10_000,
+  HEALTH_POLL_MS = 2000,
+  HEALTH_TIMEOUT_MS = 5000,
+  LOADING_DELAY_MS = 400;
 
 let session = null,
-  shownAt = 0,
-  turn = 0,
+  dataTimestamp = 0,
+  latestRenderId = 0,
   timer = 0,
   failures = 0,
   alerts = 0,
   namespacesTotal = 0,
   leader = null,
-  silent = false,
-  placed = "",
+  isDisconnected = false,
+  renderedHash = "",
   // True if the view has never loaded and only an error message is displayed.
-  unread = false,
-  others = [];
+  isShowingError = false,
+  otherPeers = [];
 const main = h("main", { id: "main", tabindex: -1 }),
-  notes = h("div", { class: "notes", role: "status" }),
+  toasts = h("div", { class: "toasts", role: "status" }),
   outage = h("div", { role: "alert" }),
   stale = h("div", { role: "alert" });
-const foot = h("div", {}),
+const footer = h("div", {}),
   nav = h("nav", { class: "nav", "aria-label": "Views" }),
   pins = h("div", {}),
-  whose = h("span", {}, location.hostname);
+  clusterName = h("span", {}, location.hostname);
 
-const may = (role) => session.roles.includes(role);
-const note = (text, undo) => {
+const hasRole = (role) => session.roles.includes(role);
+const showToast = (text, undo) => {
   const line = h(
     "div",
     {},
@@ -109,50 +111,50 @@ const note = (text, undo) => {
           class: "button quiet",
           onclick: () => {
             line.remove();
-            act(undo, "Undone");
+            runAction(undo, "Undone");
           },
         },
         "Undo",
       ),
   );
-  notes.replaceChildren(line);
-  setTimeout(() => line.remove(), NOTE_MS);
+  toasts.replaceChildren(line);
+  setTimeout(() => line.remove(), TOAST_MS);
 };
 const copy = async (text) => {
   try {
     await navigator.clipboard.writeText(text);
-    note("Copied");
+    showToast("Copied");
   } catch {
     // The Clipboard API is unavailable on pages that are served without TLS.
     const area = h("textarea", {}, text);
     document.body.append(area);
     area.select();
-    note(document.execCommand("copy") ? "Copied" : "This browser does not allow access to the clipboard");
+    showToast(document.execCommand("copy") ? "Copied" : "This browser does not allow access to the clipboard");
     area.remove();
   }
 };
 // Run `change`, report the outcome in a toast and refresh the view. `change` resolves to null if the user dismissed its
 // dialog. Its result is passed to `undo`, and to `done` if that is a function.
-async function act(change, done, undo) {
-  const begun = location.hash;
+async function runAction(change, done, undo) {
+  const startedAt = location.hash;
   try {
     const result = await change();
     if (result === null) return;
-    note(typeof done === "function" ? done(result) : done, undo && (() => undo(result)));
+    showToast(typeof done === "function" ? done(result) : done, undo && (() => undo(result)));
   } catch (error) {
-    note(error.message);
-    return show();
+    showToast(error.message);
+    return refresh();
   }
   // Do not force a refresh if the user has navigated away, because they may be typing in the new view.
-  show({ anew: location.hash === begun });
+  refresh({ force: location.hash === startedAt });
 }
 
-const busy = () => {
+const isUserInteracting = () => {
   const selected = getSelection();
   return (
     document.hidden ||
     document.querySelector("dialog[open]") ||
-    main.querySelector("form.reschedule:not([hidden]), .picked:not([hidden])") ||
+    main.querySelector("form.reschedule:not([hidden]), .bulk-actions:not([hidden])") ||
     (main.contains(document.activeElement) && document.activeElement.matches("input, textarea")) ||
     [...main.querySelectorAll("input:not([type=checkbox]), textarea")].some(
       (field) => field.value !== field.defaultValue,
@@ -161,67 +163,67 @@ const busy = () => {
   );
 };
 // Update the "Live" indicator, which shows the timestamp of the displayed data.
-const lively = (rests) => {
-  const [look, words] = silent
-    ? ["lost", "Disconnected, last updated"]
-    : rests
-      ? ["rests", "Refresh paused, last updated"]
+const updateLiveIndicator = (isPaused) => {
+  const [variant, label] = isDisconnected
+    ? ["disconnected", "Disconnected, last updated"]
+    : isPaused
+      ? ["paused", "Refresh paused, last updated"]
       : ["", "Live,"];
   for (const live of main.querySelectorAll(".live")) {
-    live.className = `live ${look}`;
-    live.replaceChildren(`${words} ${clock(shownAt)}${isLocal() ? "" : " UTC"}`);
+    live.className = `live ${variant}`;
+    live.replaceChildren(`${label} ${formatTime(dataTimestamp)}${isLocal() ? "" : " UTC"}`);
   }
 };
 
 // Render the navigation links, with the current view highlighted and the alert and namespace counts.
-const mapped = (view) =>
+const renderNav = (view) =>
   nav.replaceChildren(
-    ...Object.entries(VIEWS).map(([name, { title, href, sign }]) =>
+    ...Object.entries(VIEWS).map(([name, { title, href, iconPath }]) =>
       h(
         "a",
         { href, "aria-current": name === view && "page" },
-        icon(sign),
+        icon(iconPath),
         title,
         name === "overview" && alerts > 0 && h("span", { class: "n bad" }, alerts),
-        name === "namespaces" && namespacesTotal > 0 && h("span", { class: "n" }, count(namespacesTotal)),
+        name === "namespaces" && namespacesTotal > 0 && h("span", { class: "n" }, formatCount(namespacesTotal)),
       ),
     ),
   );
 
-function place({ title, nodes, alerts: counted, namespaces: total, share, at: dataAt }, at, anew) {
+function renderView({ title, nodes, alerts: alertCount, namespaces: total, share, at: dataAt }, currentRoute, force) {
   const focused =
     main.contains(document.activeElement) &&
     (document.activeElement.getAttribute("href") ?? document.activeElement.textContent);
   main.replaceChildren(...nodes.flat().filter(Boolean));
   main.removeAttribute("aria-busy");
-  placed = location.hash;
-  unread = false;
-  shownAt = dataAt ?? Date.now();
-  lively(false);
+  renderedHash = location.hash;
+  isShowingError = false;
+  dataTimestamp = dataAt ?? Date.now();
+  updateLiveIndicator(false);
   const top = main.querySelector(".top"),
-    here = location.hash || "#/";
-  const pinning = () =>
+    currentHash = location.hash || "#/";
+  const pinButton = () =>
     h(
       "button",
       {
         type: "button",
-        class: "button less",
-        "aria-pressed": String(isPinned(here)),
+        class: "button optional",
+        "aria-pressed": String(isPinned(currentHash)),
         onclick: (event) => {
-          isPinned(here) ? unpin(here) : pin(here, title);
-          pins.replaceChildren(pinned(repin));
-          event.target.replaceWith(pinning());
+          isPinned(currentHash) ? unpin(currentHash) : pin(currentHash, title);
+          pins.replaceChildren(pinList(onPinsChanged));
+          event.target.replaceWith(pinButton());
         },
       },
-      isPinned(here) ? "Unpin" : "Pin",
+      isPinned(currentHash) ? "Unpin" : "Pin",
     );
-  const repin = () => {
-    pins.replaceChildren(pinned(repin));
-    top?.querySelector("[aria-pressed]")?.replaceWith(pinning());
+  const onPinsChanged = () => {
+    pins.replaceChildren(pinList(onPinsChanged));
+    top?.querySelector("[aria-pressed]")?.replaceWith(pinButton());
   };
-  pins.replaceChildren(pinned(repin));
+  pins.replaceChildren(pinList(onPinsChanged));
   top?.append(
-    (at.view !== "overview" && pinning()) || "",
+    (currentRoute.view !== "overview" && pinButton()) || "",
     h(
       "button",
       {
@@ -232,144 +234,144 @@ function place({ title, nodes, alerts: counted, namespaces: total, share, at: da
       "Copy link",
     ),
   );
-  if (counted !== undefined) alerts = counted;
+  if (alertCount !== undefined) alerts = alertCount;
   if (total !== undefined) namespacesTotal = total;
   document.title = `${alerts ? `(${alerts}) ` : ""}${title} - ${session.cluster || "z4"}`;
-  mapped(at.view);
-  if (focused && !anew)
+  renderNav(currentRoute.view);
+  if (focused && !force)
     [...main.querySelectorAll("a, button")]
-      .find((each) => (each.getAttribute("href") ?? each.textContent) === focused)
+      .find((item) => (item.getAttribute("href") ?? item.textContent) === focused)
       ?.focus({ preventScroll: true });
 }
 
-async function show({ anew = false } = {}) {
+async function refresh({ force = false } = {}) {
   clearTimeout(timer);
-  const mine = ++turn,
-    at = route(),
-    begun = performance.now();
-  if (!VIEWS[at.view]) return location.replace("#/");
-  let every_s = EVERY_S,
-    rests = SHARE;
-  if (anew || !busy()) {
+  const renderId = ++latestRenderId,
+    currentRoute = parseRoute(),
+    startedAt = performance.now();
+  if (!VIEWS[currentRoute.view]) return location.replace("#/");
+  let refreshInterval_s = DEFAULT_REFRESH_S,
+    backoffFactor = REFRESH_BACKOFF_FACTOR;
+  if (force || !isUserInteracting()) {
     // If the new view is slow to load, replace the previous one with a progress message.
     const progress = h("span", { role: "status" }, "Loading...");
-    const reading =
-      (location.hash !== placed || !main.firstChild) &&
+    const loadingTimer =
+      (location.hash !== renderedHash || !main.firstChild) &&
       setTimeout(() => {
-        if (mine !== turn) return;
-        mapped(at.view);
+        if (renderId !== latestRenderId) return;
+        renderNav(currentRoute.view);
         main.replaceChildren(
           h(
             "p",
             { class: "empty" },
             progress,
             " ",
-            h("button", { type: "button", class: "button", onclick: stopReading }, "Stop"),
+            h("button", { type: "button", class: "button", onclick: abortViewRequests }, "Stop"),
           ),
         );
-      }, READING_MS);
-    const help = {
+      }, LOADING_DELAY_MS);
+    const context = {
       session,
-      may,
-      act,
+      hasRole,
+      runAction,
       copy,
-      anew,
-      again: () => show({ anew: true }),
-      tell: (text) => progress.replaceChildren(text),
+      force,
+      reload: () => refresh({ force: true }),
+      reportProgress: (text) => progress.replaceChildren(text),
     };
     try {
-      const shown = await VIEWS[at.view].show(at, help);
-      if (mine !== turn) return;
+      const page = await VIEWS[currentRoute.view].load(currentRoute, context);
+      if (renderId !== latestRenderId) return;
       failures = 0;
-      every_s = shown.every_s ?? EVERY_S;
-      rests = shown.waited ? 1 : SHARE;
-      if (anew || !busy()) place(shown, at, anew);
+      refreshInterval_s = page.refreshInterval_s ?? DEFAULT_REFRESH_S;
+      backoffFactor = page.waitedForCharts ? 1 : REFRESH_BACKOFF_FACTOR;
+      if (force || !isUserInteracting()) renderView(page, currentRoute, force);
       stale.replaceChildren();
     } catch (error) {
-      if (mine !== turn) return;
-      if (error.status === 401) return signIn(error.message);
-      if (error instanceof Stopped) return stopped(at);
+      if (renderId !== latestRenderId) return;
+      if (error.status === 401) return showSignIn(error.message);
+      if (error instanceof AbortedError) return showStopped(currentRoute);
       failures += 1;
-      failed(error, at, anew);
+      showError(error, currentRoute, force);
     } finally {
-      clearTimeout(reading);
+      clearTimeout(loadingTimer);
     }
-  } else lively(!document.hidden);
-  if (!document.hidden) standing();
-  const took_s = (performance.now() - begun) / 1000;
+  } else updateLiveIndicator(!document.hidden);
+  if (!document.hidden) updateFooter();
+  const elapsed_s = (performance.now() - startedAt) / 1000;
   const wait_s = failures
-    ? Math.min(2 ** (failures - 1), RETRY_MAX_S)
-    : Math.max(every_s, Math.min(took_s * rests, REST_MAX_S));
-  if (every_s) timer = setTimeout(show, wait_s * 1000);
+    ? Math.min(2 ** (failures - 1), MAX_RETRY_S)
+    : Math.max(refreshInterval_s, Math.min(elapsed_s * backoffFactor, MAX_REFRESH_S));
+  if (refreshInterval_s) timer = setTimeout(refresh, wait_s * 1000);
 }
 
-const instead = (title, ...content) => ({
+const messageView = (title, ...content) => ({
   title,
   nodes: [h("section", { class: "panel" }, h("div", { class: "empty" }, h("h1", {}, title), content))],
 });
-const stopped = (at) =>
-  place(
-    instead(
+const showStopped = (currentRoute) =>
+  renderView(
+    messageView(
       "Stopped",
       h("p", {}, "Loading was stopped before the view was complete."),
-      h("button", { type: "button", class: "button", onclick: () => show({ anew: true }) }, "Reload"),
+      h("button", { type: "button", class: "button", onclick: () => refresh({ force: true }) }, "Reload"),
     ),
-    at,
+    currentRoute,
     true,
   );
-function failed(error, at, anew) {
-  if (!(error instanceof Refused || error instanceof Silent)) console.error(error);
-  const said = /[.!?]$/.test(error.message) ? error.message : `${error.message}.`;
-  if (anew || unread) {
-    place(
-      instead(
+function showError(error, currentRoute, force) {
+  if (!(error instanceof ApiError || error instanceof UnreachableError)) console.error(error);
+  const message = /[.!?]$/.test(error.message) ? error.message : `${error.message}.`;
+  if (force || isShowingError) {
+    renderView(
+      messageView(
         error.status === 404 ? "Not found" : error.status === 403 ? "Permission denied" : "Cannot load this view",
-        h("p", {}, said),
+        h("p", {}, message),
         h("p", {}, "Retrying automatically."),
       ),
-      at,
-      anew,
+      currentRoute,
+      force,
     );
-    unread = true;
-  } else if (!(error instanceof Silent))
+    isShowingError = true;
+  } else if (!(error instanceof UnreachableError))
     stale.replaceChildren(
       h(
         "div",
         { class: "notice bad-notice" },
-        mark("dead"),
-        `${said} The data shown may be stale. Retrying automatically.`,
+        stateIcon("dead"),
+        `${message} The data shown may be stale. Retrying automatically.`,
       ),
     );
 }
 
 // Poll the cluster, and show a banner above the view while this peer is unreachable or there is no leader.
-async function watch() {
-  const former = leader,
-    wasSilent = silent;
+async function pollHealth() {
+  const previous = leader,
+    wasDisconnected = isDisconnected;
   let problem;
   try {
-    const info = document.hidden ? null : await call("Admin/GetClusterInfo", {}, WATCH_PATIENCE_MS);
+    const info = document.hidden ? null : await call("Admin/GetClusterInfo", {}, HEALTH_TIMEOUT_MS);
     if (info) {
-      silent = false;
+      isDisconnected = false;
       leader = info.leaderId;
-      others = info.members.filter(({ id, serviceAddress }) => id !== session.peer && serviceAddress);
+      otherPeers = info.members.filter(({ id, serviceAddress }) => id !== session.peer && serviceAddress);
       problem = leader
         ? null
-        : `No leader since ${clock(Date.now())}. Writes and deliveries are stopped until a quorum (${Math.floor(info.members.filter(({ voter }) => voter).length / 2) + 1} of ${info.members.length} peers) is reachable.`;
+        : `No leader since ${formatTime(Date.now())}. Writes and deliveries are stopped until a quorum (${Math.floor(info.members.filter(({ voter }) => voter).length / 2) + 1} of ${info.members.length} peers) is reachable.`;
     }
   } catch (error) {
-    if (error instanceof Silent) {
-      silent = true;
+    if (error instanceof UnreachableError) {
+      isDisconnected = true;
       leader = "";
-      const there = (address) => `${location.protocol}//${address}/${location.hash}`;
-      const links = others.map(({ id, serviceAddress }) => [
+      const urlOnPeer = (address) => `${location.protocol}//${address}/${location.hash}`;
+      const links = otherPeers.map(({ id, serviceAddress }) => [
         " ",
         h(
           "a",
           {
-            href: there(serviceAddress),
+            href: urlOnPeer(serviceAddress),
             onclick: (event) => {
-              event.target.href = there(serviceAddress);
+              event.target.href = urlOnPeer(serviceAddress);
             },
           },
           id,
@@ -381,58 +383,60 @@ async function watch() {
       ];
     }
   }
-  const changed = former !== leader || wasSilent !== silent;
+  const changed = previous !== leader || wasDisconnected !== isDisconnected;
   if (problem !== undefined && (changed || !problem)) {
     outage.replaceChildren(
-      ...(problem ? [h("div", { class: "notice bad-notice" }, mark("dead"), h("span", {}, problem))] : []),
+      ...(problem ? [h("div", { class: "notice bad-notice" }, stateIcon("dead"), h("span", {}, problem))] : []),
     );
-    hinder(problem && (silent ? "This peer is not responding" : "Changes are disabled while there is no leader"));
+    disableActions(
+      problem && (isDisconnected ? "This peer is not responding" : "Changes are disabled while there is no leader"),
+    );
   }
-  if (wasSilent !== silent) lively(false);
-  if (former !== null && changed) show();
-  setTimeout(watch, WATCH_MS);
+  if (wasDisconnected !== isDisconnected) updateLiveIndicator(false);
+  if (previous !== null && changed) refresh();
+  setTimeout(pollHealth, HEALTH_POLL_MS);
 }
 
-const reader = () =>
+const userInfo = () =>
   h(
     "div",
     {},
     session.user
       ? [
-          `${session.user} (roles: ${may("admin") ? "admin" : session.roles.join(", ") || "none"}). `,
-          h("button", { type: "button", class: "button quiet", onclick: leave }, "Sign out"),
+          `${session.user} (roles: ${hasRole("admin") ? "admin" : session.roles.join(", ") || "none"}). `,
+          h("button", { type: "button", class: "button quiet", onclick: onSignOut }, "Sign out"),
         ]
       : "Authentication is disabled",
   );
 
 // Show the leader, the number of reachable peers and the current user at the bottom of the sidebar.
-async function standing() {
+async function updateFooter() {
   try {
-    const { info, peers, silent } = await members(true);
-    foot.replaceChildren(
+    const { info, peers, unreachable } = await fetchClusterStatus(true);
+    footer.replaceChildren(
       h(
         "div",
         {},
-        h("b", {}, info.leaderId ? `${peers.length - silent.length} of ${peers.length} peers` : "No leader"),
+        h("b", {}, info.leaderId ? `${peers.length - unreachable.length} of ${peers.length} peers` : "No leader"),
         info.leaderId ? `, leader ${info.leaderId}` : ` (${peers.length} peers)`,
       ),
       h("div", {}, `Served by ${session.peer}, z4 ${session.version}`),
-      reader(),
+      userInfo(),
     );
   } catch (error) {
-    foot.replaceChildren(
-      error instanceof Refused
+    footer.replaceChildren(
+      error instanceof ApiError
         ? h("div", {}, `Served by ${session.peer}, z4 ${session.version}`)
         : h("div", { class: "bad" }, "This peer is not responding"),
-      reader(),
+      userInfo(),
     );
   }
 }
 
-function signIn(problem) {
-  const refusal = h("p", { class: "bad", role: "alert" }, problem);
+function showSignIn(problem) {
+  const errorMessage = h("p", { class: "bad", role: "alert" }, problem);
   const field = (title, attributes) => h("label", {}, title, h("input", attributes));
-  const ways = {
+  const methods = {
     token: [field("Token", { name: "token", type: "password", required: true, autocomplete: "current-password" })],
     password: [
       field("User", { name: "user", required: true, autocomplete: "username", autocapitalize: "none" }),
@@ -440,36 +444,36 @@ function signIn(problem) {
     ],
   };
   const fields = h("div", {});
-  const choose = (way) => {
+  const onSelect = (method) => {
     fields.replaceChildren(
-      ...ways[way],
+      ...methods[method],
       h(
         "button",
-        { type: "button", class: "button quiet", onclick: () => choose(way === "token" ? "password" : "token") },
-        way === "token" ? "Use a password instead" : "Use a token instead",
+        { type: "button", class: "button quiet", onclick: () => onSelect(method === "token" ? "password" : "token") },
+        method === "token" ? "Use a password instead" : "Use a token instead",
       ),
     );
     fields.querySelector("input").focus();
   };
-  const submitted = async (event) => {
+  const onSubmit = async (event) => {
     event.preventDefault();
-    const given = Object.fromEntries(new FormData(event.target));
+    const input = Object.fromEntries(new FormData(event.target));
     try {
-      session = await identify({ ...given, token: given.token?.trim() });
-      signedIn();
+      session = await authenticate({ ...input, token: input.token?.trim() });
+      onSignedIn();
     } catch (error) {
-      const unknown = given.token ? "Invalid token." : "Invalid user name or password.";
-      refusal.replaceChildren(error.status === 401 ? unknown : error.message);
+      const unknown = input.token ? "Invalid token." : "Invalid user name or password.";
+      errorMessage.replaceChildren(error.status === 401 ? unknown : error.message);
     }
   };
   main.removeAttribute("aria-busy");
   main.replaceChildren(
     h(
       "section",
-      { class: "panel sign" },
+      { class: "panel sign-in" },
       h(
         "form",
-        { class: "empty", onsubmit: submitted },
+        { class: "empty", onsubmit: onSubmit },
         h("h1", {}, "Sign in"),
         h(
           "p",
@@ -479,37 +483,37 @@ function signIn(problem) {
           ", or your SQL user name and password. Credentials are stored only in this browser's memory, until you close the last tab.",
         ),
         fields,
-        refusal,
+        errorMessage,
         h("button", { class: "button main" }, "Sign in"),
       ),
     ),
   );
-  choose("token");
+  onSelect("token");
 }
 
 // Sign out in all tabs. The other tabs show the sign-in form after their next request.
-function leave() {
+function onSignOut() {
   signOut();
   clearTimeout(timer);
-  turn += 1;
-  foot.replaceChildren();
-  signIn();
+  latestRenderId += 1;
+  footer.replaceChildren();
+  showSignIn();
 }
 
-async function find(event) {
+async function onSearch(event) {
   event.preventDefault();
   const field = event.target.elements.find,
     text = field.value.trim();
   if (!text) return;
   field.blur();
-  const found = isId(text) && (await taskOfId(text).catch(() => null)),
+  const match = isId(text) && (await findTaskById(text).catch(() => null)),
     copied = /#(\/tasks\/\S+)$/.exec(text);
-  location.hash = found ? toTask(found.namespace, found.id) : copied ? copied[1] : toTasks({ q: text });
+  location.hash = match ? toTask(match.namespace, match.id) : copied ? copied[1] : toTasks({ q: text });
   field.value = "";
 }
 
-function frame() {
-  const choice = (name, options, now, choose) => {
+function renderLayout() {
+  const toggleGroup = (name, options, now, onSelect) => {
     const buttons = options.map(([value, text, title]) =>
       h(
         "button",
@@ -518,8 +522,10 @@ function frame() {
           "aria-pressed": String(value === now()),
           "aria-label": title,
           onclick: () => {
-            choose(value);
-            buttons.forEach((each, at) => each.setAttribute("aria-pressed", String(options[at][0] === now())));
+            onSelect(value);
+            buttons.forEach((item, currentRoute) =>
+              item.setAttribute("aria-pressed", String(options[currentRoute][0] === now())),
+            );
           },
         },
         text,
@@ -529,12 +535,12 @@ function frame() {
   };
   const root = document.documentElement,
     dark = matchMedia("(prefers-color-scheme: dark)");
-  const kept = localStorage.getItem("z4-theme");
-  if (kept) root.dataset.theme = kept;
+  const savedTheme = localStorage.getItem("z4-theme");
+  if (savedTheme) root.dataset.theme = savedTheme;
   document.body.replaceChildren(
     h(
       "aside",
-      { class: "side" },
+      { class: "sidebar" },
       h(
         "a",
         {
@@ -547,10 +553,10 @@ function frame() {
         },
         "Skip to content",
       ),
-      h("a", { class: "brand", href: "#/" }, logo(), h("div", {}, h("b", {}, "z4"), whose)),
+      h("a", { class: "brand", href: "#/" }, logo(), h("div", {}, h("b", {}, "z4"), clusterName)),
       h(
         "form",
-        { class: "find", role: "search", onsubmit: find },
+        { class: "find", role: "search", onsubmit: onSearch },
         h("input", {
           name: "find",
           placeholder: "Find a task",
@@ -563,12 +569,12 @@ function frame() {
       pins,
       h(
         "div",
-        { class: "foot" },
-        foot,
+        { class: "footer" },
+        footer,
         h(
           "div",
-          { class: "both" },
-          choice(
+          { class: "switches" },
+          toggleGroup(
             "Time zone",
             [
               ["utc", "UTC"],
@@ -577,10 +583,10 @@ function frame() {
             () => (isLocal() ? "local" : "utc"),
             (value) => {
               setLocal(value === "local");
-              show({ anew: true });
+              refresh({ force: true });
             },
           ),
-          choice(
+          toggleGroup(
             "Theme",
             [
               ["light", "☀", "Light"],
@@ -596,40 +602,40 @@ function frame() {
       ),
     ),
     h("div", { class: "page" }, outage, stale, main),
-    notes,
+    toasts,
   );
 }
 
-listen(main, Object.values(VIEWS));
+installShortcuts(main, Object.values(VIEWS));
 addEventListener("hashchange", () => {
   // Open dialogs and in-flight requests belong to the previous view.
   document.querySelectorAll("dialog[open]").forEach((dialog) => dialog.close());
-  stopReading();
+  abortViewRequests();
   scrollTo(0, 0);
   document.activeElement.blur();
   if (!session) return;
   main.setAttribute("aria-busy", "true");
-  show({ anew: true });
+  refresh({ force: true });
 });
-document.addEventListener("visibilitychange", () => !document.hidden && session && show());
+document.addEventListener("visibilitychange", () => !document.hidden && session && refresh());
 
 async function start() {
   try {
-    session = await askSession();
+    session = await fetchSession();
   } catch (error) {
     if (error.status !== 401) {
       main.replaceChildren(h("p", {}, `${error.message} Retrying automatically.`));
       return setTimeout(start, 2000);
     }
-    if (await askOtherTabs()) session = await askSession().catch(() => null);
-    if (!session) return signIn();
+    if (await requestCredentialsFromTabs()) session = await fetchSession().catch(() => null);
+    if (!session) return showSignIn();
   }
-  signedIn();
+  onSignedIn();
 }
-function signedIn() {
-  if (session.cluster) whose.replaceChildren(session.cluster);
-  show({ anew: true });
-  leader === null && watch();
+function onSignedIn() {
+  if (session.cluster) clusterName.replaceChildren(session.cluster);
+  refresh({ force: true });
+  leader === null && pollHealth();
 }
-frame();
+renderLayout();
 start();

@@ -1,8 +1,8 @@
 // Helpers that build elements, icons and dialogs. Data from the server is always inserted as text, never as markup.
 
-const SVG = "http://www.w3.org/2000/svg";
+const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
 
-const fill = (element, attributes, children) => {
+const populate = (element, attributes, children) => {
   for (const [name, value] of Object.entries(attributes ?? {})) {
     if (value === undefined || value === null || value === false) continue;
     if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
@@ -13,12 +13,13 @@ const fill = (element, attributes, children) => {
   );
   return element;
 };
-export const h = (tag, attributes, ...children) => fill(document.createElement(tag), attributes, children);
-export const draw = (tag, attributes, ...children) => fill(document.createElementNS(SVG, tag), attributes, children);
+export const h = (tag, attributes, ...children) => populate(document.createElement(tag), attributes, children);
+export const svgElement = (tag, attributes, ...children) =>
+  populate(document.createElementNS(SVG_NAMESPACE, tag), attributes, children);
 
 // Each state has a label and a shape, so that it is not conveyed by color alone.
 const CIRCLE = "M7 1.75a5.25 5.25 0 1 0 0 10.5a5.25 5.25 0 1 0 0-10.5";
-const MARKS = {
+const STATE_ICONS = {
   scheduled: `${CIRCLE}M7 4v3l2 1.4`,
   failing: "M11.9 5.4A5.25 5.25 0 1 0 12.2 8M12.3 2.4v3.2H9.1",
   leased: `${CIRCLE}M5.6 4.6v4.8L9.6 7z`,
@@ -29,8 +30,8 @@ const MARKS = {
   created: "M7 3v8M3 7h8",
   late: "M7 1.6L13 12.2H1zM7 5.4v3.2M7 10.2v.4",
 };
-const line = (d, width) =>
-  draw("path", {
+const strokePath = (d, width) =>
+  svgElement("path", {
     d,
     fill: "none",
     stroke: "currentColor",
@@ -38,46 +39,46 @@ const line = (d, width) =>
     "stroke-linecap": "round",
     "stroke-linejoin": "round",
   });
-export const mark = (name) =>
-  draw(
+export const stateIcon = (name) =>
+  svgElement(
     "svg",
     { width: 14, height: 14, viewBox: "0 0 14 14", "aria-hidden": "true", class: `s-${name}` },
-    line(MARKS[name] ?? MARKS.scheduled, name === "done" || name === "dead" ? 2 : 1.5),
+    strokePath(STATE_ICONS[name] ?? STATE_ICONS.scheduled, name === "done" || name === "dead" ? 2 : 1.5),
   );
 // The badge labels for a namespace that has an alert.
-const TROUBLES = { late: "overdue", failing: "failing", dead: "dead" };
-export const trouble = (kind) => h("span", { class: `state s-${kind}` }, mark(kind), TROUBLES[kind]);
-export const state = (name) => h("span", { class: `state s-${name}` }, mark(name), name);
+const ALERT_LABELS = { late: "overdue", failing: "failing", dead: "dead" };
+export const alertBadge = (kind) => h("span", { class: `state s-${kind}` }, stateIcon(kind), ALERT_LABELS[kind]);
+export const stateBadge = (name) => h("span", { class: `state s-${name}` }, stateIcon(name), name);
 
 export const icon = (path) =>
-  draw("svg", { width: 16, height: 16, viewBox: "0 0 16 16", "aria-hidden": "true" }, line(path, 1.5));
+  svgElement("svg", { width: 16, height: 16, viewBox: "0 0 16 16", "aria-hidden": "true" }, strokePath(path, 1.5));
 export const logo = () =>
-  draw(
+  svgElement(
     "svg",
     { width: 26, height: 26, viewBox: "0 0 26 26", "aria-hidden": "true" },
-    draw("rect", { width: 26, height: 26, rx: 6, fill: "currentColor" }),
-    draw(
+    svgElement("rect", { width: 26, height: 26, rx: 6, fill: "currentColor" }),
+    svgElement(
       "g",
       { class: "logo" },
-      draw("path", { d: "M5 12h3v7.5H5zM9.2 9h3v10.5h-3z" }),
-      draw("path", { d: "M14 5v16", class: "logo-now" }),
-      draw("path", { d: "M16.3 11h2.6v8h-2.6zM20 14h1.6v5H20z", class: "logo-due" }),
+      svgElement("path", { d: "M5 12h3v7.5H5zM9.2 9h3v10.5h-3z" }),
+      svgElement("path", { d: "M14 5v16", class: "logo-now" }),
+      svgElement("path", { d: "M16.3 11h2.6v8h-2.6zM20 14h1.6v5H20z", class: "logo-due" }),
     ),
   );
 
 // Why action buttons are disabled, shown as their tooltip. Empty if they are enabled.
-let hindrance = "";
-const hindered = (button) => {
-  button.disabled = Boolean(hindrance);
-  button.title = hindrance;
+let disabledReason = "";
+const updateDisabled = (button) => {
+  button.disabled = Boolean(disabledReason);
+  button.title = disabledReason;
 };
-export const hinder = (why) => {
-  hindrance = why || "";
-  document.querySelectorAll("[data-changes]").forEach(hindered);
+export const disableActions = (reason) => {
+  disabledReason = reason || "";
+  document.querySelectorAll("[data-action]").forEach(updateDisabled);
 };
-export const changing = (text, onclick, kind = "") => {
-  const button = h("button", { type: "button", class: `button ${kind}`, "data-changes": true, onclick }, text);
-  hindered(button);
+export const actionButton = (text, onclick, kind = "") => {
+  const button = h("button", { type: "button", class: `button ${kind}`, "data-action": true, onclick }, text);
+  updateDisabled(button);
   return button;
 };
 
@@ -91,7 +92,7 @@ export const panel = (title, note, ...children) =>
 
 // Render a table. Each column is a heading or a [heading, CSS class] pair. Each row is a list of cells or a `tr`.
 export const table = (columns, rows) => {
-  const kinds = columns.map((column) => (Array.isArray(column) ? column[1] : undefined));
+  const classes = columns.map((column) => (Array.isArray(column) ? column[1] : undefined));
   return h(
     "div",
     { class: "scroll", tabindex: 0 },
@@ -104,8 +105,8 @@ export const table = (columns, rows) => {
         h(
           "tr",
           {},
-          columns.map((column, at) =>
-            h("th", { scope: "col", class: kinds[at] }, Array.isArray(column) ? column[0] : column),
+          columns.map((column, index) =>
+            h("th", { scope: "col", class: classes[index] }, Array.isArray(column) ? column[0] : column),
           ),
         ),
       ),
@@ -118,8 +119,8 @@ export const table = (columns, rows) => {
             : h(
                 "tr",
                 {},
-                row.map((cell, at) =>
-                  h("td", { class: kinds[at], title: typeof cell === "string" && cell.length > 20 && cell }, cell),
+                row.map((cell, index) =>
+                  h("td", { class: classes[index], title: typeof cell === "string" && cell.length > 20 && cell }, cell),
                 ),
               ),
         ),
@@ -127,40 +128,47 @@ export const table = (columns, rows) => {
     ),
   );
 };
-export const empty = (title, ...text) => h("div", { class: "empty" }, h("h2", {}, title), h("p", {}, text));
+export const emptyState = (title, ...text) => h("div", { class: "empty" }, h("h2", {}, title), h("p", {}, text));
 
 // Show a modal form. On submit, `run` receives the form data and the dialog. If it throws, the error is shown and the
 // input is preserved. Resolves to the result of `run`, or to null if the dialog is dismissed. The dismiss button has
 // the initial focus.
-export const asked = ({ title, body, deed, danger = false, run = () => true }) =>
+export const showDialog = ({ title, body, submitLabel, danger = false, run = () => true }) =>
   new Promise((resolve) => {
     let running = null;
-    const problem = h("p", { class: "bad", role: "alert" }),
-      doing = h("button", { class: `button main ${danger ? "danger" : ""}` }, deed),
-      leave = h("button", { type: "button", class: "button", autofocus: true }, "Close");
-    const submitted = async (event) => {
+    const errorMessage = h("p", { class: "bad", role: "alert" }),
+      submitButton = h("button", { class: `button main ${danger ? "danger" : ""}` }, submitLabel),
+      dismissButton = h("button", { type: "button", class: "button", autofocus: true }, "Close");
+    const onSubmit = async (event) => {
       event.preventDefault();
       if (running) return;
-      problem.replaceChildren();
-      doing.disabled = true;
-      leave.textContent = "Stop";
+      errorMessage.replaceChildren();
+      submitButton.disabled = true;
+      dismissButton.textContent = "Stop";
       running = Promise.resolve(run(new FormData(event.target), dialog));
       try {
         await running;
         dialog.close();
       } catch (error) {
         running = null;
-        problem.replaceChildren(error.message);
-        doing.disabled = false;
-        leave.textContent = "Close";
+        errorMessage.replaceChildren(error.message);
+        submitButton.disabled = false;
+        dismissButton.textContent = "Close";
       }
     };
     const dialog = h(
       "dialog",
       { "aria-label": title },
-      h("form", { onsubmit: submitted }, h("h1", {}, title), body, problem, h("div", { class: "acts" }, leave, doing)),
+      h(
+        "form",
+        { onsubmit: onSubmit },
+        h("h1", {}, title),
+        body,
+        errorMessage,
+        h("div", { class: "actions" }, dismissButton, submitButton),
+      ),
     );
-    leave.addEventListener("click", () => dialog.close());
+    dismissButton.addEventListener("click", () => dialog.close());
     dialog.addEventListener("close", async () => {
       dialog.remove();
       resolve(running ? await running.catch(() => null) : null);
@@ -168,4 +176,5 @@ export const asked = ({ title, body, deed, danger = false, run = () => true }) =
     document.body.append(dialog);
     dialog.showModal();
   });
-export const confirmed = (title, text, deed) => asked({ title, body: h("p", {}, text), deed, danger: true });
+export const confirmAction = (title, text, submitLabel) =>
+  showDialog({ title, body: h("p", {}, text), submitLabel, danger: true });

@@ -20,13 +20,13 @@ import {
 } from "./codemirror.js";
 import { h } from "./dom.js";
 
-const COLOURS = HighlightStyle.define([
+const HIGHLIGHT_STYLE = HighlightStyle.define([
   { tag: tags.keyword, color: "var(--accent)" },
   { tag: [tags.string, tags.special(tags.string)], color: "var(--done)" },
   { tag: [tags.number, tags.bool, tags.null], color: "var(--leased)" },
   { tag: tags.comment, color: "var(--muted)" },
 ]);
-const LOOK = EditorView.theme({
+const THEME = EditorView.theme({
   "&": { font: "12.5px/20px var(--mono)", color: "var(--text)", minHeight: "168px" },
   "&.cm-focused": { outline: "2px solid var(--accent)", outlineOffset: "-2px", borderRadius: "8px 8px 0 0" },
   ".cm-scroller": { font: "inherit", fontVariantLigatures: "none" },
@@ -50,7 +50,7 @@ const LOOK = EditorView.theme({
 
 // When the user types over a selection, the browser copies its formatting into an inline style, which the Content
 // Security Policy blocks. Insert the text directly instead.
-const typeOver = EditorView.domEventHandlers({
+const replaceSelectionHandler = EditorView.domEventHandlers({
   beforeinput: (event, view) => {
     if (
       event.inputType !== "insertText" ||
@@ -66,7 +66,7 @@ const typeOver = EditorView.domEventHandlers({
 });
 
 // Create the editor. `schema` maps tables to columns. `run` is called on Ctrl+Enter, and `onChange` after each edit.
-export function editor(text, { schema, run, changed }) {
+export function createEditor(text, { schema, run, onChange }) {
   const node = h("div", { class: "code" }),
     root = node.attachShadow({ mode: "open", delegatesFocus: true });
   const view = new EditorView({
@@ -84,17 +84,17 @@ export function editor(text, { schema, run, changed }) {
           },
         },
       ]),
-      typeOver,
+      replaceSelectionHandler,
       history(),
       drawSelection(),
       bracketMatching(),
       closeBrackets(),
       autocompletion(),
       sql({ dialect: MySQL, schema, defaultTable: "tasks", upperCaseKeywords: true }),
-      syntaxHighlighting(COLOURS),
-      LOOK,
+      syntaxHighlighting(HIGHLIGHT_STYLE),
+      THEME,
       EditorView.lineWrapping,
-      EditorView.updateListener.of(({ docChanged, state }) => docChanged && changed(state.doc.toString())),
+      EditorView.updateListener.of(({ docChanged, state }) => docChanged && onChange(state.doc.toString())),
       EditorView.contentAttributes.of({ "aria-label": "Query" }),
       keymap.of([...closeBracketsKeymap, ...completionKeymap, ...historyKeymap, ...defaultKeymap]),
     ],

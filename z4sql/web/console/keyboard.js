@@ -2,8 +2,8 @@
 
 import { h } from "./dom.js";
 
-const PAUSE_MS = 1500;
-const keysOf = (views) => [
+const SEQUENCE_TIMEOUT_MS = 1500;
+const listShortcuts = (views) => [
   ["/", "Find a task"],
   ...views.map(({ key, title }) => [`g ${key}`, title]),
   ["j  k", "Next or previous row"],
@@ -12,13 +12,13 @@ const keysOf = (views) => [
   ["Ctrl Enter", "Run the query"],
   ["?", "Show keyboard shortcuts"],
 ];
-const isOn = () => localStorage.getItem("z4-keys") !== "off";
+const areShortcutsEnabled = () => localStorage.getItem("z4-keys") !== "off";
 
-function help(views) {
-  const only = h("input", {
+function showHelp(views) {
+  const checkbox = h("input", {
     type: "checkbox",
-    checked: isOn(),
-    onchange: () => localStorage.setItem("z4-keys", only.checked ? "on" : "off"),
+    checked: areShortcutsEnabled(),
+    onchange: () => localStorage.setItem("z4-keys", checkbox.checked ? "on" : "off"),
   });
   const dialog = h(
     "dialog",
@@ -30,10 +30,10 @@ function help(views) {
       h(
         "dl",
         { class: "facts keys" },
-        keysOf(views).map(([key, what]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)]),
+        listShortcuts(views).map(([key, description]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, description)]),
       ),
-      h("label", { class: "check" }, only, h("span", {}, "Enable single-key shortcuts")),
-      h("div", { class: "acts" }, h("button", { class: "button", autofocus: true }, "Close")),
+      h("label", { class: "check" }, checkbox, h("span", {}, "Enable single-key shortcuts")),
+      h("div", { class: "actions" }, h("button", { class: "button", autofocus: true }, "Close")),
     ),
   );
   document.body.append(dialog);
@@ -41,44 +41,44 @@ function help(views) {
 }
 
 // Install the shortcuts. `views` are the entries of the sidebar.
-export function listen(main, views) {
-  let going = 0;
+export function installShortcuts(main, views) {
+  let sequenceStartedAt = 0;
   const rows = () => [...main.querySelectorAll("tbody tr")].filter((row) => row.querySelector("a"));
-  const step = (by) => {
+  const moveFocus = (offset) => {
     const all = rows(),
-      at = all.findIndex((row) => row.contains(document.activeElement));
-    all[Math.max(0, Math.min(all.length - 1, at < 0 ? 0 : at + by))]?.querySelector("a").focus();
+      index = all.findIndex((row) => row.contains(document.activeElement));
+    all[Math.max(0, Math.min(all.length - 1, index < 0 ? 0 : index + offset))]?.querySelector("a").focus();
   };
-  const deeds = {
+  const handlers = {
     "/": () => document.querySelector(".find input").focus(),
-    "?": () => help(views),
-    j: () => step(1),
-    k: () => step(-1),
+    "?": () => showHelp(views),
+    j: () => moveFocus(1),
+    k: () => moveFocus(-1),
     g: () => {
-      going = Date.now();
+      sequenceStartedAt = Date.now();
     },
     x: () => document.activeElement.closest("tbody tr")?.querySelector("input[type=checkbox]")?.click(),
   };
   document.addEventListener("keydown", (event) => {
-    const inside = document.activeElement;
+    const focused = document.activeElement;
     if (
       event.ctrlKey ||
       event.metaKey ||
       event.altKey ||
-      inside.matches("input:not([type=checkbox]), textarea, select, dialog *") ||
-      inside.shadowRoot
+      focused.matches("input:not([type=checkbox]), textarea, select, dialog *") ||
+      focused.shadowRoot
     )
       return;
-    if (event.key !== "/" && !isOn() && event.key !== "?") return;
-    const view = Date.now() - going < PAUSE_MS && views.find(({ key }) => key === event.key);
-    going = 0;
-    const deed = view
+    if (event.key !== "/" && !areShortcutsEnabled() && event.key !== "?") return;
+    const view = Date.now() - sequenceStartedAt < SEQUENCE_TIMEOUT_MS && views.find(({ key }) => key === event.key);
+    sequenceStartedAt = 0;
+    const handler = view
       ? () => {
           location.hash = view.href;
         }
-      : deeds[event.key];
-    if (!deed) return;
+      : handlers[event.key];
+    if (!handler) return;
     event.preventDefault();
-    deed();
+    handler();
   });
 }

@@ -1,115 +1,120 @@
 // The key-value view, which lists keys by prefix and shows the selected key.
 
-import { asked, changing, confirmed, empty, h, panel, table } from "./dom.js";
+import { showDialog, actionButton, confirmAction, emptyState, h, panel, table } from "./dom.js";
 import { toKeys } from "./links.js";
-import { call } from "./peer.js";
-import { field, payloadOf } from "./task.js";
-import { count, plural, span } from "./times.js";
+import { call } from "./api.js";
+import { textField, formatPayload } from "./task.js";
+import { formatCount, plural, formatDuration } from "./times.js";
 
-const SHOWN = 200,
-  CUT = 160,
-  WHOLE_MAX = 65_536;
+const PAGE_SIZE = 200,
+  PREVIEW_CHARS = 160,
+  MAX_VALUE_CHARS = 65_536;
 
 // Default to the user's first namespace, because a user restricted to some namespaces cannot list all keys.
-const ownPrefix = ({ namespaces }) => (namespaces.includes("*") ? "" : (namespaces[0] ?? "").replace(/\*$/, ""));
+const defaultPrefix = ({ namespaces }) => (namespaces.includes("*") ? "" : (namespaces[0] ?? "").replace(/\*$/, ""));
 
-const writing = (found, run) => {
-  const { editable } = found ? payloadOf({ payload: found.value }) : { editable: "" };
-  const value = field(editable ?? "", "value", { rows: 8, spellcheck: "false", "aria-label": "Value" });
-  return asked({
-    title: found ? `Edit ${found.key}` : "New key",
-    deed: "Save",
+const showEditDialog = (entry, run) => {
+  const { editable } = entry ? formatPayload({ payload: entry.value }) : { editable: "" };
+  const value = textField(editable ?? "", "value", { rows: 8, spellcheck: "false", "aria-label": "Value" });
+  return showDialog({
+    title: entry ? `Edit ${entry.key}` : "New key",
+    submitLabel: "Save",
     body: [
-      !found && h("label", { class: "typed" }, "Key", h("input", { name: "key", required: true, autocomplete: "off" })),
-      h("label", { class: "typed" }, "Value", value),
+      !entry &&
+        h("label", { class: "labeled-input" }, "Key", h("input", { name: "key", required: true, autocomplete: "off" })),
+      h("label", { class: "labeled-input" }, "Value", value),
       editable === null && h("p", {}, "The current value is binary. Saving replaces it with this text."),
     ],
     run: async (form) => {
       if (editable === null && !value.text()) throw new Error("Enter a new value to replace the binary value.");
-      return run({ key: found?.key ?? form.get("key"), valueText: value.text() });
+      return run({ key: entry?.key ?? form.get("key"), valueText: value.text() });
     },
   });
 };
 
-function one(found, { may, act, again }) {
-  const { kind, payload } = payloadOf({ payload: found.value }),
-    ends = { lease: found.lease, ttlMs: found.ttlMs };
-  const set = (request) => call("KeyValue/SetKey", { ...ends, ...request });
-  const former = { key: found.key, value: found.value };
+function keyPanel(entry, { hasRole, runAction, reload }) {
+  const { kind, payload } = formatPayload({ payload: entry.value }),
+    expiry = { lease: entry.lease, ttlMs: entry.ttlMs };
+  const set = (request) => call("KeyValue/SetKey", { ...expiry, ...request });
+  const previous = { key: entry.key, value: entry.value };
   const edit = () =>
-    act(
-      () => writing(found, (request) => set({ ...request, expectedVersion: found.version })),
+    runAction(
+      () => showEditDialog(entry, (request) => set({ ...request, expectedVersion: entry.version })),
       "Saved",
-      ({ version }) => set({ ...former, expectedVersion: version }),
+      ({ version }) => set({ ...previous, expectedVersion: version }),
     );
   const remove = () =>
-    act(
+    runAction(
       async () =>
-        (await confirmed(`Delete ${found.key}?`, "Clients that watch this key are notified immediately.", "Delete")) &&
-        call("KeyValue/DeleteKey", { key: found.key, expectedVersion: found.version }),
+        (await confirmAction(
+          `Delete ${entry.key}?`,
+          "Clients that watch this key are notified immediately.",
+          "Delete",
+        )) && call("KeyValue/DeleteKey", { key: entry.key, expectedVersion: entry.version }),
       "Deleted",
-      () => set({ ...former, expectedVersion: 0 }),
+      () => set({ ...previous, expectedVersion: 0 }),
     );
-  const ending = found.lease
-    ? `when the lease ${found.lease} expires`
-    : Number(found.ttlMs)
-      ? `${span(Number(found.ttlMs))} after it was set`
+  const expiryText = entry.lease
+    ? `when the lease ${entry.lease} expires`
+    : Number(entry.ttlMs)
+      ? `${formatDuration(Number(entry.ttlMs))} after it was set`
       : "never";
   return panel(
-    found.key,
+    entry.key,
     kind,
-    h("pre", { tabindex: 0 }, payload.slice(0, WHOLE_MAX), payload.length > WHOLE_MAX && " ..."),
+    h("pre", { tabindex: 0 }, payload.slice(0, MAX_VALUE_CHARS), payload.length > MAX_VALUE_CHARS && " ..."),
     h(
       "dl",
       { class: "facts" },
       h("dt", {}, "Version"),
-      h("dd", {}, count(found.version)),
+      h("dd", {}, formatCount(entry.version)),
       h("dt", {}, "Expires"),
-      h("dd", {}, ending),
+      h("dd", {}, expiryText),
     ),
-    may("produce") && h("div", { class: "pager" }, changing("Edit", edit), changing("Delete", remove, "danger")),
+    hasRole("produce") &&
+      h("div", { class: "pager" }, actionButton("Edit", edit), actionButton("Delete", remove, "danger")),
   );
 }
 
-export async function keys({ query }, help) {
-  const prefix = query.get("prefix") ?? ownPrefix(help.session),
-    picked = query.get("key"),
+export async function keysView({ query }, context) {
+  const prefix = query.get("prefix") ?? defaultPrefix(context.session),
+    selected = query.get("key"),
     after = query.get("after") ?? "";
-  const page = await call("KeyValue/ListKeys", { prefix, after, limit: SHOWN });
-  const isAll = !page.more && !after && picked?.startsWith(prefix);
-  const found =
-    page.keys.find(({ key }) => key === picked) ??
-    (picked &&
-      !isAll &&
-      (await call("KeyValue/GetKey", { key: picked }).catch((error) => {
+  const page = await call("KeyValue/ListKeys", { prefix, after, limit: PAGE_SIZE });
+  const isListComplete = !page.more && !after && selected?.startsWith(prefix);
+  const entry =
+    page.keys.find(({ key }) => key === selected) ??
+    (selected &&
+      !isListComplete &&
+      (await call("KeyValue/GetKey", { key: selected }).catch((error) => {
         if (error.status !== 404) throw error;
       })));
   const add = () =>
-    help.act(async () => {
-      const made = await writing(null, async (request) => {
+    context.runAction(async () => {
+      const created = await showEditDialog(null, async (request) => {
         await call("KeyValue/SetKey", { ...request, expectedVersion: 0 });
         return request.key;
       });
-      if (made !== null) location.hash = toKeys({ prefix: made.startsWith(prefix) ? prefix : "", key: made });
-      return made;
+      if (created !== null) location.hash = toKeys({ prefix: created.startsWith(prefix) ? prefix : "", key: created });
+      return created;
     }, "Saved");
-  const row = (each) => {
-    const { payload } = payloadOf({ payload: each.value });
+  const row = (item) => {
+    const { payload } = formatPayload({ payload: item.value });
     return h(
       "tr",
-      { "aria-selected": each.key === picked && "true" },
-      h("td", { class: "mono" }, h("a", { href: toKeys({ prefix, after, key: each.key }) }, each.key)),
-      h("td", { class: "cut mono" }, payload.slice(0, CUT).replace(/\s+/g, " ")),
-      h("td", { class: "num less" }, count(each.version)),
-      h("td", { class: "less" }, each.lease || h("span", { class: "muted" }, "–")),
+      { "aria-selected": item.key === selected && "true" },
+      h("td", { class: "mono" }, h("a", { href: toKeys({ prefix, after, key: item.key }) }, item.key)),
+      h("td", { class: "truncated mono" }, payload.slice(0, PREVIEW_CHARS).replace(/\s+/g, " ")),
+      h("td", { class: "num optional" }, formatCount(item.version)),
+      h("td", { class: "optional" }, item.lease || h("span", { class: "muted" }, "–")),
     );
   };
   const list = h(
     "section",
     { class: "panel", "aria-label": "Matching keys" },
     page.keys.length
-      ? table(["Key", "Value", ["Version", "num less"], ["Lease", "less"]], page.keys.map(row))
-      : empty(
+      ? table(["Key", "Value", ["Version", "num optional"], ["Lease", "optional"]], page.keys.map(row))
+      : emptyState(
           prefix ? "No matching keys" : "No keys yet",
           prefix ? `No key starts with ${prefix}.` : "Applications can store shared configuration here. Try ",
           !prefix && h("code", {}, "z4t kv set greeting hello"),
@@ -125,7 +130,7 @@ export async function keys({ query }, help) {
   );
   return {
     title: prefix ? `Keys ${prefix}` : "Keys",
-    every_s: 1,
+    refreshInterval_s: 1,
     nodes: [
       h(
         "div",
@@ -133,7 +138,7 @@ export async function keys({ query }, help) {
         h("h1", {}, "Keys"),
         h("span", { class: "grow" }),
         h("span", { class: "live" }),
-        help.may("produce") && changing("New key", add),
+        context.hasRole("produce") && actionButton("New key", add),
       ),
       h(
         "form",
@@ -147,12 +152,14 @@ export async function keys({ query }, help) {
         h("label", { class: "field grow" }, "Prefix", h("input", { name: "prefix", value: prefix })),
         h("button", { class: "button" }, "Search"),
       ),
-      picked
+      selected
         ? h(
             "div",
             { class: "columns task" },
             list,
-            found ? one(found, help) : panel(picked, "", empty("Key not found", "The key was deleted or has expired.")),
+            entry
+              ? keyPanel(entry, context)
+              : panel(selected, "", emptyState("Key not found", "The key was deleted or has expired.")),
           )
         : list,
     ],

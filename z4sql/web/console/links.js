@@ -1,6 +1,6 @@
 // URLs of the views. Routes are stored in the fragment, so search terms never appear in proxy logs.
 
-const decoded = (text) => {
+const safeDecode = (text) => {
   try {
     return decodeURIComponent(text);
   } catch {
@@ -8,31 +8,31 @@ const decoded = (text) => {
   }
 };
 // Build a URL fragment. An array in `query` becomes a repeated parameter.
-const address = (path, query = {}) => {
-  const given = Object.entries(query)
-    .flatMap(([name, value]) => [value].flat().map((each) => [name, each]))
+const buildHash = (path, query = {}) => {
+  const input = Object.entries(query)
+    .flatMap(([name, value]) => [value].flat().map((item) => [name, item]))
     .filter(([, value]) => value !== undefined && value !== null && value !== "");
-  const text = new URLSearchParams(given).toString();
+  const text = new URLSearchParams(input).toString();
   return `#/${path.map(encodeURIComponent).join("/")}${text && `?${text}`}`;
 };
-export const toTasks = (query) => address(["tasks"], query);
-export const toTask = (namespace, id) => address(["tasks", namespace, id]);
+export const toTasks = (query) => buildHash(["tasks"], query);
+export const toTask = (namespace, id) => buildHash(["tasks", namespace, id]);
 // Escape commas in a name, because commas separate the names in a list.
-export const inQuery = (name) => name.replaceAll("%", "%25").replaceAll(",", "%2C");
-export const fromQuery = (text) => text.split(",").map(decoded);
+export const encodeListItem = (name) => name.replaceAll("%", "%25").replaceAll(",", "%2C");
+export const decodeList = (text) => text.split(",").map(safeDecode);
 // Link to the tasks that are due in a fixed time range.
 export const toTasksBetween = (from, to, query) => {
-  const instant = (ms) => new Date(Math.round(ms / 1000) * 1000).toISOString();
-  return toTasks({ ...query, from: instant(from), to: instant(to) });
+  const toTimestamp = (ms) => new Date(Math.round(ms / 1000) * 1000).toISOString();
+  return toTasks({ ...query, from: toTimestamp(from), to: toTimestamp(to) });
 };
-export const toCluster = () => address(["cluster"]);
-export const toNamespaces = (query) => address(["namespaces"], query);
-export const toNamespace = (name) => address(["namespaces", name]);
-export const toKeys = (query) => address(["keys"], query);
-export const toSql = (q) => address(["sql"], { q });
+export const toCluster = () => buildHash(["cluster"]);
+export const toNamespaces = (query) => buildHash(["namespaces"], query);
+export const toNamespace = (name) => buildHash(["namespaces", name]);
+export const toKeys = (query) => buildHash(["keys"], query);
+export const toSql = (q) => buildHash(["sql"], { q });
 
-export const route = (hash = location.hash) => {
+export const parseRoute = (hash = location.hash) => {
   const [path, ...query] = hash.replace(/^#?\/?/, "").split("?");
-  const [view, ...names] = path.split("/").map(decoded);
+  const [view, ...names] = path.split("/").map(safeDecode);
   return { view: view || "overview", names, query: new URLSearchParams(query.join("?")) };
 };

@@ -1,60 +1,68 @@
 // The namespace list, and the detail view with a namespace's tasks, consumers and settings.
 
-import { barsOf, horizon, key } from "./charts.js";
-import { consumersUnknown } from "./cluster.js";
-import { asked, changing, empty, h, mark, panel, table, trouble } from "./dom.js";
-import { inQuery, toNamespace, toNamespaces, toTasks, toTasksBetween } from "./links.js";
-import { TOOK_TOO_LONG, call, overview, places, rows } from "./peer.js";
-import { escaped, exactly } from "./searching.js";
+import { barsFromRows, taskHistogram, legend } from "./charts.js";
+import { consumersUnavailable } from "./cluster.js";
+import { showDialog, actionButton, emptyState, h, stateIcon, panel, table, alertBadge } from "./dom.js";
+import { encodeListItem, toNamespace, toNamespaces, toTasks, toTasksBetween } from "./links.js";
+import { QUERY_TIMEOUT, call, fetchOverview, placeholders, queryRows } from "./api.js";
+import { escapeLike, exactTerm } from "./search.js";
 import { taskTable } from "./tasks.js";
-import { away, clock, count, forSql, plural, read, span } from "./times.js";
+import {
+  formatRelative,
+  formatTime,
+  formatCount,
+  toSqlTimestamp,
+  plural,
+  parseTimestamp,
+  formatDuration,
+} from "./times.js";
 
-const SHOWN = 200,
-  HOUR = 36e5,
+const MAX_ROWS = 200,
+  HOUR_MS = 36e5,
   STEP_S = 600;
-const number = (n) => (Number(n) ? count(n) : h("span", { class: "zero" }, "0"));
+const countCell = (n) => (Number(n) ? formatCount(n) : h("span", { class: "zero" }, "0"));
 
-export async function namespaces({ query }) {
+export async function namespaceListView({ query }) {
   const name = query.get("name") ?? "",
-    only = query.get("only") === "trouble";
-  const { troubles, namespaces_total: all } = await overview();
-  const kinds = new Map(troubles.flatMap(({ kind, namespaces: some }) => some.map((each) => [each, kind])).reverse());
-  const fits = [`%${escaped(name)}%`],
-    troubled = [...kinds.keys()],
-    isTroubled = troubled.length ? `name IN (${places(troubled)})` : "paused AND NOT paused";
-  const [found, connected] = await Promise.all([
-    rows(
+    onlyWithAlerts = query.get("only") === "trouble";
+  const { alerts, namespaces_total: all } = await fetchOverview();
+  const kinds = new Map(alerts.flatMap(({ kind, namespaces: names }) => names.map((item) => [item, kind])).reverse());
+  const nameParams = [`%${escapeLike(name)}%`],
+    withAlerts = [...kinds.keys()],
+    hasAlertSql = withAlerts.length ? `name IN (${placeholders(withAlerts)})` : "paused AND NOT paused";
+  const [results, connected] = await Promise.all([
+    queryRows(
       `SELECT name, paused AND (paused_until IS NULL OR paused_until > NOW(6)) AS is_paused, retention_seconds, tasks_scheduled, tasks_leased, tasks_done, tasks_dead, COUNT(*) OVER () AS fitting FROM namespaces
-        WHERE name LIKE ? ${only ? `AND ${isTroubled}` : ""}
-        ORDER BY ${isTroubled} DESC, tasks_scheduled + tasks_leased + tasks_dead DESC, name LIMIT ${SHOWN}`,
-      [...fits, ...(only ? troubled : []), ...troubled],
+        WHERE name LIKE ? ${onlyWithAlerts ? `AND ${hasAlertSql}` : ""}
+        ORDER BY ${hasAlertSql} DESC, tasks_scheduled + tasks_leased + tasks_dead DESC, name LIMIT ${MAX_ROWS}`,
+      [...nameParams, ...(onlyWithAlerts ? withAlerts : []), ...withAlerts],
     ),
-    rows("SELECT namespace, COUNT(*) AS n FROM consumers GROUP BY namespace").catch(() => null),
+    queryRows("SELECT namespace, COUNT(*) AS n FROM consumers GROUP BY namespace").catch(() => null),
   ]);
-  const fitting = found[0]?.fitting ?? 0;
+  const matchCount = results[0]?.fitting ?? 0;
   const consumers = connected && new Map(connected.map(({ namespace, n }) => [namespace, n]));
-  const choice = (text, wanted, n) =>
+  const choice = (text, requested, n) =>
     h(
       "button",
       {
         type: "button",
-        "aria-pressed": String(only === Boolean(wanted)),
+        "aria-pressed": String(onlyWithAlerts === Boolean(requested)),
         onclick: () => {
-          location.hash = toNamespaces({ name, only: wanted });
+          location.hash = toNamespaces({ name, only: requested });
         },
       },
       text,
-      n !== null && h("b", {}, count(n)),
+      n !== null && h("b", {}, formatCount(n)),
     );
   return {
     title: "Namespaces",
-    every_s: 5,
+    refreshInterval_s: 5,
     nodes: [
       h(
         "div",
         { class: "top" },
         h("h1", {}, "Namespaces"),
-        h("span", { class: "muted" }, count(all)),
+        h("span", { class: "muted" }, formatCount(all)),
         h("span", { class: "grow" }),
         h("span", { class: "live" }),
       ),
@@ -84,57 +92,57 @@ export async function namespaces({ query }) {
         h(
           "div",
           { class: "tabs" },
-          choice("All", "", !only ? fitting : name ? null : all),
-          choice("With alerts", "trouble", troubled.length),
+          choice("All", "", !onlyWithAlerts ? matchCount : name ? null : all),
+          choice("With alerts", "trouble", withAlerts.length),
         ),
-        found.length
+        results.length
           ? table(
               [
                 "Name",
                 ["Waiting", "num"],
-                ["Running", "num less"],
-                ["Done", "num less"],
+                ["Running", "num optional"],
+                ["Done", "num optional"],
                 ["Dead", "num"],
-                ["Consumers", "num less"],
-                ["Retention", "num less"],
+                ["Consumers", "num optional"],
+                ["Retention", "num optional"],
               ],
-              found.map((each) => [
+              results.map((item) => [
                 h(
                   "span",
-                  { class: "named" },
-                  h("a", { href: toNamespace(each.name) }, each.name),
-                  each.is_paused
+                  { class: "name-cell" },
+                  h("a", { href: toNamespace(item.name) }, item.name),
+                  item.is_paused
                     ? h("span", { class: "tag paused" }, "paused")
-                    : kinds.has(each.name) && trouble(kinds.get(each.name)),
+                    : kinds.has(item.name) && alertBadge(kinds.get(item.name)),
                 ),
-                number(each.tasks_scheduled),
-                number(each.tasks_leased),
-                number(each.tasks_done),
-                Number(each.tasks_dead)
+                countCell(item.tasks_scheduled),
+                countCell(item.tasks_leased),
+                countCell(item.tasks_done),
+                Number(item.tasks_dead)
                   ? h(
                       "a",
-                      { href: toTasks({ ns: inQuery(each.name), from: "-7d", state: "dead" }), class: "bad" },
-                      count(each.tasks_dead),
+                      { href: toTasks({ ns: encodeListItem(item.name), from: "-7d", state: "dead" }), class: "bad" },
+                      formatCount(item.tasks_dead),
                     )
-                  : number(0),
-                consumers ? number(consumers.get(each.name) ?? 0) : h("span", { class: "muted" }, "unknown"),
-                each.retention_seconds ? span(each.retention_seconds * 1000) : "none",
+                  : countCell(0),
+                consumers ? countCell(consumers.get(item.name) ?? 0) : h("span", { class: "muted" }, "unknown"),
+                item.retention_seconds ? formatDuration(item.retention_seconds * 1000) : "none",
               ]),
             )
-          : empty(
+          : emptyState(
               "No namespaces found",
-              only
+              onlyWithAlerts
                 ? "No namespace has alerts."
                 : name
-                  ? `None of the ${count(all)} namespaces contains ${name} in its name.`
+                  ? `None of the ${formatCount(all)} namespaces contains ${name} in its name.`
                   : "A namespace is created with its first task.",
             ),
-        !only &&
-          fitting > SHOWN &&
+        !onlyWithAlerts &&
+          matchCount > MAX_ROWS &&
           h(
             "div",
             { class: "pager" },
-            `Showing the largest ${SHOWN} of ${count(fitting)}. Search by name to find others.`,
+            `Showing the largest ${MAX_ROWS} of ${formatCount(matchCount)}. Search by name to find others.`,
           ),
       ),
     ],
@@ -154,23 +162,24 @@ const SETTINGS = [
   ["maxConcurrencyPerKey", "Max concurrency per key", "running tasks per limit key", -1],
   ["rateLimitPerKey", "Rate limit per key", "tasks per second per limit key", 0],
 ];
-const given = (settings) => Object.fromEntries(SETTINGS.map(([name, , , none]) => [name, settings[name] ?? none]));
-const limits = (running, starts) =>
+const settingValues = (settings) =>
+  Object.fromEntries(SETTINGS.map(([name, , , unsetValue]) => [name, settings[name] ?? unsetValue]));
+const formatLimits = (running, rate) =>
   [
-    running !== undefined && (running ? `${count(running)} concurrent` : "paused (concurrency 0)"),
-    starts !== undefined && `${plural(starts, "task")} per second`,
+    running !== undefined && (running ? `${formatCount(running)} concurrent` : "paused (concurrency 0)"),
+    rate !== undefined && `${plural(rate, "task")} per second`,
   ]
     .filter(Boolean)
     .join(", ") || "none";
-const numbers = (form, fields) =>
+const readNumbers = (form, fields) =>
   Object.fromEntries(
-    fields.map(([field, , , none]) => [field, form.get(field) === "" ? none : Number(form.get(field))]),
+    fields.map(([field, , , unsetValue]) => [field, form.get(field) === "" ? unsetValue : Number(form.get(field))]),
   );
 const numberFields = (fields, now) =>
   h(
     "div",
     { class: "box settings" },
-    fields.map(([field, title, unit, none]) =>
+    fields.map(([field, title, unit, unsetValue]) =>
       h(
         "label",
         {},
@@ -179,28 +188,28 @@ const numberFields = (fields, now) =>
           name: field,
           type: "number",
           step: "any",
-          required: none === undefined,
-          placeholder: none !== undefined && "no limit",
-          value: now[field] ?? (none === undefined ? 0 : ""),
+          required: unsetValue === undefined,
+          placeholder: unsetValue !== undefined && "no limit",
+          value: now[field] ?? (unsetValue === undefined ? 0 : ""),
         }),
         h("span", { class: "muted" }, unit),
       ),
     ),
   );
-const setting = (name, settings) =>
-  asked({
+const showSettingsDialog = (name, settings) =>
+  showDialog({
     title: `Settings for ${name}`,
-    deed: "Save",
+    submitLabel: "Save",
     body: numberFields(SETTINGS, settings),
     // Send only the edited fields, so that concurrent changes to the others are preserved.
     run: (form) => {
-      const before = given(settings),
-        changed = Object.entries(numbers(form, SETTINGS)).filter(([field, value]) => value !== before[field]);
+      const before = settingValues(settings),
+        changed = Object.entries(readNumbers(form, SETTINGS)).filter(([field, value]) => value !== before[field]);
       return call("Admin/UpdateNamespace", { namespace: name, ...Object.fromEntries(changed) });
     },
   });
 
-const LANES =
+const LANES_QUERY =
   "SELECT kind, name, running, waiting, max_concurrency, rate_limit FROM lanes WHERE namespace = ? ORDER BY waiting DESC, running DESC, name LIMIT 10";
 const KEY_LIMITS = [
   ["maxConcurrency", "Max concurrency", "running tasks; 0 pauses the key", -1],
@@ -208,21 +217,21 @@ const KEY_LIMITS = [
 ];
 
 // Render the groups, whose tasks run sequentially, and the limit keys, whose tasks share concurrency and rate limits.
-function lanesOf(namespace, lanes, { may, act }) {
-  const set = (limitKey, wanted) => call("Admin/SetLimit", { namespace, limitKey, ...wanted });
+function lanesPanel(namespace, lanes, { hasRole, runAction }) {
+  const set = (limitKey, requested) => call("Admin/SetLimit", { namespace, limitKey, ...requested });
   const change = async (limitKey) => {
     const [now] = (await call("Admin/ListLimits", { namespace, limitKey })).limits,
       own = now.overridesDefaults ? now : {};
-    return act(
+    return runAction(
       () =>
-        asked({
+        showDialog({
           title: `Limits for ${limitKey}`,
-          deed: "Save",
+          submitLabel: "Save",
           body: [
             h("p", {}, "Leave a field empty to use the namespace's per-key limit."),
             numberFields(KEY_LIMITS, own),
           ],
-          run: (form) => set(limitKey, numbers(form, KEY_LIMITS)),
+          run: (form) => set(limitKey, readNumbers(form, KEY_LIMITS)),
         }),
       "Saved",
       () => set(limitKey, { maxConcurrency: own.maxConcurrency ?? -1, rateLimit: own.rateLimit ?? 0 }),
@@ -232,130 +241,145 @@ function lanesOf(namespace, lanes, { may, act }) {
     "Groups and limit keys",
     "sorted by waiting tasks",
     table(
-      ["Name", ["Running", "num"], ["Waiting", "num"], ["Limit", "less"], ...(may("operate") ? ["Actions"] : [])],
-      lanes.map(({ kind, name, running, waiting, max_concurrency: most, rate_limit: starts }) => [
+      [
+        "Name",
+        ["Running", "num"],
+        ["Waiting", "num"],
+        ["Limit", "optional"],
+        ...(hasRole("operate") ? ["Actions"] : []),
+      ],
+      lanes.map(({ kind, name, running, waiting, max_concurrency: maxConcurrency, rate_limit: rate }) => [
         h(
           "span",
-          { class: "named" },
-          h("a", { href: toTasks({ ns: inQuery(namespace), from: "-7d", to: "+7d", q: exactly(name) }) }, name),
-          most === 0
+          { class: "name-cell" },
+          h(
+            "a",
+            { href: toTasks({ ns: encodeListItem(namespace), from: "-7d", to: "+7d", q: exactTerm(name) }) },
+            name,
+          ),
+          maxConcurrency === 0
             ? h("span", { class: "warn" }, "paused")
-            : h("span", { class: "muted less" }, kind === "group" ? "group" : "limit key"),
+            : h("span", { class: "muted optional" }, kind === "group" ? "group" : "limit key"),
         ),
-        number(running),
-        number(waiting),
-        kind === "group" ? "sequential" : limits(most ?? undefined, starts ?? undefined),
-        ...(may("operate") ? [kind !== "group" && changing("Edit", () => change(name), "quiet")] : []),
+        countCell(running),
+        countCell(waiting),
+        kind === "group" ? "sequential" : formatLimits(maxConcurrency ?? undefined, rate ?? undefined),
+        ...(hasRole("operate") ? [kind !== "group" && actionButton("Edit", () => change(name), "quiet")] : []),
       ]),
     ),
   );
-  section.classList.add("next");
+  section.classList.add("spaced");
   return section;
 }
 
 // Render a namespace's schedules and their action buttons.
-function schedulesOf({ schedules, nextPageToken }, { may, act }) {
+function schedulesPanel({ schedules, nextPageToken }, { hasRole, runAction }) {
   const change = ({ namespace, name }, kind) => call("Schedules/ChangeSchedule", { namespace, name, [kind]: {} });
-  const pause = (each) => {
-    const [kind, back, said] = each.paused
+  const pause = (item) => {
+    const [kind, undoKind, message] = item.paused
       ? ["resume", "pause", "Schedule resumed"]
       : ["pause", "resume", "Schedule paused"];
-    return act(
-      () => change(each, kind),
-      said,
-      () => change(each, back),
+    return runAction(
+      () => change(item, kind),
+      message,
+      () => change(item, undoKind),
     );
   };
   const next = ({ paused, nextTimes: [first] }) =>
-    paused ? h("span", { class: "tag paused" }, "paused") : first ? clock(read(first)) : "finished";
+    paused ? h("span", { class: "tag paused" }, "paused") : first ? formatTime(parseTimestamp(first)) : "finished";
   const section = panel(
     "Schedules",
-    nextPageToken ? `showing the first ${count(schedules.length)}` : plural(schedules.length, "schedule"),
+    nextPageToken ? `showing the first ${formatCount(schedules.length)}` : plural(schedules.length, "schedule"),
     table(
-      ["Name", ["Schedule", "less"], "Next", ["Tasks", "num less"], ...(may("produce") ? ["Actions"] : [])],
-      schedules.map((each) => [
-        each.name,
-        each.cron ? `${each.cron} ${each.timeZone || "UTC"}` : `every ${span(Number(each.everyMs))}`,
-        next(each),
-        number(each.tasks),
-        ...(may("produce")
+      ["Name", ["Schedule", "optional"], "Next", ["Tasks", "num optional"], ...(hasRole("produce") ? ["Actions"] : [])],
+      schedules.map((item) => [
+        item.name,
+        item.cron ? `${item.cron} ${item.timeZone || "UTC"}` : `every ${formatDuration(Number(item.everyMs))}`,
+        next(item),
+        countCell(item.tasks),
+        ...(hasRole("produce")
           ? [
               [
-                changing(each.paused ? "Resume" : "Pause", () => pause(each), "quiet"),
-                changing("Run now", () => act(() => change(each, "runNow"), "Task created"), "quiet"),
+                actionButton(item.paused ? "Resume" : "Pause", () => pause(item), "quiet"),
+                actionButton("Run now", () => runAction(() => change(item, "runNow"), "Task created"), "quiet"),
               ],
             ]
           : []),
       ]),
     ),
   );
-  section.classList.add("next");
+  section.classList.add("spaced");
   return section;
 }
 
 // Resolve to null if a query times out, so that the rest of the view still renders.
-const inTime = (asked) =>
-  asked.catch((error) => {
-    if (error.code !== TOOK_TOO_LONG) throw error;
+const nullOnTimeout = (request) =>
+  request.catch((error) => {
+    if (error.code !== QUERY_TIMEOUT) throw error;
     return null;
   });
-const tooLate = () => empty("Unavailable", "The query timed out. Retrying automatically.");
+const timeoutMessage = () => emptyState("Unavailable", "The query timed out. Retrying automatically.");
 
-export async function namespace({ names: [name] }, help) {
-  const { may, act } = help;
+export async function namespaceView({ names: [name] }, context) {
+  const { hasRole, runAction } = context;
   const now = Date.now(),
-    from = now - 6 * HOUR,
-    to = now + 6 * HOUR,
-    within = [name, forSql(from), forSql(to)];
+    from = now - 6 * HOUR_MS,
+    to = now + 6 * HOUR_MS,
+    rangeParams = [name, toSqlTimestamp(from), toSqlTimestamp(to)];
   const where = "namespace = ? AND deliver_at >= ? AND deliver_at < ?";
-  const [settings, [counts], charted, consumers, latest, planned, lanes] = await Promise.all([
+  const [settings, [counts], chartRows, consumers, latest, schedulePage, lanes] = await Promise.all([
     call("Admin/GetNamespace", { namespace: name }),
-    rows("SELECT * FROM namespaces WHERE name = ?", [name]),
-    inTime(
-      rows(
+    queryRows("SELECT * FROM namespaces WHERE name = ?", [name]),
+    nullOnTimeout(
+      queryRows(
         `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${STEP_S} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM tasks WHERE ${where} GROUP BY slot, state, tried`,
-        within,
+        rangeParams,
       ),
     ),
-    rows("SELECT name, credit, leases, draining FROM consumers WHERE namespace = ? ORDER BY leases DESC LIMIT 50", [
-      name,
-    ]).catch((error) => error),
-    inTime(
-      rows(
+    queryRows(
+      "SELECT name, credit, leases, draining FROM consumers WHERE namespace = ? ORDER BY leases DESC LIMIT 50",
+      [name],
+    ).catch((error) => error),
+    nullOnTimeout(
+      queryRows(
         `SELECT namespace, id, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, finished_at, lateness_ms FROM tasks WHERE ${where} AND last_error <> '' ORDER BY deliver_at DESC LIMIT 8`,
-        within,
+        rangeParams,
       ),
     ),
     call("Schedules/ListSchedules", { namespace: name }),
-    inTime(rows(LANES, [name])),
+    nullOnTimeout(queryRows(LANES_QUERY, [name])),
   ]);
-  const isPaused = settings.paused && !(settings.pausedUntil && read(settings.pausedUntil) <= now);
+  const isPaused = settings.paused && !(settings.pausedUntil && parseTimestamp(settings.pausedUntil) <= now);
   // The epoch means "indefinitely". It must be sent to clear the end time of a previous pause.
   const set = (paused, pausedUntil = new Date(0).toISOString()) =>
     call("Admin/UpdateNamespace", { namespace: name, paused, ...(paused && { pausedUntil }) });
   const change = () =>
-    act(
-      () => setting(name, settings),
+    runAction(
+      () => showSettingsDialog(name, settings),
       "Saved",
-      () => call("Admin/UpdateNamespace", { namespace: name, ...given(settings) }),
+      () => call("Admin/UpdateNamespace", { namespace: name, ...settingValues(settings) }),
     );
   const pause = (paused) =>
-    act(
+    runAction(
       () => set(paused),
       paused ? "Namespace paused: its tasks will not be delivered" : "Resumed",
       () => set(!paused, settings.pausedUntil),
     );
-  const figure = (title, n, state) =>
+  const statistic = (title, n, state) =>
     h(
       "div",
       { class: state === "dead" && Number(n) > 0 && "alarm" },
       h("dt", {}, title),
-      h("dd", {}, h("a", { href: toTasks({ ns: inQuery(name), from: "-7d", to: "+7d", state }) }, count(n ?? 0))),
+      h(
+        "dd",
+        {},
+        h("a", { href: toTasks({ ns: encodeListItem(name), from: "-7d", to: "+7d", state }) }, formatCount(n ?? 0)),
+      ),
     );
   const fact = (title, value) => [h("dt", {}, title), h("dd", {}, value)];
   return {
     title: name,
-    every_s: 5,
+    refreshInterval_s: 5,
     nodes: [
       h(
         "div",
@@ -366,41 +390,41 @@ export async function namespace({ names: [name] }, help) {
           h(
             "span",
             { class: "tag paused" },
-            settings.pausedUntil ? `paused until ${clock(read(settings.pausedUntil))}` : "paused",
+            settings.pausedUntil ? `paused until ${formatTime(parseTimestamp(settings.pausedUntil))}` : "paused",
           ),
         settings.maxConcurrency === 0 && h("span", { class: "tag paused" }, "paused by concurrency limit"),
         h("span", { class: "grow" }),
         h("span", { class: "live" }),
-        may("operate") && changing(isPaused ? "Resume" : "Pause", () => pause(!isPaused)),
-        h("a", { class: "button", href: toTasks({ ns: inQuery(name) }) }, "View tasks"),
+        hasRole("operate") && actionButton(isPaused ? "Resume" : "Pause", () => pause(!isPaused)),
+        h("a", { class: "button", href: toTasks({ ns: encodeListItem(name) }) }, "View tasks"),
       ),
       h(
         "dl",
-        { class: "panel figures" },
-        figure("Waiting", counts?.tasks_scheduled, "scheduled"),
-        figure("Running", counts?.tasks_leased, "leased"),
-        figure("Done", counts?.tasks_done, "done"),
-        figure("Dead", counts?.tasks_dead, "dead"),
-        figure("Canceled", counts?.tasks_canceled, "canceled"),
+        { class: "panel stats" },
+        statistic("Waiting", counts?.tasks_scheduled, "scheduled"),
+        statistic("Running", counts?.tasks_leased, "leased"),
+        statistic("Done", counts?.tasks_done, "done"),
+        statistic("Dead", counts?.tasks_dead, "dead"),
+        statistic("Canceled", counts?.tasks_canceled, "canceled"),
       ),
       h(
         "section",
-        { class: "panel next" },
+        { class: "panel spaced" },
         h(
           "header",
           {},
           h("h2", {}, "Delivered and due"),
           h("span", { class: "muted" }, "tasks per 10 minutes"),
           h("span", { class: "grow" }),
-          key(),
+          legend(),
         ),
-        charted
-          ? horizon(barsOf(charted, from, to, STEP_S), {
-              choose: (a, b) => {
-                location.hash = toTasksBetween(a, b, { ns: inQuery(name) });
+        chartRows
+          ? taskHistogram(barsFromRows(chartRows, from, to, STEP_S), {
+              onSelect: (a, b) => {
+                location.hash = toTasksBetween(a, b, { ns: encodeListItem(name) });
               },
             })
-          : tooLate(),
+          : timeoutMessage(),
       ),
       h(
         "div",
@@ -412,28 +436,28 @@ export async function namespace({ names: [name] }, help) {
             "Consumers",
             Array.isArray(consumers) ? plural(consumers.length, "consumer") : "",
             !Array.isArray(consumers)
-              ? consumersUnknown(consumers)
+              ? consumersUnavailable(consumers)
               : consumers.length
                 ? table(
                     ["Name", ["Leases", "num"], ["Free slots", "num"], "Status"],
-                    consumers.map((each) => [
-                      each.name,
-                      number(each.leases),
-                      number(each.credit),
-                      each.draining
+                    consumers.map((item) => [
+                      item.name,
+                      countCell(item.leases),
+                      countCell(item.credit),
+                      item.draining
                         ? h("span", { class: "muted" }, "draining")
-                        : each.credit < 1
+                        : item.credit < 1
                           ? h("span", { class: "warn" }, "full")
                           : "",
                     ]),
                   )
-                : empty("No consumers connected", "Tasks in this namespace wait until a consumer connects."),
+                : emptyState("No consumers connected", "Tasks in this namespace wait until a consumer connects."),
           ),
-          planned.schedules.length > 0 && schedulesOf(planned, help),
-          lanes?.length > 0 && lanesOf(name, lanes, help),
+          schedulePage.schedules.length > 0 && schedulesPanel(schedulePage, context),
+          lanes?.length > 0 && lanesPanel(name, lanes, context),
           h(
             "section",
-            { class: "panel next" },
+            { class: "panel spaced" },
             h(
               "header",
               {},
@@ -441,10 +465,10 @@ export async function namespace({ names: [name] }, help) {
               h("span", { class: "muted" }, "tasks due within 6 hours of now"),
             ),
             !latest
-              ? tooLate()
+              ? timeoutMessage()
               : latest.length
-                ? taskTable(latest, { withNamespace: false, keysMax: 1 })
-                : h("div", { class: "empty" }, h("p", {}, mark("done"), "No errors")),
+                ? taskTable(latest, { withNamespace: false, maxKeys: 1 })
+                : h("div", { class: "empty" }, h("p", {}, stateIcon("done"), "No errors")),
           ),
         ),
         h(
@@ -455,32 +479,32 @@ export async function namespace({ names: [name] }, help) {
             {},
             h("h2", {}, "Settings"),
             h("span", { class: "grow" }),
-            may("operate") && changing("Edit", change, "quiet"),
+            hasRole("operate") && actionButton("Edit", change, "quiet"),
           ),
           h(
             "dl",
             { class: "facts" },
-            fact("Lease", span(settings.ackDeadlineSeconds * 1000)),
+            fact("Lease", formatDuration(settings.ackDeadlineSeconds * 1000)),
             fact("Max attempts", settings.maxAttempts),
             fact(
               "Backoff",
-              `${span(settings.minBackoffMs)} to ${span(settings.maxBackoffMs)}, multiplier ${settings.backoffMultiplier}`,
+              `${formatDuration(settings.minBackoffMs)} to ${formatDuration(settings.maxBackoffMs)}, multiplier ${settings.backoffMultiplier}`,
             ),
             fact(
               "Retention",
               settings.retentionSeconds
-                ? `${span(settings.retentionSeconds * 1000)} after a task finishes`
+                ? `${formatDuration(settings.retentionSeconds * 1000)} after a task finishes`
                 : "none (finished tasks are deleted)",
             ),
             settings.archive &&
               fact("Archive", [
                 settings.archivedUntil
-                  ? `complete up to ${clock(read(settings.archivedUntil))} (${away(read(settings.archivedUntil))})`
+                  ? `complete up to ${formatTime(parseTimestamp(settings.archivedUntil))} (${formatRelative(parseTimestamp(settings.archivedUntil))})`
                   : "nothing archived yet",
                 `, in ${settings.archive}`,
               ]),
-            fact("Limits", limits(settings.maxConcurrency, settings.rateLimit)),
-            fact("Per-key limits", limits(settings.maxConcurrencyPerKey, settings.rateLimitPerKey)),
+            fact("Limits", formatLimits(settings.maxConcurrency, settings.rateLimit)),
+            fact("Per-key limits", formatLimits(settings.maxConcurrencyPerKey, settings.rateLimitPerKey)),
           ),
         ),
       ),

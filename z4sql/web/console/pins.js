@@ -1,18 +1,18 @@
 // Pinned views, which are stored in the browser and listed in the sidebar. Pinned task searches show a count.
 
 import { h } from "./dom.js";
-import { route } from "./links.js";
-import { rows } from "./peer.js";
-import { ofState, searches } from "./searching.js";
-import { count } from "./times.js";
+import { parseRoute } from "./links.js";
+import { queryRows } from "./api.js";
+import { stateFilter, planSearch } from "./search.js";
+import { formatCount } from "./times.js";
 
-const NAME = "z4-pins",
-  MOST = 12,
-  COUNTED_MS = 60_000;
+const STORAGE_KEY = "z4-pins",
+  MAX_PINS = 12,
+  COUNT_TTL_MS = 60_000;
 const counts = new Map();
-const kept = () => {
+const loadPins = () => {
   try {
-    const pins = JSON.parse(localStorage.getItem(NAME) ?? "[]");
+    const pins = JSON.parse(localStorage.getItem(STORAGE_KEY) ?? "[]");
     return Array.isArray(pins)
       ? pins.filter(({ href, name }) => typeof name === "string" && String(href).startsWith("#/"))
       : [];
@@ -20,50 +20,50 @@ const kept = () => {
     return [];
   }
 };
-const keep = (pins) => localStorage.setItem(NAME, JSON.stringify(pins.slice(-MOST)));
+const savePins = (pins) => localStorage.setItem(STORAGE_KEY, JSON.stringify(pins.slice(-MAX_PINS)));
 
-export const isPinned = (href) => kept().some((pin) => pin.href === href);
-export const pin = (href, name) => keep([...kept().filter((each) => each.href !== href), { href, name }]);
-export const unpin = (href) => keep(kept().filter((each) => each.href !== href));
+export const isPinned = (href) => loadPins().some((pin) => pin.href === href);
+export const pin = (href, name) => savePins([...loadPins().filter((item) => item.href !== href), { href, name }]);
+export const unpin = (href) => savePins(loadPins().filter((item) => item.href !== href));
 
 // Update a pin's task count at most once a minute, and only if a single query suffices.
-async function counted(href, shown) {
-  const { view, names, query } = route(href),
+async function updateCount(href, badge) {
+  const { view, names, query } = parseRoute(href),
     last = counts.get(href);
   if (view !== "tasks" || names.length) return;
-  shown.textContent = last?.text ?? "";
-  if (last && Date.now() - last.at < COUNTED_MS) return;
-  counts.set(href, { at: Date.now(), text: shown.textContent });
+  badge.textContent = last?.text ?? "";
+  if (last && Date.now() - last.at < COUNT_TTL_MS) return;
+  counts.set(href, { at: Date.now(), text: badge.textContent });
   try {
-    const { parts } = await searches(query);
+    const { parts } = await planSearch(query);
     if (parts.length !== 1) return;
-    const [{ n }] = await rows(
-      `SELECT COUNT(*) AS n FROM tasks WHERE ${parts[0].where}${ofState(query.get("state"))}`,
+    const [{ n }] = await queryRows(
+      `SELECT COUNT(*) AS n FROM tasks WHERE ${parts[0].where}${stateFilter(query.get("state"))}`,
       parts[0].params,
-      { ofView: false },
+      { cancelWithView: false },
     );
-    shown.textContent = count(n);
-    counts.set(href, { at: Date.now(), text: shown.textContent });
+    badge.textContent = formatCount(n);
+    counts.set(href, { at: Date.now(), text: badge.textContent });
   } catch {
     // The link still works without a count.
   }
 }
 
-export const pinned = (changed) => {
-  const pins = kept();
+export const pinList = (onChange) => {
+  const pins = loadPins();
   return pins.length
     ? h(
         "nav",
         { class: "pins", "aria-label": "Pinned" },
         h("h2", {}, "Pinned"),
         pins.map(({ href, name }) => {
-          const shown = h("span", { class: "muted" });
-          counted(href, shown);
+          const badge = h("span", { class: "muted" });
+          updateCount(href, badge);
           return h(
             "div",
             {},
             h("a", { href, "aria-current": location.hash === href && "page", title: name }, name),
-            shown,
+            badge,
             h(
               "button",
               {
@@ -71,7 +71,7 @@ export const pinned = (changed) => {
                 "aria-label": `Unpin ${name}`,
                 onclick: () => {
                   unpin(href);
-                  changed();
+                  onChange();
                 },
               },
               "×",

@@ -1,20 +1,34 @@
 // The task view, which explains a task's status and shows its history, data and available actions.
 
-import { moments } from "./charts.js";
-import { asked, changing, confirmed, h, mark, panel } from "./dom.js";
-import { inQuery, toNamespace, toSql, toTask, toTasks } from "./links.js";
-import { base64, bytesOf, call, explain, rows, textOf } from "./peer.js";
-import { exactly, isId, spelled } from "./searching.js";
-import { away, both, bound, clock, count, forSql, full, plural, read, span, told, written, zone } from "./times.js";
+import { timeline } from "./charts.js";
+import { showDialog, actionButton, confirmAction, h, stateIcon, panel } from "./dom.js";
+import { encodeListItem, toNamespace, toSql, toTask, toTasks } from "./links.js";
+import { encodeBase64, decodeBytes, call, fetchExplanation, queryRows, decodeText } from "./api.js";
+import { exactTerm, isId, inlineParams } from "./search.js";
+import {
+  formatRelative,
+  formatUtcAndLocal,
+  parseTimeInput,
+  formatTime,
+  formatCount,
+  toSqlTimestamp,
+  formatDateTime,
+  plural,
+  parseTimestamp,
+  formatDuration,
+  localizeTimestamps,
+  toInputBound,
+  zoneName,
+} from "./times.js";
 
-const AS_SQL = "SELECT * FROM tasks WHERE namespace = ? AND id = ?";
-const IDS = /\b([0-9A-HJKMNP-TV-Z]{26})\b/;
-const PAYLOAD_SHOWN = 65_536,
-  BYTES_SHOWN = 1024,
+const TASK_QUERY = "SELECT * FROM tasks WHERE namespace = ? AND id = ?";
+const ID_PATTERN = /\b([0-9A-HJKMNP-TV-Z]{26})\b/;
+const MAX_PAYLOAD_CHARS = 65_536,
+  MAX_HEX_BYTES = 1024,
   LINE_BYTES = 16,
   LATE_MS = 1000,
-  OTHERS_MS = 30_000;
-let counted = new Map();
+  ERROR_COUNT_TTL_MS = 30_000;
+let errorCounts = new Map();
 
 const EVENTS = {
   created: ["created", () => "Created"],
@@ -33,8 +47,8 @@ const EVENTS = {
   updated: ["created", () => "Edited"],
   redriven: ["failing", () => "Redriven: due again, attempt count reset"],
 };
-const ERRORS = ["nacked", "dead", "snoozed"];
-const ENDS = {
+const ERROR_EVENTS = ["nacked", "dead", "snoozed"];
+const ATTEMPT_OUTCOMES = {
   acked: ["done", "succeeded"],
   nacked: ["dead", "failed"],
   dead: ["dead", "failed permanently"],
@@ -44,85 +58,91 @@ const ENDS = {
 };
 
 // Convert events to history entries, merging each lease and its outcome into one attempt.
-function entriesOf(events) {
+function historyEntries(events) {
   const entries = [];
   for (const event of events) {
-    const at = read(event.at),
-      former = entries.at(-1),
-      why = ERRORS.includes(event.kind) ? event.detail : "";
-    if (former?.owner && event.kind in ENDS) {
-      const [look, words] = ENDS[event.kind];
-      Object.assign(former, {
-        look,
-        why,
-        text: `Attempt ${event.attempt} by ${former.owner} ${words}`,
-        took: `after ${span(at - former.at)}`,
+    const at = parseTimestamp(event.at),
+      previous = entries.at(-1),
+      reason = ERROR_EVENTS.includes(event.kind) ? event.detail : "";
+    if (previous?.owner && event.kind in ATTEMPT_OUTCOMES) {
+      const [variant, label] = ATTEMPT_OUTCOMES[event.kind];
+      Object.assign(previous, {
+        variant,
+        errorText: reason,
+        text: `Attempt ${event.attempt} by ${previous.owner} ${label}`,
+        duration: `after ${formatDuration(at - previous.at)}`,
         owner: null,
       });
     } else {
-      const [look, words] = EVENTS[event.kind] ?? ["created", () => event.kind];
-      entries.push({ at, look, text: words(event), why, owner: event.kind === "leased" ? event.detail : null });
+      const [variant, label] = EVENTS[event.kind] ?? ["created", () => event.kind];
+      entries.push({
+        at,
+        variant,
+        text: label(event),
+        errorText: reason,
+        owner: event.kind === "leased" ? event.detail : null,
+      });
     }
   }
   return entries;
 }
 
-function life(task) {
-  const due = read(task.nextAttemptAt ?? task.deliverAt),
-    entries = entriesOf(task.events);
+function renderHistory(task) {
+  const due = parseTimestamp(task.nextAttemptAt ?? task.deliverAt),
+    entries = historyEntries(task.events);
   // The server retains only the first event and the most recent ones.
   const gap = task.events[0]?.kind !== "created" ? 0 : task.events[1]?.attempt > 1 ? 1 : -1;
-  if (gap >= 0) entries.splice(gap, 0, { look: "created", text: "Older events were discarded" });
+  if (gap >= 0) entries.splice(gap, 0, { variant: "created", text: "Older events were discarded" });
   if (task.state === "scheduled" && due > Date.now())
     entries.push({
       at: due,
-      look: "scheduled",
+      variant: "scheduled",
       text: task.attempts ? `Attempt ${task.attempts + 1} scheduled` : "Due",
-      soon: true,
-      took: away(due),
+      isUpcoming: true,
+      duration: formatRelative(due),
     });
   let newer = "";
-  const marks = entries.filter(({ at, look }) => at && look !== "created"),
-    ends = marks.map(({ at }) => at);
-  const picture =
+  const marks = entries.filter(({ at, variant }) => at && variant !== "created"),
+    times = marks.map(({ at }) => at);
+  const chart =
     marks.length > 1 &&
-    moments(marks, Math.min(...ends), Math.max(...ends, task.state === "scheduled" ? Date.now() : 0));
+    timeline(marks, Math.min(...times), Math.max(...times, task.state === "scheduled" ? Date.now() : 0));
   return [
-    picture,
+    chart,
     h(
       "ol",
-      { class: "life" },
-      entries.reverse().map(({ at, look, text, why, took, soon }) => {
-        const same = why && why === newer;
-        newer = why || newer;
+      { class: "history" },
+      entries.reverse().map(({ at, variant, text, errorText: reason, duration, isUpcoming }) => {
+        const same = reason && reason === newer;
+        newer = reason || newer;
         return h(
           "li",
-          { class: soon && "soon" },
+          { class: isUpcoming && "upcoming" },
           h(
             "time",
-            { title: at && both(at) },
+            { title: at && formatUtcAndLocal(at) },
             at
-              ? clock(at)
+              ? formatTime(at)
                   .split(" ")
                   .map((part) => h("span", {}, part))
               : "",
           ),
-          h("span", { class: "at" }, mark(look)),
+          h("span", { class: "at" }, stateIcon(variant)),
           h(
             "span",
             {},
             text,
             same && h("span", { class: "muted" }, ", same error"),
-            why && !same && h("span", { class: "why" }, why),
+            reason && !same && h("span", { class: "error-text" }, reason),
           ),
-          h("span", { class: "took" }, took ?? ""),
+          h("span", { class: "duration" }, duration ?? ""),
         );
       }),
     ),
   ];
 }
 
-const hexadecimal = (bytes) =>
+const hexDump = (bytes) =>
   Array.from({ length: Math.ceil(bytes.length / LINE_BYTES) }, (_, line) =>
     Array.from(bytes.slice(line * LINE_BYTES, (line + 1) * LINE_BYTES), (byte) =>
       byte.toString(16).padStart(2, "0"),
@@ -130,15 +150,15 @@ const hexadecimal = (bytes) =>
   ).join("\n");
 
 // Format a payload for display. `editable` is the original text, or null if the payload is binary.
-export function payloadOf({ payload: coded = "" }) {
-  const bytes = bytesOf(coded),
-    text = textOf(coded),
+export function formatPayload({ payload: encoded = "" }) {
+  const bytes = decodeBytes(encoded),
+    text = decodeText(encoded),
     size = plural(bytes.length, "byte");
   if (!bytes.length) return { kind: "empty", payload: "", editable: "" };
   if (text === null)
     return {
-      kind: bytes.length > BYTES_SHOWN ? `first ${count(BYTES_SHOWN)} of ${size}` : `${size}, in hexadecimal`,
-      payload: hexadecimal(bytes.slice(0, BYTES_SHOWN)),
+      kind: bytes.length > MAX_HEX_BYTES ? `first ${formatCount(MAX_HEX_BYTES)} of ${size}` : `${size}, in hexadecimal`,
+      payload: hexDump(bytes.slice(0, MAX_HEX_BYTES)),
       editable: null,
     };
   try {
@@ -150,27 +170,27 @@ export function payloadOf({ payload: coded = "" }) {
   }
 }
 
-const LOOKS = { leased: "leased", done: "done", dead: "dead", expired: "expired", canceled: "canceled" };
+const ICON_BY_STATE = { leased: "leased", done: "done", dead: "dead", expired: "expired", canceled: "canceled" };
 
 // Create a text field. Browsers normalize line breaks, so its `text()` returns the original string if it is unedited.
-export const field = (text, name, attributes) => {
+export const textField = (text, name, attributes) => {
   const lines = attributes.rows || /[\r\n]/.test(text),
-    made = h(lines ? "textarea" : "input", { name, ...attributes });
-  made.value = text;
-  made.text = () => (made.value === text.replace(/\r\n?/g, "\n") ? text : made.value);
-  return made;
+    element = h(lines ? "textarea" : "input", { name, ...attributes });
+  element.value = text;
+  element.text = () => (element.value === text.replace(/\r\n?/g, "\n") ? text : element.value);
+  return element;
 };
 
 // Show the dialog for editing metadata and a text payload. `save` receives the update and the task that it is based on.
 // On an etag conflict, `reload` fetches the task. If its metadata and payload are unchanged, the save is retried.
 // Otherwise the concurrent edits are merged into the untouched fields for the user to review.
-function editing(task, save, again) {
+function showEditDialog(task, save, reload) {
   const pair = ([name, value]) =>
     h(
       "div",
       { class: "pair" },
-      field(name, "name", { "aria-label": "Name", placeholder: "name" }),
-      field(value, "value", { "aria-label": "Value", placeholder: "value" }),
+      textField(name, "name", { "aria-label": "Name", placeholder: "name" }),
+      textField(value, "value", { "aria-label": "Value", placeholder: "value" }),
       h(
         "button",
         {
@@ -188,54 +208,54 @@ function editing(task, save, again) {
     text;
   const show = (metadata, payload) => {
     pairs.replaceChildren(...Object.entries(metadata).sort().map(pair));
-    text = payload !== null && field(payload, "payload", { rows: 8, spellcheck: "false", "aria-label": "Payload" });
+    text = payload !== null && textField(payload, "payload", { rows: 8, spellcheck: "false", "aria-label": "Payload" });
     content.replaceChildren(text || h("p", {}, "The payload is binary and cannot be edited here."));
   };
-  const typed = () => {
-    const texts = (name) => [...pairs.querySelectorAll(`[name=${name}]`)].map((each) => each.text()),
+  const readMetadata = () => {
+    const texts = (name) => [...pairs.querySelectorAll(`[name=${name}]`)].map((item) => item.text()),
       values = texts("value"),
       names = texts("name"),
-      twice = names.find((name, at) => names.indexOf(name) !== at);
-    if (twice !== undefined) throw new Error(`Duplicate metadata key: ${twice || "(empty)"}.`);
+      duplicate = names.find((name, at) => names.indexOf(name) !== at);
+    if (duplicate !== undefined) throw new Error(`Duplicate metadata key: ${duplicate || "(empty)"}.`);
     return Object.fromEntries(names.map((name, at) => [name, values[at]]));
   };
   const merge = (now) => {
-    const [old, mine, theirs] = [before.metadata ?? {}, typed(), now.metadata ?? {}],
-      others = [...new Set([...Object.keys(old), ...Object.keys(theirs)])].filter((name) => old[name] !== theirs[name]);
+    const [old, local, remote] = [before.metadata ?? {}, readMetadata(), now.metadata ?? {}],
+      others = [...new Set([...Object.keys(old), ...Object.keys(remote)])].filter((name) => old[name] !== remote[name]);
     for (const name of others)
-      if (mine[name] === old[name]) {
-        if (name in theirs) mine[name] = theirs[name];
-        else delete mine[name];
+      if (local[name] === old[name]) {
+        if (name in remote) local[name] = remote[name];
+        else delete local[name];
       }
-    const [was, is] = [payloadOf(before).editable, payloadOf(now).editable],
-      touched = text && text.text() !== was;
+    const [oldPayload, newPayload] = [formatPayload(before).editable, formatPayload(now).editable],
+      touched = text && text.text() !== oldPayload;
     if ((before.payload ?? "") !== (now.payload ?? "")) others.push("the payload");
-    const payload = touched ? text.text() : is;
+    const payload = touched ? text.text() : newPayload;
     before = now;
-    if (others.length) show(mine, payload);
+    if (others.length) show(local, payload);
     return others;
   };
   const run = async () => {
-    const payload = payloadOf(before).editable,
+    const payload = formatPayload(before).editable,
       update = {
-        metadata: { pairs: typed() },
-        ...(text && text.text() !== payload && { payload: base64(text.text()) }),
+        metadata: { pairs: readMetadata() },
+        ...(text && text.text() !== payload && { payload: encodeBase64(text.text()) }),
       };
     try {
       return await save(update, before);
     } catch (error) {
       if (error.reason !== "WRONG_ETAG") throw error;
     }
-    const others = merge(await again());
+    const others = merge(await reload());
     if (!others.length) return run();
     throw new Error(
       `Another user changed ${others.join(", ")} while you were editing. The fields that you did not edit have been updated. Review them and save again.`,
     );
   };
-  show(task.metadata ?? {}, payloadOf(task).editable);
-  return asked({
+  show(task.metadata ?? {}, formatPayload(task).editable);
+  return showDialog({
     title: "Edit this task",
-    deed: "Save",
+    submitLabel: "Save",
     body: [
       h("h2", {}, "Metadata"),
       pairs,
@@ -259,102 +279,114 @@ function editing(task, save, again) {
 }
 
 // Rethrow `error`. If the task was not found, add the namespace's retention period to the message.
-const gone = async (error, namespace) => {
+const rethrowWithRetention = async (error, namespace) => {
   if (error.status === 404) {
-    const { retentionSeconds: kept } = await call("Admin/GetNamespace", { namespace }).catch(() => ({}));
-    if (kept !== undefined)
-      error.message += `; ${namespace} retains ${kept ? `tasks for ${span(kept * 1000)}` : "no tasks"} after they finish`;
+    const { retentionSeconds: retention_s } = await call("Admin/GetNamespace", { namespace }).catch(() => ({}));
+    if (retention_s !== undefined)
+      error.message += `; ${namespace} retains ${retention_s ? `tasks for ${formatDuration(retention_s * 1000)}` : "no tasks"} after they finish`;
   }
   throw error;
 };
 
-export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
+export async function taskView({ names: [namespaceName, id] }, { hasRole, runAction, copy }) {
   const get = () => call("Collection/GetTask", { namespace: namespaceName, taskId: id });
-  const [found, { lines, error }] = await Promise.all([get(), explain(namespaceName, id)]).catch((error) =>
-    gone(error, namespaceName),
+  const [task, { lines, error }] = await Promise.all([get(), fetchExplanation(namespaceName, id)]).catch((error) =>
+    rethrowWithRetention(error, namespaceName),
   );
   const now = Date.now(),
-    due = read(found.nextAttemptAt ?? found.deliverAt),
-    open = ["scheduled", "leased"].includes(found.state);
-  const look = LOOKS[found.state] ?? (due < now - LATE_MS ? "late" : found.attempts ? "failing" : "scheduled");
-  const { kind, payload, editable } = payloadOf(found),
-    pairs = Object.entries(found.metadata ?? {}).sort();
+    due = parseTimestamp(task.nextAttemptAt ?? task.deliverAt),
+    open = ["scheduled", "leased"].includes(task.state);
+  const variant = ICON_BY_STATE[task.state] ?? (due < now - LATE_MS ? "late" : task.attempts ? "failing" : "scheduled");
+  const { kind, payload, editable } = formatPayload(task),
+    pairs = Object.entries(task.metadata ?? {}).sort();
   // Use one request ID per render, so that a double click applies the change only once.
   const requestId = crypto.randomUUID?.() ?? `${now}-${Math.random()}`;
-  const changed = (what, etag) =>
+  const sendChange = (change, etag) =>
     call("Collection/ChangeTask", {
       namespace: namespaceName,
       taskId: id,
-      requestId: etag ? "" : `${requestId}-${Object.keys(what)[0]}`,
+      requestId: etag ? "" : `${requestId}-${Object.keys(change)[0]}`,
       etag: etag ?? "",
-      ...what,
+      ...change,
     });
-  const change = (what, done) => act(() => changed(what), done);
+  const applyChange = (change, done) => runAction(() => sendChange(change), done);
   const runNow = async () => {
     if (
       due > now &&
-      !found.attempts &&
-      !(await confirmed("Deliver now?", `This task is due ${away(due)}, at ${full(due)}.`, "Deliver now"))
+      !task.attempts &&
+      !(await confirmAction(
+        "Deliver now?",
+        `This task is due ${formatRelative(due)}, at ${formatDateTime(due)}.`,
+        "Deliver now",
+      ))
     )
       return;
-    change({ runNow: {} }, "Due now");
+    applyChange({ runNow: {} }, "Due now");
   };
   const cancel = async () =>
-    (await confirmed(
+    (await confirmAction(
       "Cancel this task?",
       "The task will not be delivered. You can redrive it later, which makes it due immediately.",
       "Cancel the task",
-    )) && change({ cancel: {} }, "Canceled");
+    )) && applyChange({ cancel: {} }, "Canceled");
   const remove = async () =>
-    (await confirmed("Delete this task?", "The task and its history are deleted permanently.", "Delete the task")) &&
-    act(async () => {
-      await changed({ remove: {} });
-      location.hash = toTasks({ ns: inQuery(namespaceName) });
+    (await confirmAction(
+      "Delete this task?",
+      "The task and its history are deleted permanently.",
+      "Delete the task",
+    )) &&
+    runAction(async () => {
+      await sendChange({ remove: {} });
+      location.hash = toTasks({ ns: encodeListItem(namespaceName) });
     }, "Deleted");
   const edit = () =>
-    act(
+    runAction(
       () => {
-        const save = async (update, former) => ({ ...(await changed({ update }, former.etag)), former });
-        return editing(found, save, get);
+        const save = async (update, previous) => ({
+          ...(await sendChange({ update }, previous.etag)),
+          former: previous,
+        });
+        return showEditDialog(task, save, get);
       },
       "Saved",
       ({ task: after, former: { metadata = {}, payload: content = "" } }) =>
-        changed({ update: { metadata: { pairs: metadata }, payload: content } }, after.etag),
+        sendChange({ update: { metadata: { pairs: metadata }, payload: content } }, after.etag),
     );
   const sendAgain = () =>
-    act(async () => {
-      const made = await call("Collection/CreateTask", {
+    runAction(async () => {
+      const element = await call("Collection/CreateTask", {
         namespace: namespaceName,
-        metadata: found.metadata ?? {},
-        payload: found.payload ?? "",
-        priority: found.priority,
-        group: found.group,
-        limitKey: found.limitKey,
+        metadata: task.metadata ?? {},
+        payload: task.payload ?? "",
+        priority: task.priority,
+        group: task.group,
+        limitKey: task.limitKey,
         requestId,
       });
-      location.hash = toTask(namespaceName, made.task.id);
+      location.hash = toTask(namespaceName, element.task.id);
     }, "Created a copy of the task");
-  const when = h(
+  const rescheduleForm = h(
     "form",
     {
       class: "reschedule",
       hidden: true,
       onsubmit: (event) => {
         event.preventDefault();
-        const given = new FormData(event.target).get("at"),
-          at = bound(given);
-        act(
+        const input = new FormData(event.target).get("at"),
+          at = parseTimeInput(input);
+        runAction(
           () => {
-            if (at === null) throw new Error(`Invalid time ${given} (examples: +2h, ${full(now).slice(0, 16)})`);
+            if (at === null)
+              throw new Error(`Invalid time ${input} (examples: +2h, ${formatDateTime(now).slice(0, 16)})`);
             if (at < Date.now())
-              throw new Error(`${full(at)} is in the past. Use Run now to deliver the task immediately.`);
-            when.hidden = true;
-            return changed({ reschedule: new Date(at).toISOString() });
+              throw new Error(`${formatDateTime(at)} is in the past. Use Run now to deliver the task immediately.`);
+            rescheduleForm.hidden = true;
+            return sendChange({ reschedule: new Date(at).toISOString() });
           },
-          `Due at ${full(at ?? now)}`,
+          `Due at ${formatDateTime(at ?? now)}`,
           // For a task that has failed, undo must restore its next attempt time, not its original due time.
           ({ task: after }) =>
-            changed({ reschedule: found.attempts ? found.nextAttemptAt : found.deliverAt }, after.etag),
+            sendChange({ reschedule: task.attempts ? task.nextAttemptAt : task.deliverAt }, after.etag),
         );
       },
     },
@@ -362,30 +394,33 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
       "label",
       { class: "field" },
       "Due at",
-      h("input", { name: "at", required: true, value: written(new Date(Math.max(due, now)).toISOString()) }),
+      h("input", { name: "at", required: true, value: toInputBound(new Date(Math.max(due, now)).toISOString()) }),
     ),
     h("button", { class: "button" }, "Set"),
   );
   const fact = (name, at) =>
-    at && [h("dt", {}, name), h("dd", { title: both(at) }, full(at), h("span", { class: "muted" }, away(at)))];
+    at && [
+      h("dt", {}, name),
+      h("dd", { title: formatUtcAndLocal(at) }, formatDateTime(at), h("span", { class: "muted" }, formatRelative(at))),
+    ];
   const others = (q) => {
-    const href = toTasks({ ns: inQuery(namespaceName), from: "-7d", to: "+7d", q });
+    const href = toTasks({ ns: encodeListItem(namespaceName), from: "-7d", to: "+7d", q });
     return h("a", { class: "more", href }, "find matching");
   };
-  const shared = (name, value) => value && [h("dt", {}, name), h("dd", {}, value, others(exactly(value)))];
+  const searchableFact = (name, value) => value && [h("dt", {}, name), h("dd", {}, value, others(exactTerm(value)))];
   // Turn the IDs of other tasks into links. The task's last error is displayed verbatim.
-  const linked = (text) =>
+  const linkIds = (text) =>
     text
-      .split(IDS)
+      .split(ID_PATTERN)
       .map((part) => (isId(part) && part !== id ? h("a", { href: toTask(namespaceName, part) }, part) : part));
-  const sentence = (line) =>
+  const renderLine = (line) =>
     error && line.endsWith(error)
-      ? [linked(told(line.slice(0, -error.length))), h("code", {}, error)]
-      : linked(told(line));
-  const [title, ...said] = lines.map(sentence),
+      ? [linkIds(localizeTimestamps(line.slice(0, -error.length))), h("code", {}, error)]
+      : linkIds(localizeTimestamps(line));
+  const [title, ...details] = lines.map(renderLine),
     text = lines
       .map((line) =>
-        sentence(line)
+        renderLine(line)
           .flat()
           .map((part) => part.textContent ?? part)
           .join(""),
@@ -393,7 +428,7 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
       .join("\n");
   return {
     title: `${namespaceName} …${id.slice(-7)}`,
-    every_s: open ? 2 : 10,
+    refreshInterval_s: open ? 2 : 10,
     nodes: [
       h(
         "div",
@@ -409,7 +444,7 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
         ),
         h("span", { class: "grow" }),
         h("span", { class: "live" }),
-        h("a", { class: "button less", href: toSql(spelled(AS_SQL, [namespaceName, id])) }, "Open as SQL"),
+        h("a", { class: "button optional", href: toSql(inlineParams(TASK_QUERY, [namespaceName, id])) }, "Open as SQL"),
         h(
           "button",
           {
@@ -422,39 +457,39 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
       ),
       h(
         "section",
-        { class: "panel answer" },
-        mark(look),
+        { class: "panel explanation" },
+        stateIcon(variant),
         h(
           "div",
           {},
           h("h1", {}, title),
-          said.map((line) => h("p", {}, line)),
-          sameError(found),
+          details.map((line) => h("p", {}, line)),
+          sameErrorCount(task),
           h(
             "div",
-            { class: "acts" },
-            may("produce") && [
-              found.state === "scheduled" && [
-                changing("Run now", runNow, "main"),
-                changing("Reschedule", () => {
-                  when.hidden = !when.hidden;
-                  when.hidden || when.elements.at.focus();
+            { class: "actions" },
+            hasRole("produce") && [
+              task.state === "scheduled" && [
+                actionButton("Run now", runNow, "main"),
+                actionButton("Reschedule", () => {
+                  rescheduleForm.hidden = !rescheduleForm.hidden;
+                  rescheduleForm.hidden || rescheduleForm.elements.at.focus();
                 }),
-                changing("Edit", edit),
+                actionButton("Edit", edit),
               ],
-              ["dead", "expired", "canceled"].includes(found.state) &&
-                changing("Redrive", () => change({ redrive: {} }, "Due now, attempt count reset"), "main"),
-              found.state === "done" && changing("Send again", sendAgain),
-              open ? changing("Cancel", cancel, "danger") : changing("Delete", remove, "danger"),
+              ["dead", "expired", "canceled"].includes(task.state) &&
+                actionButton("Redrive", () => applyChange({ redrive: {} }, "Due now, attempt count reset"), "main"),
+              task.state === "done" && actionButton("Send again", sendAgain),
+              open ? actionButton("Cancel", cancel, "danger") : actionButton("Delete", remove, "danger"),
             ],
           ),
-          may("produce") && found.state === "scheduled" && when,
+          hasRole("produce") && task.state === "scheduled" && rescheduleForm,
         ),
       ),
       h(
         "div",
         { class: "columns task" },
-        panel("History", `${zone()}, newest first`, life(found)),
+        panel("History", `${zoneName()}, newest first`, renderHistory(task)),
         h(
           "div",
           {},
@@ -466,13 +501,13 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
               ? h(
                   "dl",
                   { class: "facts" },
-                  pairs.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value, others(exactly(value, name)))]),
+                  pairs.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value, others(exactTerm(value, name)))]),
                 )
               : h("p", { class: "facts muted" }, "none"),
           ),
           h(
             "section",
-            { class: "panel next" },
+            { class: "panel spaced" },
             h(
               "header",
               {},
@@ -485,7 +520,7 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
                   {
                     type: "button",
                     class: "button quiet",
-                    onclick: () => copy(editable ?? hexadecimal(bytesOf(found.payload))),
+                    onclick: () => copy(editable ?? hexDump(decodeBytes(task.payload))),
                   },
                   "Copy",
                 ),
@@ -494,32 +529,32 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
               ? h(
                   "pre",
                   { tabindex: 0 },
-                  payload.slice(0, PAYLOAD_SHOWN),
-                  payload.length > PAYLOAD_SHOWN &&
-                    `\n... ${count(payload.length - PAYLOAD_SHOWN)} more characters. Use Copy to get the full payload.`,
+                  payload.slice(0, MAX_PAYLOAD_CHARS),
+                  payload.length > MAX_PAYLOAD_CHARS &&
+                    `\n... ${formatCount(payload.length - MAX_PAYLOAD_CHARS)} more characters. Use Copy to get the full payload.`,
                 )
-              : h("p", { class: "nothing muted" }, "Empty"),
+              : h("p", { class: "placeholder muted" }, "Empty"),
           ),
           h(
             "section",
-            { class: "panel next" },
+            { class: "panel spaced" },
             h("header", {}, h("h2", {}, "Task")),
             h(
               "dl",
               { class: "facts" },
-              fact("Due", read(found.deliverAt)),
-              fact("Created", read(found.createdAt)),
-              fact("Expires", read(found.expireAt)),
-              fact("Finished", read(found.finishedAt)),
-              found.priority > 0 && [h("dt", {}, "Priority"), h("dd", {}, found.priority)],
-              shared("Group", found.group),
-              shared("Limit key", found.limitKey),
-              shared("Unique key", found.uniqueKey),
-              found.result && [
+              fact("Due", parseTimestamp(task.deliverAt)),
+              fact("Created", parseTimestamp(task.createdAt)),
+              fact("Expires", parseTimestamp(task.expireAt)),
+              fact("Finished", parseTimestamp(task.finishedAt)),
+              task.priority > 0 && [h("dt", {}, "Priority"), h("dd", {}, task.priority)],
+              searchableFact("Group", task.group),
+              searchableFact("Limit key", task.limitKey),
+              searchableFact("Unique key", task.uniqueKey),
+              task.result && [
                 h("dt", {}, "Result"),
-                h("dd", { class: "mono" }, payloadOf({ payload: found.result }).payload),
+                h("dd", { class: "mono" }, formatPayload({ payload: task.result }).payload),
               ],
-              found.requestId && [h("dt", {}, "Request ID"), h("dd", { class: "mono" }, found.requestId)],
+              task.requestId && [h("dt", {}, "Request ID"), h("dd", { class: "mono" }, task.requestId)],
               h("dt", {}, "ID"),
               h("dd", { class: "mono" }, id),
             ),
@@ -531,29 +566,29 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
 }
 
 // Render the number of other tasks due within a day of now that have the same error. The count loads asynchronously.
-function sameError({ namespace, lastError: error, id }) {
+function sameErrorCount({ namespace, lastError: error, id }) {
   if (!error) return null;
   const line = h("p", { class: "muted others" }),
     now = Date.now(),
-    last = counted.get(id);
+    last = errorCounts.get(id);
   const show = (n) =>
     n > 0 &&
     line.replaceChildren(
       `${plural(n, "other task")} in ${namespace} ${n === 1 ? "has" : "have"} the same error. `,
       h(
         "a",
-        { href: toTasks({ ns: inQuery(namespace), from: "-1d", to: "+1d", q: exactly(error, "error") }) },
+        { href: toTasks({ ns: encodeListItem(namespace), from: "-1d", to: "+1d", q: exactTerm(error, "error") }) },
         "View tasks",
       ),
     );
   if (last) show(last.n);
-  if (!last || now - last.at > OTHERS_MS)
-    rows(
+  if (!last || now - last.at > ERROR_COUNT_TTL_MS)
+    queryRows(
       "SELECT COUNT(*) AS n FROM tasks WHERE namespace = ? AND deliver_at >= ? AND deliver_at < ? AND last_error = ? AND id <> ?",
-      [namespace, forSql(now - 864e5), forSql(now + 864e5), error, id],
+      [namespace, toSqlTimestamp(now - 864e5), toSqlTimestamp(now + 864e5), error, id],
     )
       .then(([{ n }]) => {
-        counted = new Map([[id, { n, at: now }]]);
+        errorCounts = new Map([[id, { n, at: now }]]);
         show(n);
       })
       .catch(() => null);

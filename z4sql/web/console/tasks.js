@@ -1,33 +1,47 @@
 // The task search view, with counts by state, a chart and bulk actions.
 
-import { CHANGES, changeMany, found as allFound } from "./changing.js";
-import { barsOf, horizon } from "./charts.js";
-import { changing, empty, h, mark, state, table } from "./dom.js";
-import { csv, download } from "./files.js";
-import { fromQuery, inQuery, toNamespaces, toSql, toTask, toTasks, toTasksBetween } from "./links.js";
-import { Stopped, TOOK_TOO_LONG, rows } from "./peer.js";
-import { STATES, escaped, namespaces, ofState, searches, spelled, tasksOf } from "./searching.js";
-import { away, both, bound, clock, count, forSql, full, kept, plural, read, span, written, zone } from "./times.js";
+import { BULK_ACTIONS, runBulkAction, findEligibleTasks } from "./bulk_actions.js";
+import { barsFromRows, taskHistogram } from "./charts.js";
+import { actionButton, emptyState, h, stateIcon, stateBadge, table } from "./dom.js";
+import { toCsv, download } from "./download.js";
+import { decodeList, encodeListItem, toNamespaces, toSql, toTask, toTasks, toTasksBetween } from "./links.js";
+import { AbortedError, QUERY_TIMEOUT, queryRows } from "./api.js";
+import { STATES, escapeLike, fetchNamespaces, stateFilter, planSearch, inlineParams, fetchTasks } from "./search.js";
+import {
+  formatRelative,
+  formatUtcAndLocal,
+  parseTimeInput,
+  formatTime,
+  formatCount,
+  toSqlTimestamp,
+  formatDateTime,
+  toUrlBound,
+  plural,
+  parseTimestamp,
+  formatDuration,
+  toInputBound,
+  zoneName,
+} from "./times.js";
 
-const PAGE = 50,
-  CHARTED_MAX = 50,
-  LOOKING_S = 30,
-  EXPORTED_MAX = 10_000,
-  OFFERED_MAX = 5000;
+const PAGE_SIZE = 50,
+  MAX_CHARTED_NAMESPACES = 50,
+  SEARCH_TIMEOUT_S = 30,
+  MAX_EXPORTED_TASKS = 10_000,
+  MAX_SUGGESTIONS = 5000;
 const STEPS_S = [1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10_800, 21_600, 86_400, 604_800];
 const COLUMNS =
   "namespace, id, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, finished_at, lateness_ms, group_name, limit_key";
 
-export const stateOf = ({ state: name, attempts }) => (name === "scheduled" && attempts > 0 ? "failing" : name);
+export const displayState = ({ state: name, attempts }) => (name === "scheduled" && attempts > 0 ? "failing" : name);
 
-export function happened(task) {
+export function describeLastEvent(task) {
   const now = Date.now(),
-    next = read(task.next_attempt_at);
-  switch (stateOf(task)) {
+    next = parseTimestamp(task.next_attempt_at);
+  switch (displayState(task)) {
     case "failing":
-      return `${task.last_error || "the consumer did not respond"}; next retry ${next > now ? away(next) : "now"}`;
+      return `${task.last_error || "the consumer did not respond"}; next retry ${next > now ? formatRelative(next) : "now"}`;
     case "leased":
-      return `leased by ${task.lease_owner} until ${clock(read(task.lease_until))}`;
+      return `leased by ${task.lease_owner} until ${formatTime(parseTimestamp(task.lease_until))}`;
     case "dead":
       return task.last_error || "no error message";
     case "expired":
@@ -37,9 +51,9 @@ export function happened(task) {
     case "done":
       return task.attempts > 1
         ? `done on attempt ${task.attempts}`
-        : `delivered ${span(task.lateness_ms ?? 0)} after it was due`;
+        : `delivered ${formatDuration(task.lateness_ms ?? 0)} after it was due`;
     default: {
-      const late = span(now - next);
+      const late = formatDuration(now - next);
       if (next > now) return "not due yet";
       // These tasks may be blocked by other tasks instead of lacking a consumer. The task view shows the cause.
       if (task.group_name) return `due for ${late}, in the group ${task.group_name}`;
@@ -50,141 +64,148 @@ export function happened(task) {
 }
 
 // Return the metadata keys, ordered by how many tasks have them and then by their number of distinct values.
-function keysOf(found) {
+function rankMetadataKeys(results) {
   const seen = new Map();
-  for (const { pairs } of found)
+  for (const { pairs } of results)
     for (const [name, value] of Object.entries(pairs)) seen.set(name, [...(seen.get(name) ?? []), value]);
   return [...seen]
     .sort(([, a], [, b]) => b.length - a.length || new Set(b).size - new Set(a).size)
     .map(([name]) => name);
 }
 // Render the headings of the metadata columns. `onSelect` receives the keys that the user chooses.
-const keyHeads = (keys, all, choose) =>
+const metadataHeadings = (keys, all, onSelect) =>
   keys.map((name, at) => [
-    choose && all.length > 1
+    onSelect && all.length > 1
       ? h(
           "select",
           {
             "aria-label": "Metadata key to display",
             onchange: ({ target: { value } }) =>
-              choose(keys.map((each, other) => (other === at ? value : each === value ? name : each))),
+              onSelect(keys.map((item, other) => (other === at ? value : item === value ? name : item))),
           },
-          [...new Set([name, ...all])].map((each) => h("option", { value: each, selected: each === name }, each)),
+          [...new Set([name, ...all])].map((item) => h("option", { value: item, selected: item === name }, item)),
         )
       : name,
-    "less key-value",
+    "optional key-value",
   ]);
 
-export async function listed(search, query, limit = PAGE, options = {}) {
+export async function fetchPage(search, query, limit = PAGE_SIZE, options = {}) {
   const now = Date.now(),
     before = query.get("before")?.split("~"),
-    down = query.get("state") !== "scheduled" && search.from < now,
-    order = down ? "DESC" : "";
-  const page = async (place) => {
-    const further = place ? ` AND (deliver_at, id) ${down ? "<" : ">"} (?, ?)` : "";
-    const text = `SELECT ${COLUMNS} FROM ${search.table} WHERE ${search.where}${ofState(query.get("state"))}${further} ORDER BY deliver_at ${order}, id ${order} LIMIT ${limit + 1}`;
-    const params = [...search.params, ...(place ?? [])];
-    return { text, params, found: await rows(text, params, options) };
+    isDescending = query.get("state") !== "scheduled" && search.from < now,
+    order = isDescending ? "DESC" : "";
+  const page = async (cursor) => {
+    const cursorFilter = cursor ? ` AND (deliver_at, id) ${isDescending ? "<" : ">"} (?, ?)` : "";
+    const text = `SELECT ${COLUMNS} FROM ${search.table} WHERE ${search.where}${stateFilter(query.get("state"))}${cursorFilter} ORDER BY deliver_at ${order}, id ${order} LIMIT ${limit + 1}`;
+    const params = [...search.params, ...(cursor ?? [])];
+    return { text, params, results: await queryRows(text, params, options) };
   };
   // If there are several pages, start with the most recently due task instead of the one furthest in the future.
-  const fromNow = !before && !query.get("state") && down && search.to > now;
-  const [all, past] = await Promise.all([page(before), fromNow && page([forSql(now), ""])]);
-  return past?.found?.length && all.found.length > limit && read(all.found[0].deliver_at) > now
+  const fromNow = !before && !query.get("state") && isDescending && search.to > now;
+  const [all, past] = await Promise.all([page(before), fromNow && page([toSqlTimestamp(now), ""])]);
+  return past?.results?.length && all.results.length > limit && parseTimestamp(all.results[0].deliver_at) > now
     ? { ...past, ahead: true }
     : all;
 }
 
 // The URL for which the user requested the longer count timeout.
-let patient = null;
-const counted = (search, step_s) =>
-  rows(
+let longTimeoutHash = null;
+const fetchCounts = (search, step_s) =>
+  queryRows(
     `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${step_s} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM tasks WHERE ${search.where} GROUP BY slot, state, tried`,
     search.params,
-    patient === location.hash ? { timeout_ms: 30_000, max_age_ms: 60_000 } : {},
+    longTimeoutHash === location.hash ? { timeout_ms: 30_000, max_age_ms: 60_000 } : {},
   );
 
 // Render a task table. `selectable` adds checkboxes. `keys` are the metadata columns, which `onSelect` can change.
-export function taskTable(found, { withNamespace = true, keysMax = 2, picking = false, keys: chosen, choose } = {}) {
-  const tasks = found.map((task) => ({ ...task, pairs: task.metadata ? JSON.parse(task.metadata) : {} })),
-    all = keysOf(tasks),
-    keys = chosen ?? all.slice(0, keysMax);
+export function taskTable(
+  results,
+  { withNamespace = true, maxKeys = 2, selectable = false, keys: chosen, onSelect } = {},
+) {
+  const tasks = results.map((task) => ({ ...task, pairs: task.metadata ? JSON.parse(task.metadata) : {} })),
+    all = rankMetadataKeys(tasks),
+    keys = chosen ?? all.slice(0, maxKeys);
   return table(
     [
-      ...(picking ? [[h("input", { type: "checkbox", "aria-label": "Select this page" }), "pick"]] : []),
+      ...(selectable ? [[h("input", { type: "checkbox", "aria-label": "Select this page" }), "select-cell"]] : []),
       "State",
-      `Due, ${zone()}`,
-      ...(withNamespace ? [["Namespace", "less"]] : []),
-      ...keyHeads(keys, all, choose),
-      ["Max attempts", "num less"],
-      ["Last event", "cut"],
-      ["ID", "less"],
+      `Due, ${zoneName()}`,
+      ...(withNamespace ? [["Namespace", "optional"]] : []),
+      ...metadataHeadings(keys, all, onSelect),
+      ["Max attempts", "num optional"],
+      ["Last event", "truncated"],
+      ["ID", "optional"],
     ],
     tasks.map((task, at) => [
-      ...(picking ? [h("input", { type: "checkbox", value: at, "aria-label": `Select ${task.id}` })] : []),
-      state(stateOf(task)),
+      ...(selectable ? [h("input", { type: "checkbox", value: at, "aria-label": `Select ${task.id}` })] : []),
+      stateBadge(displayState(task)),
       h(
         "a",
-        { href: toTask(task.namespace, task.id), title: both(read(task.deliver_at)), class: "nowrap" },
-        clock(read(task.deliver_at)),
+        {
+          href: toTask(task.namespace, task.id),
+          title: formatUtcAndLocal(parseTimestamp(task.deliver_at)),
+          class: "nowrap",
+        },
+        formatTime(parseTimestamp(task.deliver_at)),
         " ",
-        h("span", { class: "muted less" }, away(read(task.deliver_at))),
+        h("span", { class: "muted optional" }, formatRelative(parseTimestamp(task.deliver_at))),
       ),
       ...(withNamespace ? [task.namespace] : []),
       ...keys.map((name) => task.pairs[name] ?? ""),
       task.attempts,
-      h("span", { title: task.last_error || undefined }, happened(task)),
+      h("span", { title: task.last_error || undefined }, describeLastEvent(task)),
       h("a", { class: "mono nowrap", href: toTask(task.namespace, task.id), title: task.id }, `…${task.id.slice(-7)}`),
     ]),
   );
 }
 
 // Add the bulk action bar to a task table. Refreshing pauses while tasks are selected. `all` fetches every match.
-function pickable(shown, found, total, { act, all }) {
-  const boxes = [...shown.querySelectorAll("tbody input")],
-    whole = shown.querySelector("thead input"),
-    bar = h("div", { class: "picked", hidden: true });
-  let everything = false;
+function withBulkActions(tableNode, results, total, { runAction, all }) {
+  const boxes = [...tableNode.querySelectorAll("tbody input")],
+    selectAll = tableNode.querySelector("thead input"),
+    bar = h("div", { class: "bulk-actions", hidden: true });
+  let isAllSelected = false;
   const clear = () => {
-    boxes.concat(whole).forEach((box) => {
+    boxes.concat(selectAll).forEach((box) => {
       box.checked = false;
     });
-    everything = false;
-    changed();
+    isAllSelected = false;
+    updateBar();
   };
-  const changed = () => {
-    const picked = boxes.filter((box) => box.checked).map((box) => found[box.value]);
+  const updateBar = () => {
+    const selected = boxes.filter((box) => box.checked).map((box) => results[box.value]);
     boxes.forEach((box) => box.closest("tr").setAttribute("aria-selected", String(box.checked)));
-    bar.hidden = !picked.length;
-    const states = new Set(picked.map((task) => task.state)),
-      fits = (change) => everything || change.states.some((each) => states.has(each));
+    bar.hidden = !selected.length;
+    const states = new Set(selected.map((task) => task.state)),
+      isApplicable = (change) => isAllSelected || change.states.some((item) => states.has(item));
     bar.replaceChildren(
       h(
         "b",
         {},
-        everything
-          ? `All ${total === undefined ? "" : `${count(total)} `}matching tasks selected`
-          : `${picked.length} selected`,
+        isAllSelected
+          ? `All ${total === undefined ? "" : `${formatCount(total)} `}matching tasks selected`
+          : `${selected.length} selected`,
       ),
-      ...Object.entries(CHANGES)
-        .filter(([, change]) => fits(change))
+      ...Object.entries(BULK_ACTIONS)
+        .filter(([, change]) => isApplicable(change))
         .map(([name, { button, danger }]) =>
-          changing(
+          actionButton(
             button,
             () =>
-              act(
+              runAction(
                 async () => {
-                  const said = await changeMany(name, everything ? await all(name) : picked);
-                  said && clear();
-                  return said;
+                  const message = await runBulkAction(name, isAllSelected ? await all(name) : selected);
+                  message && clear();
+                  return message;
                 },
-                (said) => said,
+                (message) => message,
               ),
             danger ? "danger" : "",
           ),
         ),
       h("button", { type: "button", class: "button quiet", onclick: clear }, "Clear"),
       h("span", { class: "grow" }),
-      everything
+      isAllSelected
         ? ""
         : h(
             "button",
@@ -192,125 +213,135 @@ function pickable(shown, found, total, { act, all }) {
               type: "button",
               class: "button quiet",
               onclick: () => {
-                everything = true;
+                isAllSelected = true;
                 boxes.forEach((box) => {
                   box.checked = true;
                 });
-                changed();
+                updateBar();
               },
             },
-            total === undefined ? "Select all matching tasks" : `Select all ${count(total)} matching tasks`,
+            total === undefined ? "Select all matching tasks" : `Select all ${formatCount(total)} matching tasks`,
           ),
     );
   };
-  whole.addEventListener("change", () => {
+  selectAll.addEventListener("change", () => {
     boxes.forEach((box) => {
-      box.checked = whole.checked;
+      box.checked = selectAll.checked;
     });
-    everything = false;
-    changed();
+    isAllSelected = false;
+    updateBar();
   });
   boxes.forEach((box) =>
     box.addEventListener("change", () => {
-      everything = false;
-      changed();
+      isAllSelected = false;
+      updateBar();
     }),
   );
-  return [bar, shown];
+  return [bar, tableNode];
 }
 
 // The first row of the displayed list. A refresh starts from it, so that new tasks do not shift the visible rows.
-let top = null;
-const newerThan = async ([at, id], ahead, search, state) => {
-  const [{ n }] = await rows(
-    `SELECT COUNT(*) AS n FROM tasks WHERE ${search.where}${ofState(state)} AND (deliver_at, id) > (?, ?)${ahead ? " AND deliver_at < ?" : ""}`,
-    [...search.params, at, id, ...(ahead ? [forSql(Date.now())] : [])],
+let anchor = null;
+const countNewerTasks = async ([at, id], ahead, search, state) => {
+  const [{ n }] = await queryRows(
+    `SELECT COUNT(*) AS n FROM tasks WHERE ${search.where}${stateFilter(state)} AND (deliver_at, id) > (?, ?)${ahead ? " AND deliver_at < ?" : ""}`,
+    [...search.params, at, id, ...(ahead ? [toSqlTimestamp(Date.now())] : [])],
   );
   return n;
 };
 
-export async function tasks({ query }, { may, act, anew, again, tell }) {
+export async function taskListView({ query }, { hasRole, runAction, force, reload, reportProgress }) {
   // Ignore invalid time bounds.
-  for (const name of ["from", "to"]) if (bound(query.get(name)) === null) query.delete(name);
-  const { from, to, names, parts } = await searches(query),
-    isWhole = parts[0]?.table === "tasks";
-  const given = { ...Object.fromEntries(query), q: query.getAll("q").filter((text) => text.trim()) },
-    { before: _, ...whole } = given;
-  const go = (changes) => {
-    location.hash = toTasks({ ...whole, ...changes });
+  for (const name of ["from", "to"]) if (parseTimeInput(query.get(name)) === null) query.delete(name);
+  const { from, to, names, parts } = await planSearch(query),
+    isExhaustive = parts[0]?.table === "tasks";
+  const filters = { ...Object.fromEntries(query), q: query.getAll("q").filter((text) => text.trim()) },
+    { before: _, ...baseFilters } = filters;
+  const navigate = (changes) => {
+    location.hash = toTasks({ ...baseFilters, ...changes });
   };
-  const step_s = STEPS_S.find((each) => (to - from) / 1000 / each <= 60) ?? 2_592_000;
+  const step_s = STEPS_S.find((item) => (to - from) / 1000 / item <= 60) ?? 2_592_000;
   // A search across namespaces stops once it has a full page. The chart is shown only if a single query can count it.
-  const list = { found: [], text: "", params: [] };
-  const counting =
-    isWhole && parts.length === 1 && (names.length <= CHARTED_MAX || given.q.length || patient === location.hash)
-      ? counted(parts[0], step_s).catch(() => null)
+  const list = { results: [], text: "", params: [] };
+  const countsPromise =
+    isExhaustive &&
+    parts.length === 1 &&
+    (names.length <= MAX_CHARTED_NAMESPACES || filters.q.length || longTimeoutHash === location.hash)
+      ? fetchCounts(parts[0], step_s).catch(() => null)
       : null;
-  const steady = !anew && top?.address === location.hash ? top : null;
+  const activeAnchor = !force && anchor?.address === location.hash ? anchor : null;
   // The suffix "z" sorts after the ID itself, which makes the cursor inclusive.
-  const asked = new URLSearchParams(query);
-  if (steady) asked.set("before", `${steady.first[0]}~${steady.first[1]}z`);
-  const newer = steady && isWhole ? newerThan(steady.first, steady.ahead, parts[0], given.state).catch(() => 0) : 0;
-  let looked = 0;
+  const pageQuery = new URLSearchParams(query);
+  if (activeAnchor) pageQuery.set("before", `${activeAnchor.first[0]}~${activeAnchor.first[1]}z`);
+  const newer =
+    activeAnchor && isExhaustive
+      ? countNewerTasks(activeAnchor.first, activeAnchor.ahead, parts[0], filters.state).catch(() => 0)
+      : 0;
+  let searchedCount = 0;
   // A search that the user started gets a long timeout. Automatic refreshes use the short default.
-  const patience = anew ? { timeout_ms: LOOKING_S * 1000 } : {};
+  const queryOptions = force ? { timeout_ms: SEARCH_TIMEOUT_S * 1000 } : {};
   for (const part of parts) {
     let next;
     try {
-      next = await listed(part, asked, PAGE, patience);
+      next = await fetchPage(part, pageQuery, PAGE_SIZE, queryOptions);
     } catch (error) {
       // If the user stops the search, show the results found so far.
-      if (!(error instanceof Stopped && list.found.length)) {
-        if (anew && error.code === TOOK_TOO_LONG)
-          error.message = `The search timed out after ${LOOKING_S} s. Specify a namespace or a shorter time range.`;
+      if (!(error instanceof AbortedError && list.results.length)) {
+        if (force && error.code === QUERY_TIMEOUT)
+          error.message = `The search timed out after ${SEARCH_TIMEOUT_S} s. Specify a namespace or a shorter time range.`;
         throw error;
       }
       list.stopped = true;
       break;
     }
-    looked += part.names.length;
-    if (parts.length > 1) tell(`Searched ${count(looked)} of ${plural(names.length, "namespace")}`);
+    searchedCount += part.names.length;
+    if (parts.length > 1)
+      reportProgress(`Searched ${formatCount(searchedCount)} of ${plural(names.length, "namespace")}`);
     Object.assign(list, { text: list.text || next.text, params: list.text ? list.params : next.params });
-    list.found.push(...next.found);
+    list.results.push(...next.results);
     list.ahead ||= next.ahead;
-    if (list.found.length > PAGE || next.ahead) {
-      list.stopped = looked < names.length;
+    if (list.results.length > PAGE_SIZE || next.ahead) {
+      list.stopped = searchedCount < names.length;
       break;
     }
   }
-  if (steady) list.ahead = steady.ahead;
-  const similar = list.found.length ? null : await similarTo(given.ns);
-  const counts = await counting,
-    more = list.found.length > PAGE,
-    found = list.found.slice(0, PAGE),
-    fresh = await newer;
-  if (!steady)
-    top =
-      isWhole && parts.length === 1 && found.length && !given.before && given.state !== "scheduled"
-        ? { address: location.hash, first: [found[0].deliver_at, found[0].id], ahead: list.ahead }
+  if (activeAnchor) list.ahead = activeAnchor.ahead;
+  const similar = list.results.length ? null : await findSimilarNamespaces(filters.ns);
+  const counts = await countsPromise,
+    more = list.results.length > PAGE_SIZE,
+    results = list.results.slice(0, PAGE_SIZE),
+    newCount = await newer;
+  if (!activeAnchor)
+    anchor =
+      isExhaustive && parts.length === 1 && results.length && !filters.before && filters.state !== "scheduled"
+        ? { address: location.hash, first: [results[0].deliver_at, results[0].id], ahead: list.ahead }
         : null;
-  const of = (name) =>
+  const countInState = (name) =>
     counts
-      ?.filter((row) => stateOf({ state: row.state, attempts: Number(row.tried) }) === name)
+      ?.filter((row) => displayState({ state: row.state, attempts: Number(row.tried) }) === name)
       .reduce((all, { n }) => all + n, 0);
   const tab = (name, text, n) =>
-    (n || name === (given.state ?? "") || !counts || !name) &&
+    (n || name === (filters.state ?? "") || !counts || !name) &&
     h(
       "button",
-      { type: "button", "aria-pressed": String(name === (given.state ?? "")), onclick: () => go({ state: name }) },
-      name && mark(name === "overdue" ? "late" : name),
+      {
+        type: "button",
+        "aria-pressed": String(name === (filters.state ?? "")),
+        onclick: () => navigate({ state: name }),
+      },
+      name && stateIcon(name === "overdue" ? "late" : name),
       text,
-      counts && n !== undefined && h("b", {}, count(n)),
+      counts && n !== undefined && h("b", {}, formatCount(n)),
     );
-  const submitted = (event) => {
+  const onSubmit = (event) => {
     event.preventDefault();
     const form = new FormData(event.target),
-      time = (name) => form.get(name).trim() && kept(form.get(name));
-    go({
+      time = (name) => form.get(name).trim() && toUrlBound(form.get(name));
+    navigate({
       ns: form.get("ns").trim(),
       from: time("from"),
       to: time("to"),
-      q: [...given.q, form.get("q").trim()],
+      q: [...filters.q, form.get("q").trim()],
     });
   };
   const timeField = (title, name, value) =>
@@ -320,34 +351,34 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
       title,
       h("input", {
         name,
-        value: written(value),
-        size: Math.max(8, written(value).length),
+        value: toInputBound(value),
+        size: Math.max(8, toInputBound(value).length),
         oninput: ({ target }) =>
           target.setCustomValidity(
-            target.value.trim() && bound(target.value) === null
-              ? `Invalid time (examples: -4h, +1h, ${full(Date.now()).slice(0, 16)})`
+            target.value.trim() && parseTimeInput(target.value) === null
+              ? `Invalid time (examples: -4h, +1h, ${formatDateTime(Date.now()).slice(0, 16)})`
               : "",
           ),
       }),
     );
-  const wide = given.q.length && !given.ns,
-    many = may("operate"),
-    chosen = given.state === undefined ? undefined : of(given.state);
+  const isGlobal = filters.q.length && !filters.ns,
+    canSelect = hasRole("operate"),
+    chosen = filters.state === undefined ? undefined : countInState(filters.state);
   const total =
     counts === null
       ? undefined
-      : given.state
-        ? given.state === "overdue"
+      : filters.state
+        ? filters.state === "overdue"
           ? undefined
           : chosen
         : counts.reduce((all, { n }) => all + n, 0);
-  const shown =
-    found.length > 0 &&
-    taskTable(found, {
+  const tableNode =
+    results.length > 0 &&
+    taskTable(results, {
       withNamespace: names.length !== 1,
-      picking: many,
-      keys: given.keys ? fromQuery(given.keys) : undefined,
-      choose: (keys) => go({ keys: keys.map(inQuery).join(",") }),
+      selectable: canSelect,
+      keys: filters.keys ? decodeList(filters.keys) : undefined,
+      onSelect: (keys) => navigate({ keys: keys.map(encodeListItem).join(",") }),
     });
   const save = async () => {
     const columns = [
@@ -362,22 +393,22 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
         "finished_at",
         "lateness_ms",
       ],
-      { parts: all } = await searches(query, { all: true }),
-      taken = await tasksOf(all, columns.join(", "), EXPORTED_MAX, [ofState(given.state)]);
+      { parts: all } = await planSearch(query, { all: true }),
+      exported = await fetchTasks(all, columns.join(", "), MAX_EXPORTED_TASKS, [stateFilter(filters.state)]);
     download(
       "tasks.csv",
-      csv(
+      toCsv(
         columns,
-        taken.map((each) => columns.map((name) => each[name])),
+        exported.map((item) => columns.map((name) => item[name])),
       ),
     );
-    return `${taken.length === EXPORTED_MAX ? "First " : ""}${plural(taken.length, "task")} exported to tasks.csv`;
+    return `${exported.length === MAX_EXPORTED_TASKS ? "First " : ""}${plural(exported.length, "task")} exported to tasks.csv`;
   };
-  const last = found.at(-1);
+  const last = results.at(-1);
   return {
-    title: [given.ns, given.state, ...given.q].filter(Boolean).join(", ") || "Tasks",
-    every_s: 10,
-    share: toTasks({ ...given, from: new Date(from).toISOString(), to: new Date(to).toISOString() }),
+    title: [filters.ns, filters.state, ...filters.q].filter(Boolean).join(", ") || "Tasks",
+    refreshInterval_s: 10,
+    share: toTasks({ ...filters, from: new Date(from).toISOString(), to: new Date(to).toISOString() }),
     nodes: [
       h(
         "div",
@@ -385,33 +416,38 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
         h("h1", {}, "Tasks"),
         h("span", { class: "grow" }),
         h("span", { class: "live" }),
-        list.text && h("a", { class: "button less", href: toSql(spelled(list.text, list.params)) }, "Open as SQL"),
-        found.length > 0 &&
-          h("button", { type: "button", class: "button less", onclick: () => act(save, (said) => said) }, "Export"),
+        list.text &&
+          h("a", { class: "button optional", href: toSql(inlineParams(list.text, list.params)) }, "Open as SQL"),
+        results.length > 0 &&
+          h(
+            "button",
+            { type: "button", class: "button optional", onclick: () => runAction(save, (message) => message) },
+            "Export",
+          ),
       ),
       h(
         "form",
-        { class: "filter", onsubmit: submitted },
+        { class: "filter", onsubmit: onSubmit },
         h(
           "label",
           { class: "field" },
           "Namespace",
           h("input", {
             name: "ns",
-            value: given.ns ?? "",
+            value: filters.ns ?? "",
             placeholder: "all",
             size: 16,
             list: "namespaces",
-            onfocus: offered,
+            onfocus: loadSuggestions,
           }),
           h("datalist", { id: "namespaces" }),
         ),
-        timeField("Due from", "from", given.from ?? (wide ? "-7d" : "-4h")),
-        timeField("to", "to", given.to ?? (wide ? "+7d" : "+1h")),
+        timeField("Due from", "from", filters.from ?? (isGlobal ? "-7d" : "-4h")),
+        timeField("to", "to", filters.to ?? (isGlobal ? "+7d" : "+1h")),
         h(
           "div",
           { class: "field grow" },
-          given.q.map((text, at) =>
+          filters.q.map((text, at) =>
             h(
               "span",
               { class: "token" },
@@ -421,7 +457,7 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
                 {
                   type: "button",
                   "aria-label": `Remove ${text}`,
-                  onclick: () => go({ q: given.q.filter((_each, other) => other !== at) }),
+                  onclick: () => navigate({ q: filters.q.filter((_each, other) => other !== at) }),
                 },
                 "×",
               ),
@@ -446,20 +482,20 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
             "All",
             counts?.reduce((all, { n }) => all + n, 0),
           ),
-          given.state === "overdue" && tab("overdue", "overdue"),
-          STATES.map((name) => tab(name, name, of(name))),
+          filters.state === "overdue" && tab("overdue", "overdue"),
+          STATES.map((name) => tab(name, name, countInState(name))),
         ),
         counts?.length
-          ? horizon(barsOf(counts, from, to, step_s), {
+          ? taskHistogram(barsFromRows(counts, from, to, step_s), {
               height: 120,
-              choose: (a, b) => {
-                location.hash = toTasksBetween(a, b, whole);
+              onSelect: (a, b) => {
+                location.hash = toTasksBetween(a, b, baseFilters);
               },
             })
-          : counts === null && isWhole && parts.length === 1 && found.length
+          : counts === null && isExhaustive && parts.length === 1 && results.length
             ? h(
                 "p",
-                { class: "uncounted" },
+                { class: "count-timeout" },
                 "Counting the tasks timed out after 2 s. ",
                 h(
                   "button",
@@ -467,43 +503,45 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
                     type: "button",
                     class: "button quiet",
                     onclick: () => {
-                      patient = location.hash;
-                      again();
+                      longTimeoutHash = location.hash;
+                      reload();
                     },
                   },
                   "Retry with a 30 s timeout",
                 ),
               )
             : h("div", { class: "gap" }),
-        fresh > 0 &&
+        newCount > 0 &&
           h(
             "div",
-            { class: "fresh" },
-            h("button", { type: "button", class: "button quiet", onclick: again }, `${count(fresh)} new`),
+            { class: "new-rows" },
+            h("button", { type: "button", class: "button quiet", onclick: reload }, `${formatCount(newCount)} new`),
           ),
-        shown
-          ? many
-            ? pickable(shown, found, total, {
-                act,
-                all: async (change) => allFound((await searches(query, { all: true })).parts, given.state, change),
+        tableNode
+          ? canSelect
+            ? withBulkActions(tableNode, results, total, {
+                runAction,
+                all: async (change) =>
+                  findEligibleTasks((await planSearch(query, { all: true })).parts, filters.state, change),
               })
-            : shown
-          : nothing(given, names, from, to, whole, similar),
-        found.length > 0 &&
+            : tableNode
+          : noResults(filters, names, from, to, baseFilters, similar),
+        results.length > 0 &&
           h(
             "div",
             { class: "pager" },
-            `${more && parts.length > 1 ? "First " : ""}${plural(found.length, "task")}, ${clock(read(found[0].deliver_at))} to ${clock(read(last.deliver_at))}`,
-            !isWhole && ", from the tasks due closest to now",
-            list.stopped && `, in ${count(looked)} of ${plural(names.length, "namespace")}`,
+            `${more && parts.length > 1 ? "First " : ""}${plural(results.length, "task")}, ${formatTime(parseTimestamp(results[0].deliver_at))} to ${formatTime(parseTimestamp(last.deliver_at))}`,
+            !isExhaustive && ", from the tasks due closest to now",
+            list.stopped && `, in ${formatCount(searchedCount)} of ${plural(names.length, "namespace")}`,
             h("span", { class: "grow" }),
-            list.ahead && h("a", { class: "button", href: toTasks({ ...whole, state: "scheduled" }) }, "Not yet due"),
-            given.before && h("a", { class: "button", href: toTasks(whole) }, "First page"),
+            list.ahead &&
+              h("a", { class: "button", href: toTasks({ ...baseFilters, state: "scheduled" }) }, "Not yet due"),
+            filters.before && h("a", { class: "button", href: toTasks(baseFilters) }, "First page"),
             more &&
               parts.length === 1 &&
               h(
                 "a",
-                { class: "button", href: toTasks({ ...given, before: `${last.deliver_at}~${last.id}` }) },
+                { class: "button", href: toTasks({ ...filters, before: `${last.deliver_at}~${last.id}` }) },
                 "Next page",
               ),
           ),
@@ -513,48 +551,58 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
 }
 
 // Load the namespace suggestions when the field receives focus.
-async function offered({ target }) {
-  const names = await namespaces().catch(() => []);
-  target.list?.replaceChildren(...names.slice(0, OFFERED_MAX).map(({ name }) => h("option", { value: inQuery(name) })));
+async function loadSuggestions({ target }) {
+  const names = await fetchNamespaces().catch(() => []);
+  target.list?.replaceChildren(
+    ...names.slice(0, MAX_SUGGESTIONS).map(({ name }) => h("option", { value: encodeListItem(name) })),
+  );
 }
 
 // Return namespaces with similar names, or null if the given namespace exists.
-async function similarTo(given) {
-  if (!given || /[,*]/.test(given)) return null;
-  const [name] = fromQuery(given);
-  const found = await rows("SELECT name FROM namespaces WHERE name LIKE ? ORDER BY name = ? DESC, name LIMIT 5", [
-    `%${escaped(name)}%`,
-    name,
-  ]).catch(() => [{ name }]);
-  return found[0]?.name === name ? null : found.map(({ name: each }) => each);
+async function findSimilarNamespaces(filters) {
+  if (!filters || /[,*]/.test(filters)) return null;
+  const [name] = decodeList(filters);
+  const results = await queryRows(
+    "SELECT name FROM namespaces WHERE name LIKE ? ORDER BY name = ? DESC, name LIMIT 5",
+    [`%${escapeLike(name)}%`, name],
+  ).catch(() => [{ name }]);
+  return results[0]?.name === name ? null : results.map(({ name: item }) => item);
 }
 
-function nothing(given, names, from, to, whole, similar) {
+function noResults(filters, names, from, to, baseFilters, similar) {
   if (similar)
-    return empty(
-      `Namespace ${given.ns} not found`,
+    return emptyState(
+      `Namespace ${filters.ns} not found`,
       similar.length ? "Did you mean " : "See ",
-      similar.map((name) => [h("a", { href: toTasks({ ...whole, ns: inQuery(name) }) }, name), ", "]),
+      similar.map((name) => [h("a", { href: toTasks({ ...baseFilters, ns: encodeListItem(name) }) }, name), ", "]),
       similar.length > 0 && "or another of ",
       h("a", { href: toNamespaces() }, "the existing namespaces"),
       similar.length ? "?" : ".",
     );
-  const where = given.ns ? given.ns : `${plural(names.length, "namespace")}`,
-    wider = { ...whole, from: new Date(from - 7 * 864e5).toISOString(), to: new Date(to + 7 * 864e5).toISOString() };
-  const [typed, ...others] = given.q,
+  const where = filters.ns ? filters.ns : `${plural(names.length, "namespace")}`,
+    wider = {
+      ...baseFilters,
+      from: new Date(from - 7 * 864e5).toISOString(),
+      to: new Date(to + 7 * 864e5).toISOString(),
+    };
+  const [typed, ...others] = filters.q,
     part = typed && !others.length && /^[^":*][^:*]{2,}$/.test(typed) && `*${typed}*`;
-  return empty(
+  return emptyState(
     "No matching tasks",
-    `Searched ${where} for tasks due from ${full(from)} to ${full(to)}. `,
-    part && [h("a", { href: toTasks({ ...whole, q: part }) }, `Search for values that contain ${typed}`), ", "],
+    `Searched ${where} for tasks due from ${formatDateTime(from)} to ${formatDateTime(to)}. `,
+    part && [h("a", { href: toTasks({ ...baseFilters, q: part }) }, `Search for values that contain ${typed}`), ", "],
     h(
       "a",
       { href: toTasks(wider) },
       part ? "widen the time range by a week in each direction" : "Widen the time range by a week in each direction",
     ),
-    (typed || given.state) && [
+    (typed || filters.state) && [
       ", or ",
-      h("a", { href: toTasks({ ns: given.ns, from: given.from, to: given.to }) }, "show all tasks in this time range"),
+      h(
+        "a",
+        { href: toTasks({ ns: filters.ns, from: filters.from, to: filters.to }) },
+        "show all tasks in this time range",
+      ),
     ],
     ".",
   );

@@ -1,0 +1,124 @@
+// The client for the JSON and SQL APIs of the peer that served this page. Credentials are stored in memory and shared
+// with other tabs.
+
+// The value of the `authorization` header, or null if the user is not signed in.
+let authorization = null;
+const tabs = new BroadcastChannel("z4-authorization");
+tabs.addEventListener("message", ({ data }) => {
+  if (data === "wanted") authorization && tabs.postMessage({ authorization });
+  else if (data === "signed out") authorization = null;
+  else if (!authorization) authorization = data.authorization;
+});
+const toBinaryString = (text) =>
+  Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
+export const encodeBase64 = (text) => btoa(toBinaryString(text));
+export const decodeBytes = (encoded) => Uint8Array.from(atob(encoded), (character) => character.charCodeAt(0));
+// Decode base64 to a string, or return null if the bytes are not valid UTF-8.
+export const decodeText = (encoded) => {
+  try {
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(decodeBytes(encoded));
+  } catch {
+    return null;
+  }
+};
+// Sign in and resolve to the session. A password is sent only once, in exchange for a session token.
+export const signIn = async ({ token, user, password }) => {
+  authorization = token ? `Bearer ${token}` : `Basic ${encodeBase64(`${user}:${password}`)}`;
+  try {
+    const current = await fetchSession();
+    if (current.token) authorization = `Bearer ${current.token}`;
+    tabs.postMessage({ authorization });
+    return current;
+  } catch (error) {
+    authorization = null;
+    throw error;
+  }
+};
+export const signOut = () => {
+  authorization = null;
+  tabs.postMessage("signed out");
+};
+// Request credentials from other tabs, waiting 100 ms. Resolves to true if there are credentials.
+export const requestCredentialsFromTabs = async () => {
+  tabs.postMessage("wanted");
+  await new Promise((resolve) => setTimeout(resolve, 100));
+  return authorization !== null;
+};
+
+export class ApiError extends Error {
+  constructor(status, content) {
+    super(content.message ?? `the peer responded with HTTP status ${status}`);
+    Object.assign(this, { status, code: content.code, reason: content.reason, corrected: content.corrected });
+  }
+}
+// The MySQL error code for a query timeout.
+export const QUERY_TIMEOUT = 3024;
+export class UnreachableError extends Error {}
+export class AbortedError extends Error {}
+
+// Aborts the current view's requests. The peer cancels a query when its client disconnects.
+let viewController = new AbortController();
+export const abortViewRequests = () => {
+  viewController.abort();
+  viewController = new AbortController();
+};
+
+async function sendRequest(
+  path,
+  body,
+  { cancelWithView = false, requestTimeout_ms = 35_000, unreachableMessage = "This peer is not responding." } = {},
+) {
+  const headers = authorization ? { authorization: authorization } : {},
+    signal = AbortSignal.timeout(requestTimeout_ms),
+    viewSignal = cancelWithView ? viewController.signal : null;
+  if (body !== undefined) headers["content-type"] = "application/json";
+  let response, text;
+  try {
+    response = await fetch(path, {
+      method: body === undefined ? "GET" : "POST",
+      headers,
+      credentials: "omit",
+      signal: viewSignal ? AbortSignal.any([signal, viewSignal]) : signal,
+      ...(body === undefined ? {} : { body: JSON.stringify(body) }),
+    });
+    text = await response.text();
+  } catch {
+    if (viewSignal?.aborted) throw new AbortedError("Stopped.");
+    throw new UnreachableError(unreachableMessage);
+  }
+  let content;
+  try {
+    content = JSON.parse(text);
+  } catch {
+    content = { message: text.trim() };
+  }
+  if (!response.ok) throw new ApiError(response.status, content);
+  return content;
+}
+export const fetchSession = () => sendRequest("v1/session");
+export const fetchOverview = () => sendRequest("v1/overview", undefined, { cancelWithView: true });
+export const fetchHistory = (brief = false) => sendRequest(`v1/cluster/history${brief ? "?points=0" : ""}`);
+export const fetchExplanation = (namespace, id) =>
+  sendRequest(`v1/explain?${new URLSearchParams({ namespace, task_id: id })}`, undefined, { cancelWithView: true });
+export const call = (method, request = {}, requestTimeout_ms) =>
+  sendRequest(`z4.${method}`, request, { requestTimeout_ms });
+// SQL runs in a separate process, which can hang while the peer itself still responds.
+export const runQuery = (query, params = [], { cancelWithView = true, timeout_ms = 2000, ...options } = {}) =>
+  sendRequest(
+    "v1/sql",
+    { query, params, timeout_ms, ...options },
+    {
+      cancelWithView,
+      requestTimeout_ms: timeout_ms + 8000,
+      unreachableMessage: "The SQL process on this peer is not responding.",
+    },
+  );
+const toObjects = ({ columns, rows: results }) =>
+  results.map((row) => Object.fromEntries(row.map((cell, index) => [columns[index].name, cell])));
+export const queryRows = async (query, params, options) => toObjects(await runQuery(query, params, options));
+// Return [rows, truncated]. A response is truncated at the row limit or at 16 MiB.
+export const queryPage = async (query, params, options) => {
+  const response = await runQuery(query, params, options);
+  return [toObjects(response), response.truncated];
+};
+export const placeholders = (values) => values.map(() => "?").join(", ");

@@ -1,0 +1,199 @@
+// Bulk actions on tasks. The matching IDs are read and counted first, and only those tasks are changed.
+
+import { showDialog, h } from "./dom.js";
+import { download } from "./download.js";
+import { call, placeholders, queryRows } from "./api.js";
+import { stateFilter, fetchTasks } from "./search.js";
+import { formatCount, plural, parseTimestamp } from "./times.js";
+
+const MAX_IDS = 100_000,
+  CHANGE_BATCH_SIZE = 500,
+  EXPORT_BATCH_SIZE = 200,
+  TYPED_CONFIRMATION_THRESHOLD = 1000,
+  MAX_NAMESPACES = 200;
+const REDRIVABLE_STATES = ["dead", "expired", "canceled"],
+  PENDING_STATES = ["scheduled", "leased"];
+export const BULK_ACTIONS = {
+  run_now: {
+    button: "Run now",
+    submitLabel: "Run",
+    done: "set to run",
+    states: ["scheduled"],
+    describe: async (names) => `These tasks become due immediately. ${await describeConsumers(names)}`,
+  },
+  redrive: {
+    button: "Redrive",
+    submitLabel: "Redrive",
+    done: "redriven",
+    states: REDRIVABLE_STATES,
+    describe: async (names) =>
+      `These tasks become due immediately, and their attempt counts are reset. ${await describeConsumers(names)}`,
+  },
+  cancel: {
+    button: "Cancel",
+    submitLabel: "Cancel",
+    done: "canceled",
+    danger: true,
+    states: PENDING_STATES,
+    describe: () => "These tasks will not be delivered. You can redrive them later, which makes them due immediately.",
+  },
+  purge: {
+    button: "Purge",
+    submitLabel: "Purge",
+    done: "purged",
+    danger: true,
+    states: [...PENDING_STATES, "done", ...REDRIVABLE_STATES],
+    describe: () => "These tasks are deleted permanently.",
+  },
+};
+
+async function describeConsumers(names) {
+  const batch = names.slice(0, MAX_NAMESPACES);
+  const [{ n }] = await queryRows(
+    `SELECT COUNT(DISTINCT name) AS n FROM consumers WHERE namespace IN (${placeholders(batch)})`,
+    batch,
+  ).catch(() => [{ n: null }]);
+  return n === null
+    ? ""
+    : Number(n)
+      ? `${plural(n, "consumer")} connected.`
+      : "No consumers are connected. The tasks will wait until one connects.";
+}
+
+// Return the tasks that match the searches and whose current state allows the action.
+export function findEligibleTasks(searches, state, change) {
+  const { states } = BULK_ACTIONS[change];
+  const filter = [`${stateFilter(state)} AND state IN (${placeholders(states)})`, states];
+  return fetchTasks(searches, "namespace, id, state, deliver_at", MAX_IDS, filter);
+}
+
+// Split tasks into batches by namespace and state, so that the peer can skip tasks whose state has since changed.
+function splitIntoBatches(tasks, limit) {
+  const grouped = new Map();
+  for (const task of tasks) {
+    const name = JSON.stringify([task.namespace, task.state]);
+    grouped.set(name, [...(grouped.get(name) ?? []), task]);
+  }
+  return [...grouped.values()].flatMap((batch) =>
+    Array.from({ length: Math.ceil(batch.length / limit) }, (_, index) =>
+      batch.slice(index * limit, (index + 1) * limit),
+    ),
+  );
+}
+
+// Download the tasks in the input format of `z4t produce`. Request IDs are omitted, because recreating the tasks would
+// otherwise be treated as a retry. Unique keys of finished tasks are omitted, because several may share one.
+async function exportTasks(tasks) {
+  const lines = [];
+  for (const batch of splitIntoBatches(tasks, EXPORT_BATCH_SIZE)) {
+    let left = batch;
+    while (left.length) {
+      const page = await queryRows(
+        `SELECT id, deliver_at, expire_at, metadata, payload, priority, group_name, limit_key, unique_key FROM tasks WHERE namespace = ? AND id IN (${placeholders(left)}) ORDER BY id`,
+        [left[0].namespace, ...left.map(({ id }) => id)],
+        { timeout_ms: 30_000 },
+      );
+      const seen = new Set(page.map(({ id }) => id));
+      for (const { deliver_at, expire_at, metadata, payload, ...fields } of page)
+        lines.push(
+          JSON.stringify({
+            namespace: left[0].namespace,
+            ...(fields.priority && { priority: fields.priority }),
+            ...(fields.group_name && { group: fields.group_name }),
+            ...(fields.limit_key && { limit_key: fields.limit_key }),
+            ...(fields.unique_key && PENDING_STATES.includes(left[0].state) && { unique_key: fields.unique_key }),
+            deliver_at: new Date(parseTimestamp(deliver_at)).toISOString(),
+            ...(parseTimestamp(expire_at) > Date.now() && {
+              expire_at: new Date(parseTimestamp(expire_at)).toISOString(),
+            }),
+            metadata: JSON.parse(metadata ?? "{}"),
+            payload_base64: payload,
+          }),
+        );
+      // Tasks missing from the response have been deleted. Large payloads can require several requests.
+      left = page.length ? left.filter(({ id }) => !seen.has(id) && id > page.at(-1).id) : [];
+    }
+  }
+  const name = `purged-${new Date().toISOString().slice(0, 19).replaceAll(":", "")}.jsonl`;
+  download(name, `${lines.join("\n")}\n`, "application/jsonl");
+  return name;
+}
+
+// Ask for confirmation and apply the action. Resolves to a summary message, or to null if the user dismissed the
+// dialog.
+export async function runBulkAction(change, tasks) {
+  const { submitLabel, done, danger, states, describe } = BULK_ACTIONS[change],
+    eligible = tasks.filter(({ state }) => states.includes(state));
+  if (!eligible.length) throw new Error(`The selected tasks cannot be ${done}. Only ${states.join(" or ")} tasks can.`);
+  const names = [...new Set(eligible.map(({ namespace }) => namespace))],
+    taskCount = plural(eligible.length, "task"),
+    needsTypedConfirmation = change === "purge" && eligible.length > TYPED_CONFIRMATION_THRESHOLD;
+  const progress = h("progress", { max: eligible.length, value: 0, hidden: true, "aria-label": "Progress" });
+  const scope = names.length === 1 ? names[0] : plural(names.length, "namespace");
+  return showDialog({
+    title: `${submitLabel} ${taskCount} in ${scope}?`,
+    submitLabel: `${submitLabel} ${taskCount}`,
+    danger,
+    body: [
+      h("p", {}, await describe(names)),
+      h(
+        "p",
+        {},
+        "Only these tasks are affected. Tasks that match the search later, or that change state in the meantime, are skipped.",
+      ),
+      tasks.length > eligible.length &&
+        h(
+          "p",
+          {},
+          `${formatCount(tasks.length - eligible.length)} more will be skipped because their state does not allow this action.`,
+        ),
+      tasks.length >= MAX_IDS && h("p", {}, "More tasks may match. Repeat the action to process the rest."),
+      change === "purge" &&
+        h(
+          "label",
+          { class: "check" },
+          h("input", { type: "checkbox", name: "save", checked: true }),
+          h(
+            "span",
+            {},
+            "Export the tasks to a file first. ",
+            h("code", {}, "z4t produce"),
+            " can recreate them from the file with new IDs. Tasks whose due time has passed become due immediately.",
+          ),
+        ),
+      needsTypedConfirmation &&
+        h(
+          "label",
+          { class: "labeled-input" },
+          `To confirm, type ${scope}`,
+          h("input", { name: "typed", autocomplete: "off" }),
+        ),
+      progress,
+    ],
+    run: async (form, dialog) => {
+      if (needsTypedConfirmation && form.get("typed").trim() !== scope)
+        throw new Error(`Type ${scope} to confirm the purge.`);
+      progress.hidden = false;
+      const file = form.get("save") && (await exportTasks(eligible));
+      let changed = 0,
+        seen = 0;
+      for (const batch of splitIntoBatches(eligible, CHANGE_BATCH_SIZE)) {
+        if (!dialog.open) break;
+        changed += Number(
+          (
+            await call("Collection/ChangeTasks", {
+              namespace: batch[0].namespace,
+              change,
+              taskIds: batch.map(({ id }) => id),
+              states: [batch[0].state],
+            })
+          ).changed,
+        );
+        progress.value = seen += batch.length;
+      }
+      const left = seen - changed,
+        stopped = eligible.length - seen;
+      return `${formatCount(changed)} ${done}${left ? `, ${formatCount(left)} skipped because their state changed` : ""}${stopped ? `, stopped with ${formatCount(stopped)} remaining` : ""}${file ? `; exported to ${file}` : ""}`;
+    },
+  });
+}

@@ -1,0 +1,19 @@
+// CSV export and file downloads.
+
+// Prefix values that a spreadsheet would evaluate as formulas (CSV injection). Negative numbers are left unchanged.
+const escapeFormula = (text) => (/^([\t\r\n]|\s*[=+@]|\s*-(?!\d*\.?\d+$))/.test(text) ? `'${text}` : text);
+const quoteCell = (value) => {
+  const text =
+    value === null || value === undefined ? "" : typeof value === "string" ? escapeFormula(value) : String(value);
+  return /[",\n\r]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
+};
+export const toCsv = (names, rows) => [names, ...rows].map((row) => row.map(quoteCell).join(",")).join("\r\n");
+
+// Download `text` as a file. CSV files get a byte order mark, which Excel needs to detect UTF-8.
+export function download(name, text, type = "text/csv") {
+  const url = URL.createObjectURL(new Blob([type === "text/csv" ? "\ufeff" : "", text], { type }));
+  const link = document.createElement("a");
+  Object.assign(link, { href: url, download: name });
+  link.click();
+  setTimeout(() => URL.revokeObjectURL(url), 60_000);
+}

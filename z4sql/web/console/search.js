@@ -1,0 +1,242 @@
+// Translates search input and URL parameters into SQL on `tasks`. Each query is bounded by namespace and time range.
+
+import { decodeList } from "./links.js";
+import { placeholders, queryRows, queryPage } from "./api.js";
+import { parseTimeInput, toSqlTimestamp } from "./times.js";
+
+export const STATES = ["scheduled", "failing", "leased", "done", "dead", "expired", "canceled"];
+const MAX_NAMESPACES_PER_QUERY = 200,
+  PAGE_SIZE = 10_000,
+  MAX_SPLIT_WORDS = 5;
+const ID = /^[0-9A-HJKMNP-TV-Z]{26}$/i;
+export const escapeLike = (text) => text.replace(/[\\%_]/g, "\\$&");
+
+export const isId = (text) => ID.test(text.trim());
+
+// A search consists of terms that must all match. A term is `key:value`, `key:prefix*`, `error:text`, or plain text,
+// which matches any metadata value, part of an error or the end of an ID. A term can contain spaces and quotes, and
+// ends where the next `key:value` starts. In plain text, a number after a colon is a port. A quoted term ends at its
+// closing quote, and quotes inside it are doubled.
+const QUOTED = String.raw`"(?:[^"]|"")*"`,
+  KEY = String.raw`(?:[^\s":@/]+|${QUOTED}):`,
+  VALUE = String.raw`[^\s/]`;
+const upTo = (value) => String.raw`(?:(?!\s+${KEY}${value}).)*`;
+const TERM = new RegExp(
+  [
+    String.raw`(${KEY})?(${QUOTED})(?=\s+(?:"|${KEY}${VALUE})|\s*$)`,
+    String.raw`(${KEY})(${VALUE}${upTo(VALUE)})`,
+    String.raw`(\S${upTo(String.raw`[^\s/\d]`)})`,
+  ].join("|"),
+  "gs",
+);
+const quote = (text) => `"${text.replaceAll('"', '""')}"`;
+const unquote = (text) => (/^".*"$/s.test(text) ? text.slice(1, -1).replaceAll('""', '"') : text);
+
+const parseTerms = (text) =>
+  [...text.matchAll(TERM)].map(([, before, exact, key = before, value, plain]) => ({
+    key: key && unquote(key.slice(0, -1)),
+    text: exact ? unquote(exact) : (value ?? plain).trim(),
+    isQuoted: Boolean(exact),
+  }));
+// Build a term that matches exactly `text`, optionally only as the value of `key`.
+export const exactTerm = (text, key) =>
+  `${key === undefined ? "" : `${key && !/[\s":@/]/.test(key) ? key : quote(key)}:`}${quote(text)}`;
+
+// Unquoted terms are case-insensitive, because users type email addresses in any case.
+const CASE_INSENSITIVE = " COLLATE utf8mb4_0900_ai_ci";
+// In an unquoted term, a leading or trailing `*` is a wildcard.
+const parseWildcards = (value) => {
+  const [, before, text, after] = /^(\*?)(.*?)(\*?)$/s.exec(value);
+  return { text, isPartial: Boolean(before || after), pattern: `${before && "%"}${escapeLike(text)}${after && "%"}` };
+};
+const anyOf = (...conditions) => [
+  `(${conditions.map(([item]) => item).join(" OR ")})`,
+  conditions.flatMap(([, values]) => values),
+];
+const allOf = (...conditions) => [
+  `(${conditions.map(([item]) => item).join(" AND ")})`,
+  conditions.flatMap(([, values]) => values),
+];
+
+function matchAnyField(input, isQuoted = false) {
+  const { text, isPartial } = isQuoted ? { text: input } : parseWildcards(input),
+    encoded = JSON.stringify(text),
+    end = /^…?([0-9A-HJKMNP-TV-Z]{6,25})$/i.exec(text);
+  return anyOf(
+    [
+      `metadata LIKE ?${isQuoted ? "" : CASE_INSENSITIVE}`,
+      [`%${escapeLike(isPartial ? encoded.slice(1, -1) : encoded)}%`],
+    ],
+    ["last_error LIKE ?", [`%${escapeLike(text)}%`]],
+    ["request_id = ?", [text]],
+    ["group_name = ?", [text]],
+    ["limit_key = ?", [text]],
+    ["unique_key = ?", [text]],
+    ["namespace = ?", [text]],
+    ["lease_owner = ?", [text]],
+    ...(end && /\d/.test(text) ? [["id LIKE ?", [`%${end[1].toUpperCase()}`]]] : []),
+  );
+}
+
+function termCondition({ key, text: value, isQuoted }) {
+  if (key === undefined) return matchAnyField(value, isQuoted);
+  if (key === "error") return ["last_error LIKE ?", [`%${escapeLike(value)}%`]];
+  if (key === "owner") return ["lease_owner = ?", [value]];
+  const path = `metadata->>'$.${JSON.stringify(key).replace(/\\/g, "\\\\").replace(/'/g, "''")}'`;
+  const valueEquals = (requested) => {
+    const { isPartial, pattern } = parseWildcards(requested);
+    return isPartial
+      ? [`${path} LIKE ?${CASE_INSENSITIVE}`, [pattern]]
+      : [`${path} = ?${CASE_INSENSITIVE}`, [requested]];
+  };
+  const label = value.split(/(?<=\S)\s+(?=\S)/);
+  if (isQuoted) return [`${path} = ?`, [value]];
+  if (label.length === 1 && !/^\d/.test(value)) return valueEquals(value);
+  // The term is ambiguous: "localhost:587 refused" is part of an error, whereas "city:New York ana@example.com" is a
+  // metadata value followed by plain text. Match any of these readings.
+  const parts = label.slice(1, MAX_SPLIT_WORDS).map((_, index) => [label.slice(0, index + 1), label.slice(index + 1)]);
+  return anyOf(
+    valueEquals(value),
+    matchAnyField(`${key}:${value}`),
+    ...parts.map(([first, rest]) => allOf(valueEquals(first.join(" ")), matchAnyField(rest.join(" ")))),
+  );
+}
+
+// Pasted text can look like search syntax, so also search for it literally.
+function searchCondition(typed) {
+  const text = typed.trim(),
+    terms = parseTerms(text),
+    combined = allOf(...terms.map(termCondition));
+  return terms.length === 1 && terms[0].key === undefined && terms[0].text === text
+    ? combined
+    : anyOf(combined, matchAnyField(text));
+}
+
+const STATE_CONDITIONS = {
+  scheduled: "state = 'scheduled' AND attempts = 0",
+  failing: "state = 'scheduled' AND attempts > 0",
+  overdue: "state = 'scheduled' AND next_attempt_at < NOW() - INTERVAL 1 SECOND",
+};
+export const stateFilter = (name) =>
+  !name ? "" : ` AND ${STATE_CONDITIONS[name] ?? (STATES.includes(name) ? `state = '${name}'` : "TRUE")}`;
+
+// Substitute the parameters into a query, so that the user can run it in another client.
+export const inlineParams = (query, params) => {
+  let index = 0;
+  return query.replace(/'(?:[^'\\]|\\.)*'|\?/gs, (results) => {
+    if (results !== "?") return results;
+    const value = params[index++];
+    return typeof value === "number" ? String(value) : `'${String(value).replace(/\\/g, "\\\\").replace(/'/g, "''")}'`;
+  });
+};
+
+// Return all namespaces, largest first.
+export async function fetchNamespaces() {
+  const results = [];
+  for (let after = ""; after !== null;) {
+    const [page, more] = await queryPage(
+      `SELECT name, tasks_scheduled + tasks_leased + tasks_dead AS size, tasks_done FROM namespaces WHERE name > ? ORDER BY name LIMIT ${PAGE_SIZE}`,
+      [after],
+      { max_rows: PAGE_SIZE, max_age_ms: 4000, timeout_ms: 10_000 },
+    );
+    results.push(...page);
+    after = more || page.length === PAGE_SIZE ? page.at(-1).name : null;
+  }
+  return results.sort((one, other) => Number(other.size) - Number(one.size));
+}
+
+// The SQL view for each state. A view contains the 2,000 tasks closest to now, across all namespaces.
+const STATE_VIEWS = {
+  scheduled: "due_next",
+  overdue: "due_next",
+  failing: "failing",
+  leased: "running",
+  done: "finished_last",
+  dead: "dead",
+  expired: "finished_last",
+  canceled: "finished_last",
+};
+const LARGE_NAMESPACE_COUNT = 50,
+  LARGE_TASK_COUNT = 500_000;
+const isLargeCluster = (all) =>
+  all.length > LARGE_NAMESPACE_COUNT ||
+  all.reduce((n, { size, tasks_done: done }) => n + Number(size) + Number(done), 0) > LARGE_TASK_COUNT;
+
+// Tasks in paused namespaces do not count as overdue, which matches the overview.
+const NOT_PAUSED =
+  " AND namespace NOT IN (SELECT name FROM namespaces WHERE paused AND (paused_until IS NULL OR paused_until > NOW(6)))";
+
+export class Search {
+  constructor(names, from, to, texts, filter) {
+    Object.assign(this, { names, from, to, table: "tasks" });
+    const results = texts.map(searchCondition);
+    this.where = `namespace IN (${placeholders(names)}) AND deliver_at >= ? AND deliver_at < ?${filter}${results.map(([item]) => ` AND ${item}`).join("")}`;
+    this.params = [...names, toSqlTimestamp(from), toSqlTimestamp(to), ...results.flatMap(([, values]) => values)];
+  }
+}
+
+// Plan a search as one query per batch of namespaces, largest first. On a large cluster, a search by state alone reads
+// only the tasks closest to now, unless `all` is set.
+export async function planSearch(query, { all: isExhaustive = false } = {}) {
+  const now = Date.now(),
+    texts = query.getAll("q").filter((text) => text.trim()),
+    isGlobal = texts.length && !query.get("ns"),
+    filter = query.get("state") === "overdue" && !query.get("ns") ? NOT_PAUSED : "";
+  const from = parseTimeInput(query.get("from"), now) ?? now - (isGlobal ? 7 * 864e5 : 4 * 36e5);
+  const to = parseTimeInput(query.get("to"), now) ?? now + (isGlobal ? 7 * 864e5 : 36e5);
+  const requested = query.get("ns") ? decodeList(query.get("ns")) : ["*"],
+    known = requested.some((name) => name.endsWith("*")) ? await fetchNamespaces() : [],
+    all = known.map(({ name }) => name);
+  const named = [
+    ...new Set(
+      requested.flatMap((name) =>
+        name.endsWith("*") ? all.filter((item) => item.startsWith(name.slice(0, -1))) : name,
+      ),
+    ),
+  ];
+  const parts = [];
+  for (let index = 0; index < named.length; index += MAX_NAMESPACES_PER_QUERY)
+    parts.push(new Search(named.slice(index, index + MAX_NAMESPACES_PER_QUERY), from, to, texts, filter));
+  const table = STATE_VIEWS[query.get("state")];
+  if (table && !isExhaustive && !query.get("ns") && !texts.length && isLargeCluster(known)) {
+    const where = `deliver_at >= ? AND deliver_at < ?${filter}`;
+    return {
+      from,
+      to,
+      names: named,
+      parts: [{ from, to, names: named, table, where, params: [toSqlTimestamp(from), toSqlTimestamp(to)] }],
+    };
+  }
+  return { from, to, names: named, parts };
+}
+
+// Return at most `limit` tasks from `parts`, each ordered by due time. `columns` must include deliver_at and id.
+// `filter` is an additional condition.
+export async function fetchTasks(parts, columns, limit, [filter, values = []]) {
+  const results = [];
+  for (const { where, params } of parts)
+    for (let after = []; after && results.length < limit;) {
+      const [page, more] = await queryPage(
+        `SELECT ${columns} FROM tasks WHERE ${where}${filter}${after.length ? " AND (deliver_at, id) > (?, ?)" : ""} ORDER BY deliver_at, id LIMIT ${PAGE_SIZE}`,
+        [...params, ...values, ...after],
+        { max_rows: PAGE_SIZE, timeout_ms: 30_000 },
+      );
+      results.push(...page);
+      after = (more || page.length === PAGE_SIZE) && [page.at(-1).deliver_at, page.at(-1).id];
+    }
+  return results.slice(0, limit);
+}
+
+export async function findTaskById(id) {
+  const names = (await fetchNamespaces()).map(({ name }) => name),
+    requested = id.trim().toUpperCase();
+  for (let index = 0; index < names.length; index += MAX_NAMESPACES_PER_QUERY) {
+    const part = names.slice(index, index + MAX_NAMESPACES_PER_QUERY);
+    const [results] = await queryRows(
+      `SELECT namespace, id FROM tasks WHERE namespace IN (${placeholders(part)}) AND id = ?`,
+      [...part, requested],
+    );
+    if (results) return results;
+  }
+  return null;
+}

@@ -27,7 +27,7 @@ from h2rpc.sockets import socket_name
 from raftcore import Entry, Index, RaftError, StateDamaged, encode_entry
 
 FEED_VERSION: Final = 5
-FRAME_BYTES_MAX: Final = 64 << 20
+MAX_FRAME_BYTES: Final = 64 << 20
 HEAD = struct.Struct("<IB")
 APPLIED = struct.Struct("<Q")
 READ = struct.Struct("<Q")
@@ -52,7 +52,7 @@ class FrameType(IntEnum):
     """Reports why there is no state to follow, for example because the peer is not a cluster member."""
 
 
-class FeedBroken(Exception):
+class FeedProtocolError(Exception):
     """The other side violated the feed protocol, so the connection must be closed."""
 
 
@@ -86,17 +86,17 @@ class Hello:
         """Parse the body of a HELLO frame.
 
         Raises:
-            FeedBroken: If the body is malformed or has another protocol version.
+            FeedProtocolError: If the body is malformed or has another protocol version.
         """
-        said = decode_object(body)
-        if said.get("version") != FEED_VERSION:
-            raise FeedBroken(
-                f"unsupported feed version {said.get('version')}; this peer supports {FEED_VERSION}"
+        decoded = decode_object(body)
+        if decoded.get("version") != FEED_VERSION:
+            raise FeedProtocolError(
+                f"unsupported feed version {decoded.get('version')}; this peer supports {FEED_VERSION}"
             )
         try:
-            return cls(**{field.name: said[field.name] for field in fields(cls)})
+            return cls(**{field.name: decoded[field.name] for field in fields(cls)})
         except KeyError as missing:
-            raise FeedBroken(f"invalid HELLO frame: missing field {missing}") from None
+            raise FeedProtocolError(f"invalid HELLO frame: missing field {missing}") from None
 
 
 def frame(kind: FrameType, *parts: bytes) -> bytes:
@@ -109,16 +109,16 @@ async def read_frame(reader: asyncio.StreamReader) -> tuple[FrameType, bytes]:
     """Read the next frame, and return its type and body.
 
     Raises:
-        FeedBroken: If the frame is too large or has an unknown type.
+        FeedProtocolError: If the frame is too large or has an unknown type.
         EOFError: If the other side closed the connection.
     """
     length, number = HEAD.unpack(await reader.readexactly(HEAD.size))
-    if length > FRAME_BYTES_MAX:
-        raise FeedBroken(f"frame is too large: {length} bytes exceeds the limit of {FRAME_BYTES_MAX}")
+    if length > MAX_FRAME_BYTES:
+        raise FeedProtocolError(f"frame is too large: {length} bytes exceeds the limit of {MAX_FRAME_BYTES}")
     try:
         kind = FrameType(number)
     except ValueError:
-        raise FeedBroken(f"unknown frame type {number}") from None
+        raise FeedProtocolError(f"unknown frame type {number}") from None
     return kind, await reader.readexactly(length)
 
 
@@ -126,37 +126,37 @@ def decode_object(body: bytes) -> dict[str, Any]:
     """Parse a frame body as a JSON object.
 
     Raises:
-        FeedBroken: If the body is not a JSON object.
+        FeedProtocolError: If the body is not a JSON object.
     """
     try:
-        said = json.loads(body)
+        decoded = json.loads(body)
     except ValueError as error:
-        raise FeedBroken(str(error)) from None
-    if not isinstance(said, dict):
-        raise FeedBroken("invalid frame body: expected a JSON object")
-    return said
+        raise FeedProtocolError(str(error)) from None
+    if not isinstance(decoded, dict):
+        raise FeedProtocolError("invalid frame body: expected a JSON object")
+    return decoded
 
 
 def decode_numbers(layout: struct.Struct, body: bytes) -> tuple[int, ...]:
     """Unpack a fixed-length frame body according to `layout`.
 
     Raises:
-        FeedBroken: If the body has the wrong length.
+        FeedProtocolError: If the body has the wrong length.
     """
     if len(body) != layout.size:
-        raise FeedBroken(f"invalid frame body: expected {layout.size} bytes, got {len(body)}")
+        raise FeedProtocolError(f"invalid frame body: expected {layout.size} bytes, got {len(body)}")
     return layout.unpack(body)
 
 
-_BUFFER_BYTES_MAX: Final = 8 << 20
+_MAX_BUFFER_BYTES: Final = 8 << 20
 _READ_BYTES: Final = 1 << 20
 _READ_TIMEOUT_S: Final = 5.0
-_READS_MAX: Final = 1024
+_MAX_READS: Final = 1024
 _HELLO_TIMEOUT_S: Final = 5.0
 _MEMBERSHIP_POLL_S: Final = 0.05
-_SAID_AGAIN_S: Final = 60.0
+_LOG_REPEAT_INTERVAL_S: Final = 60.0
 
-_ANSWERS: Final = {FrameType.READ: FrameType.READ_INDEX, FrameType.ASK: FrameType.ROWS}
+_RESPONSE_TYPES: Final = {FrameType.READ: FrameType.READ_INDEX, FrameType.ASK: FrameType.ROWS}
 
 _log = structlog.get_logger()
 
@@ -207,7 +207,7 @@ class ChangeFeed:
         socket_path: Path,
         directory: Path,
         *,
-        buffer_bytes_max: int = _BUFFER_BYTES_MAX,
+        buffer_bytes_max: int = _MAX_BUFFER_BYTES,
     ) -> None:
         """Create the feed without starting it.
 
@@ -220,19 +220,19 @@ class ChangeFeed:
         self._checkpoints = _Checkpoints(directory)
         self._subscribers: set[_Subscriber] = set()
         self._server: asyncio.Server | None = None
-        self._telling: asyncio.Task[None] | None = None
-        self._broken, self._broken_said_s = "", 0.0
+        self._heartbeat_task: asyncio.Task[None] | None = None
+        self._last_error, self._error_logged_s = "", 0.0
 
     async def start(self, *, anew: bool = False) -> None:
         """Start listening. If `anew` is True, first delete the checkpoints that earlier runs left behind."""
         self._checkpoints.start(anew=anew)
         with socket_name(self._socket_path) as name:
             self._server = await asyncio.start_unix_server(self._serve, name)
-        self._telling = asyncio.create_task(self._tell_contact(), name="feed contact")
+        self._heartbeat_task = asyncio.create_task(self._send_heartbeats(), name="feed contact")
 
     async def stop(self) -> None:
-        if self._telling is not None:
-            self._telling.cancel()
+        if self._heartbeat_task is not None:
+            self._heartbeat_task.cancel()
         if self._server is not None:
             self._server.close()
         for subscriber in list(self._subscribers):
@@ -255,7 +255,7 @@ class ChangeFeed:
         """
         self.renew()
 
-    def _send_away(self) -> None:
+    def _disconnect_all(self) -> None:
         for subscriber in list(self._subscribers):
             subscriber.close()
 
@@ -263,48 +263,48 @@ class ChangeFeed:
         """Make every subscriber restart from a new checkpoint, to free the disk space that old ones
         retain.
         """
-        self._checkpoints.outdate()
-        self._send_away()
+        self._checkpoints.invalidate()
+        self._disconnect_all()
 
-    async def _tell_contact(self) -> None:
+    async def _send_heartbeats(self) -> None:
         while True:
             if self._source.absence():
                 # The subscribers reconnect and then receive the reason in an ABSENT frame.
-                self._send_away()
+                self._disconnect_all()
             silence_ms = self._source.silence_ms()
             for subscriber in self._subscribers:
-                subscriber.tell_contact(silence_ms)
+                subscriber.send_heartbeat(silence_ms)
             await asyncio.sleep(CONTACT_INTERVAL_S)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         subscriber: _Subscriber | None = None
         reads: set[asyncio.Task[None]] = set()
         try:
-            subscriber = await self._greet(reader, writer)
+            subscriber = await self._handshake(reader, writer)
             self._subscribers.add(subscriber)
-            subscriber.tell_contact(self._source.silence_ms())
+            subscriber.send_heartbeat(self._source.silence_ms())
             subscriber.start()
             while True:
                 kind, body = await read_frame(reader)
                 if kind is FrameType.READ:
                     (number,) = decode_numbers(READ, body)
-                    refusal, answer = READ_INDEX.pack(number, 0), self._answer_read(writer, number)
+                    rejection, handler = READ_INDEX.pack(number, 0), self._handle_read(writer, number)
                 elif kind is FrameType.ASK:
                     (number,) = decode_numbers(READ, body[: READ.size])
-                    refusal, answer = READ.pack(number), self._answer_rows(writer, number, body)
+                    rejection, handler = READ.pack(number), self._handle_rows(writer, number, body)
                 else:
-                    raise FeedBroken(f"unexpected {kind.name} frame")
-                if len(reads) >= _READS_MAX:
-                    answer.close()
-                    _send(writer, frame(_ANSWERS[kind], refusal))
+                    raise FeedProtocolError(f"unexpected {kind.name} frame")
+                if len(reads) >= _MAX_READS:
+                    handler.close()
+                    _send(writer, frame(_RESPONSE_TYPES[kind], rejection))
                     continue
-                task = asyncio.create_task(answer)
+                task = asyncio.create_task(handler)
                 reads.add(task)
                 task.add_done_callback(reads.discard)
         except (EOFError, ConnectionError):
             pass
-        except (FeedBroken, RaftError, OSError) as error:
-            self._say_broken(f"{type(error).__name__}: {error}")
+        except (FeedProtocolError, RaftError, OSError) as error:
+            self._log_error(f"{type(error).__name__}: {error}")
         finally:
             if subscriber is not None:
                 self._subscribers.discard(subscriber)
@@ -313,63 +313,63 @@ class ChangeFeed:
                 task.cancel()
             writer.close()
 
-    def _say_broken(self, reason: str) -> None:
+    def _log_error(self, reason: str) -> None:
         """Log a feed error. Subscribers keep reconnecting, so the same error is logged only once a minute."""
         now_s = time.monotonic()
-        if reason != self._broken or now_s - self._broken_said_s > _SAID_AGAIN_S:
-            self._broken, self._broken_said_s = reason, now_s
+        if reason != self._last_error or now_s - self._error_logged_s > _LOG_REPEAT_INTERVAL_S:
+            self._last_error, self._error_logged_s = reason, now_s
             _log.warning("feed_connection_failed", reason=reason)
 
-    async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> _Subscriber:
+    async def _handshake(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> _Subscriber:
         """Perform the handshake, which resumes at the subscriber's position or sends it a new checkpoint."""
         async with asyncio.timeout(_HELLO_TIMEOUT_S):
             kind, body = await read_frame(reader)
         if kind is not FrameType.HELLO:
-            raise FeedBroken(f"unexpected {kind.name} frame")
+            raise FeedProtocolError(f"unexpected {kind.name} frame")
         hello = Hello.decode(body)
-        told = ""
+        last_reason = ""
         while absence := self._source.absence():
             # Keep the subscriber waiting on this connection, so that it does not reconnect every second.
             if reader.at_eof():
                 raise EOFError
-            if absence != told:
-                told = absence
+            if absence != last_reason:
+                last_reason = absence
                 _send(writer, frame(FrameType.ABSENT, absence.encode()))
             await asyncio.sleep(_MEMBERSHIP_POLL_S)
         identity = cluster, replica = self._source.identity()
         await self._checkpoints.remove_abandoned(hello)
-        about: dict[str, str | int] = {"cluster": cluster, "replica": replica}
+        header: dict[str, str | int] = {"cluster": cluster, "replica": replica}
         is_outdated = self._checkpoints.are_outdated(hello)
-        if (hello.cluster, hello.replica) == identity and not is_outdated and self._fits(hello):
+        if (hello.cluster, hello.replica) == identity and not is_outdated and self._can_resume(hello):
             index = hello.index
-            about |= {"index": self._source.applied()}
-            _send(writer, frame(FrameType.TAIL, json.dumps(about).encode()))
+            header |= {"index": self._source.applied()}
+            _send(writer, frame(FrameType.TAIL, json.dumps(header).encode()))
         else:
             try:
-                path, index = await self._checkpoints.make(self._source, hello)
+                path, index = await self._checkpoints.create(self._source, hello)
             except StateDamaged as error:
                 _send(writer, frame(FrameType.ABSENT, str(error).encode()))
                 raise
-            about |= {"path": str(path), "index": index}
-            _send(writer, frame(FrameType.CHECKPOINT, json.dumps(about).encode()))
+            header |= {"path": str(path), "index": index}
+            _send(writer, frame(FrameType.CHECKPOINT, json.dumps(header).encode()))
             _log.info("checkpoint_created", index=index)
         return _Subscriber(self._source, identity, writer, index + 1, self._buffer_bytes_max)
 
-    def _fits(self, hello: Hello) -> bool:
+    def _can_resume(self, hello: Hello) -> bool:
         """Return True if the subscriber's last applied entry is in this peer's log with the same term."""
         if not 0 < hello.index <= self._source.applied():
             return False
         found = self._source.entries(Index(hello.index), 1)
         return bool(found) and found is not None and found[0].term == hello.term
 
-    async def _answer_read(self, writer: asyncio.StreamWriter, number: int) -> None:
+    async def _handle_read(self, writer: asyncio.StreamWriter, number: int) -> None:
         try:
             index = await self._source.barrier(_READ_TIMEOUT_S)
         except RaftError:
             index = Index(0)
         _send(writer, frame(FrameType.READ_INDEX, READ_INDEX.pack(number, index)))
 
-    async def _answer_rows(self, writer: asyncio.StreamWriter, number: int, body: bytes) -> None:
+    async def _handle_rows(self, writer: asyncio.StreamWriter, number: int, body: bytes) -> None:
         rows = await self._source.rows(body[READ.size :].decode(errors="replace"))
         _send(writer, frame(FrameType.ROWS, READ.pack(number), rows.encode()))
 
@@ -380,7 +380,7 @@ class _Owner:
     process: int
 
 
-_NOBODY: Final = _Owner("", 0)
+_NO_OWNER: Final = _Owner("", 0)
 
 
 class _Checkpoints:
@@ -407,11 +407,11 @@ class _Checkpoints:
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         for path in self._directory.iterdir():
             if path.is_dir():
-                self._owners[path] = _NOBODY
+                self._owners[path] = _NO_OWNER
             elif path.is_socket():
                 path.unlink()
 
-    async def make(self, source: FollowedPeer, hello: Hello) -> tuple[Path, int]:
+    async def create(self, source: FollowedPeer, hello: Hello) -> tuple[Path, int]:
         """Create a checkpoint for the subscriber that sent `hello`, and return its path and log index."""
         paths = (self._directory / str(number) for number in self._numbers)
         path = next(path for path in paths if not path.exists())
@@ -429,7 +429,7 @@ class _Checkpoints:
         self._owners[path] = _Owner(hello.copy, hello.process)
         return path, index
 
-    def outdate(self) -> None:
+    def invalidate(self) -> None:
         """Mark all existing checkpoints as outdated, so that their holders receive new ones."""
         self._renewals += 1
         self._outdated = {str(path) for path in self._owners}
@@ -447,7 +447,7 @@ class _Checkpoints:
         abandoned = [
             path
             for path, owner in self._owners.items()
-            if not (str(path) in held if owner.copy == hello.copy else _lives(owner.process))
+            if not (str(path) in held if owner.copy == hello.copy else _is_alive(owner.process))
         ]
         for path in abandoned:
             del self._owners[path]
@@ -464,8 +464,8 @@ def _send(writer: asyncio.StreamWriter, data: bytes) -> None:
         writer.write(data)
 
 
-def _lives(process: int) -> bool:
-    if process == _NOBODY.process:
+def _is_alive(process: int) -> bool:
+    if process == _NO_OWNER.process:
         return False
     try:
         os.kill(process, 0)
@@ -500,7 +500,7 @@ class _Subscriber:
 
     def start(self) -> None:
         if self._next <= self._source.applied():
-            self._fall_back()
+            self._start_catch_up()
 
     def offer(self, identity: tuple[str, int], first: int, after: int, data: bytes) -> None:
         """Send the frame `data` with the entries ``[first, after)`` of replica `identity`.
@@ -513,12 +513,12 @@ class _Subscriber:
         elif self._catching_up is not None or self._writer.is_closing():
             return
         elif first != self._next or self._writer.transport.get_write_buffer_size() > self._buffer_bytes_max:
-            self._fall_back()
+            self._start_catch_up()
         else:
             _send(self._writer, data)
             self._next = after
 
-    def tell_contact(self, silence_ms: int) -> None:
+    def send_heartbeat(self, silence_ms: int) -> None:
         """Send the time since the peer's last cluster contact, unless the subscriber's buffer is full."""
         if self._writer.transport.get_write_buffer_size() <= self._buffer_bytes_max:
             _send(self._writer, frame(FrameType.CONTACT, CONTACT.pack(silence_ms)))
@@ -528,7 +528,7 @@ class _Subscriber:
             self._catching_up.cancel()
         self._writer.close()
 
-    def _fall_back(self) -> None:
+    def _start_catch_up(self) -> None:
         self._catching_up = asyncio.create_task(self._catch_up())
 
     async def _catch_up(self) -> None:
@@ -537,14 +537,14 @@ class _Subscriber:
             await self._writer.drain()
             while self._next <= (applied := self._source.applied()):
                 if self._source.identity() != self._identity:
-                    raise FeedBroken("the replica was replaced")
+                    raise FeedProtocolError("the replica was replaced")
                 entries = self._source.entries(Index(self._next), _READ_BYTES)
                 if not entries:
-                    raise FeedBroken("the entries that the subscriber needs are no longer in the log")
+                    raise FeedProtocolError("the entries that the subscriber needs are no longer in the log")
                 _send(self._writer, _entries_frame(applied, entries))
                 self._next = entries[-1].index + 1
                 await self._writer.drain()
-        except (FeedBroken, OSError, RaftError) as error:
+        except (FeedProtocolError, OSError, RaftError) as error:
             _log.info("feed_catch_up_failed", next_index=self._next, reason=str(error))
             self._writer.close()
             return

@@ -46,7 +46,7 @@ OLDEST_REPLAYED: Final = RELEASES[0].cluster_version
 """The oldest command version that this release applies. A log can hold entries from before an upgrade."""
 
 
-def who_reads(cluster_version: int) -> str:
+def describe_required_release(cluster_version: int) -> str:
     """Return the part of an error message that names the release to use for an unsupported version."""
     if cluster_version > NEWEST:
         return f"it was written by a release newer than this one ({RELEASE}); use that release"

@@ -57,7 +57,7 @@ class Leader(Follower):
 
     def __init__(self) -> None:
         super().__init__()
-        self.heirs: list[str] = []
+        self.successors: list[str] = []
 
     def draining(self) -> set[str]:
         return set()
@@ -68,7 +68,7 @@ class Leader(Follower):
         return SimpleNamespace(role=Role.LEADER, leader=1, membership=membership, match={3: 7})
 
     async def transfer_leadership(self, heir: str, *_: object) -> None:
-        self.heirs.append(heir)
+        self.successors.append(heir)
 
 
 def build_reports(host: Any, disks: Disks) -> MemberReports:
@@ -77,7 +77,15 @@ def build_reports(host: Any, disks: Disks) -> MemberReports:
         latest=None, state="", certificate_expiry_us=lambda: 0, told=tuple, running=False
     )
     return MemberReports(
-        host, host, host, disks=disks, host_watch=peer, health=peer, certificates=peer, faults=peer, sql=peer
+        host,
+        host,
+        host,
+        disks=disks,
+        host_monitor=peer,
+        health=peer,
+        certificates=peer,
+        faults=peer,
+        sql=peer,
     )
 
 
@@ -85,7 +93,7 @@ async def test_leader_transfers_leadership_when_log_is_full_despite_free_space(t
     leader: Any = Leader()
     reports = build_reports(leader, Disks(tmp_path, tmp_path, reserve_bytes=0))
     running = asyncio.create_task(reports.run())
-    await asyncio.to_thread(wait_for, lambda: leader.heirs == ["peer3"], 10, "who is furthest leads")
+    await asyncio.to_thread(wait_for, lambda: leader.successors == ["peer3"], 10, "who is furthest leads")
     report = reports.of("peer1")
     assert report is not None and report.disk_low and "quota" in report.disk_error
     assert report.sql_down
@@ -97,14 +105,14 @@ def test_failed_ballast_allocation_is_not_retried_immediately(
 ) -> None:
     tried = []
 
-    def refuse(*words: int) -> None:
+    def reject(*words: int) -> None:
         tried.append(words)
         raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
-    monkeypatch.setattr(os, "posix_fallocate", refuse)
+    monkeypatch.setattr(os, "posix_fallocate", reject)
     disks = Disks(tmp_path, tmp_path, reserve_bytes=4096)
     for _ in range(3):
-        disks.take_ballast()
+        disks.allocate_ballast()
     assert len(tried) == 1 and not list(tmp_path.iterdir())
 
 
@@ -118,9 +126,9 @@ def test_disk_is_low_when_inodes_run_out(tmp_path: Path, monkeypatch: pytest.Mon
         (100, 5, False, False),
         (100, 4, True, True),
     ):
-        told = {"f_frsize": 1, "f_blocks": 10**9, "f_bfree": 10**9, "f_bavail": 10**9}
-        told |= {"f_files": inodes, "f_favail": left}
-        monkeypatch.setattr(os, "statvfs", lambda _, told=told: SimpleNamespace(**told))
+        reported = {"f_frsize": 1, "f_blocks": 10**9, "f_bfree": 10**9, "f_bavail": 10**9}
+        reported |= {"f_files": inodes, "f_favail": left}
+        monkeypatch.setattr(os, "statvfs", lambda _, reported=reported: SimpleNamespace(**reported))
         room = disks.tightest()
         assert (room.is_low, room.lacks_inodes) == (is_low, lacks_inodes), (inodes, left)
 

@@ -60,7 +60,7 @@ class Cluster:
         return self.version
 
 
-def said(name: str, version: str = RELEASE, known: int = NEWEST) -> pb.ClusterInfo:
+def reported(name: str, version: str = RELEASE, known: int = NEWEST) -> pb.ClusterInfo:
     return pb.ClusterInfo(server_id=name, version=version, max_cluster_version=known)
 
 
@@ -73,12 +73,17 @@ async def test_upgrade_waits_for_unreachable_older_or_misidentified_member(
     builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)
     watched = Upgrade(cluster, cluster, cluster, builder)  # type: ignore[arg-type]
     running = asyncio.create_task(watched.run())
-    new = said("peer2")
-    for third in (None, pb.ClusterInfo(server_id="peer3"), said("peer4"), said("peer3", "0.2.0", OLDEST)):
+    new = reported("peer2")
+    for third in (
+        None,
+        pb.ClusterInfo(server_id="peer3"),
+        reported("peer4"),
+        reported("peer3", "0.2.0", OLDEST),
+    ):
         cluster.answers = {"peer2": new, "peer3": third}
         assert await cluster.looked() == OLDEST
     assert watched.releases == {"peer1": RELEASE, "peer2": RELEASE, "peer3": "0.2.0"}
-    cluster.answers["peer3"] = said("peer3", "9.9.9", NEWEST + 1)
+    cluster.answers["peer3"] = reported("peer3", "9.9.9", NEWEST + 1)
     assert await cluster.looked() == NEWEST
     running.cancel()
     with suppress(asyncio.CancelledError):
@@ -93,7 +98,7 @@ async def test_upgrade_waits_for_older_member_that_is_being_replaced(
     cluster = Cluster()
     builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)
     watched = Upgrade(cluster, cluster, cluster, builder)  # type: ignore[arg-type]
-    cluster.answers = {"peer2": said("peer2"), "peer3": said("peer3", "0.2.0", OLDEST)}
+    cluster.answers = {"peer2": reported("peer2"), "peer3": reported("peer3", "0.2.0", OLDEST)}
     cluster.members.remove("peer3")
     running = asyncio.create_task(watched.run())
     assert await cluster.looked() == OLDEST, "it may have been removed just before this peer led"

@@ -8,7 +8,7 @@ import pytest
 
 from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
-from z4sql.delivery.due_queue import arrivals
+from z4sql.delivery.due_queue import find_insertions
 from z4sql.tasks.keys import AT_TIME, DUE, SUFFIX_BYTES, TIME_BYTES, split_index_key
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader
@@ -35,17 +35,17 @@ def test_due_index_insertion_is_reported_with_preceding_cursor(tmp_path: Path, s
     checked = 0
     for entry in history.log.entries:
         machine.apply([entry])
-        found = arrivals([entry], reader)
+        found = find_insertions([entry], reader)
         now = due_keys(machine)
         for key in now - known:
             task = reader.task_at(split_index_key(key)[0])
             assert task is not None
             if task.state is State.LEASED:
                 continue  # The queue that grants a lease already knows when it expires.
-            part = key[1 : -SUFFIX_BYTES - TIME_BYTES]
-            assert found.found[part].cursor + b"\0" <= key[1:], (seed, entry.index, task)
+            ns_prefix = key[1 : -SUFFIX_BYTES - TIME_BYTES]
+            assert found.found[ns_prefix].cursor + b"\0" <= key[1:], (seed, entry.index, task)
             time = key[-SUFFIX_BYTES - TIME_BYTES : -SUFFIX_BYTES]
-            assert time in found.found[part].times, (seed, entry.index, task)
+            assert time in found.found[ns_prefix].times, (seed, entry.index, task)
             checked += 1
         known = now
     assert checked > ENTRIES / 2

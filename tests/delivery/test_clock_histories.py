@@ -27,8 +27,8 @@ from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.host.cluster_time import ClockAnswer, ClusterTime, HostClocks
 from tests.samples import first_seed
 from tests.tasks.audit import audit
-from z4sql.cluster.clock_sync import ClockWatch
-from z4sql.tasks.commands import CommandBuilder, LifeCommands
+from z4sql.cluster.clock_sync import ClockSynchronizer
+from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.lifecycle import lease_outcome
 from z4sql.tasks.machine import TaskMachine
@@ -69,17 +69,19 @@ class Peer:
         self.name = name
         self.is_up = False
         self.error_us = 0
-        self.stood_us = 0
+        self.old_next_us = 0
         """The total time that the monotonic clock was stopped while the machine was suspended."""
         self.uncounted_us = 0
-        """The part of `stood_us` that has accrued since the peer last received the cluster time."""
-        self.has_heard = False
+        """The part of `old_next_us` that has accrued since the peer last received the cluster time."""
+        self.is_synchronized = False
         """Whether the peer has been the leader, or in contact with one, since it started."""
-        self.clocks = HostClocks(lambda: world.now_us - self.stood_us, lambda: world.now_us + self.error_us)
+        self.clocks = HostClocks(
+            lambda: world.now_us - self.old_next_us, lambda: world.now_us + self.error_us
+        )
         self.time = ClusterTime(self.clocks)
 
     def start(self) -> None:
-        self.is_up, self.has_heard, self.uncounted_us = True, False, 0
+        self.is_up, self.is_synchronized, self.uncounted_us = True, False, 0
         self.time = ClusterTime(self.clocks)
 
 
@@ -93,7 +95,7 @@ class Band:
 
 
 @dataclass(slots=True)
-class Wanted:
+class ExpectedDelivery:
     """The expected delivery time of a task.
 
     ``right_us`` is a reading of the median wall clock if ``at_time`` is set, and the true time otherwise.
@@ -101,7 +103,7 @@ class Wanted:
 
     at_time: bool
     right_us: int
-    made_us: int
+    created_us: int
     changes: int
     believed_ahead_us: int
     believed_behind_us: int
@@ -123,7 +125,7 @@ class History:
         self.believed_ahead_us = self.believed_behind_us = 0
         """The error accumulated in full-cluster outages, when wall clocks were the only time source."""
         self.shown_error_us = 0
-        self.wanted: dict[str, Wanted] = {}
+        self.wanted: dict[str, ExpectedDelivery] = {}
         self.bands: list[Band] = []
         self.always_few_wrong = len(self.peers) > 2
         self.is_compared = self.is_settled = False
@@ -142,7 +144,7 @@ class History:
             lambda: machine.cluster_version,
             lambda: machine.clock.offset_us,
         )
-        self.life = LifeCommands(self.builder)
+        self.life = LifecycleCommands(self.builder)
         host = SimpleNamespace(
             time=peer.time,
             config=SimpleNamespace(name=peer.name),
@@ -153,7 +155,7 @@ class History:
             apply=self.apply,
         )
         state = SimpleNamespace(machine=machine)
-        self.watch = ClockWatch(host, state, self.leadership, self.builder, lambda: None)  # type: ignore[arg-type]
+        self.watch = ClockSynchronizer(host, state, self.leadership, self.builder, lambda: None)  # type: ignore[arg-type]
         self.watch.look()
         # A single peer has no other clocks to query.
         self.is_compared = len(self.peers) == 1 and self.leadership.leads
@@ -164,14 +166,14 @@ class History:
         """Simulate `raftcore.host.host.Host.ask_clocks`, with a network delay in each direction."""
         assert self.leader is not None
         self.is_compared = True
-        mine, answers = self.leader.time, {}
+        own, answers = self.leader.time, {}
         for peer in self.peers:
             if peer.is_up and peer is not self.leader:
-                question, asked_us = mine.question(telling=telling), mine.count_us()
+                question, asked_us = own.question(telling=telling), own.count_us()
                 self.now_us += self.random.randrange(2 * MS)
-                answer = peer.time.answer(question)
+                response = peer.time.answer(question)
                 self.now_us += self.random.randrange(2 * MS)
-                answers[peer.name] = mine.understood(answer, asked_us)
+                answers[peer.name] = own.understood(response, asked_us)
         return answers
 
     async def apply(self, command: bytes, _timeout_s: float = 0) -> bytes:
@@ -213,17 +215,17 @@ class History:
         if not self.is_compared:
             return
         # If all live peers were suspended, no monotonic clock measured that time.
-        uncounted_us = min([peer.uncounted_us for peer in up if peer.has_heard], default=0)
+        uncounted_us = min([peer.uncounted_us for peer in up if peer.is_synchronized], default=0)
         self.believed_behind_us += uncounted_us
         self.always_few_wrong &= not uncounted_us
         error_us = self.clock_us() - self.now_us
-        if self.changes > 1 and not any(peer.has_heard for peer in up):
+        if self.changes > 1 and not any(peer.is_synchronized for peer in up):
             believed_us = error_us - self.shown_error_us
             self.believed_ahead_us += max(0, believed_us)
             self.believed_behind_us += max(0, -believed_us)
             self.always_few_wrong = False
         for peer in up:
-            peer.has_heard, peer.uncounted_us = True, 0
+            peer.is_synchronized, peer.uncounted_us = True, 0
         self.is_settled = True
 
     def clock_us(self) -> int:
@@ -243,7 +245,7 @@ class History:
         command = self.builder.create_tasks([task])
         assert command.data is not None, command.invalid
         (task_id,) = command.outcome(await self.apply(command.data)).ids
-        self.wanted[task_id] = Wanted(
+        self.wanted[task_id] = ExpectedDelivery(
             at_time, right_us, self.now_us, self.changes, self.believed_ahead_us, self.believed_behind_us
         )
 
@@ -256,18 +258,18 @@ class History:
             assert all(tokens), "what the index tells is due can be leased"
             tasks = TaskReader(self.machine.store)
             for one in due:
-                task = tasks.task_at(one.place)
+                task = tasks.task_at(one.task_key)
                 assert task is not None
                 self.judge(task.id, self.wanted.pop(task.id), delivered=True)
         next_us = reader.next_due_us(b"n", after=None)
         return None if next_us is None else max(next_us - now_us, 1)
 
-    def judge(self, task_id: str, wanted: Wanted, *, delivered: bool) -> None:
+    def judge(self, task_id: str, wanted: ExpectedDelivery, *, delivered: bool) -> None:
         """Record a violation if the task was delivered too early or is overdue."""
         if wanted.at_time:
             bands = [band for band in self.bands if band.until_us >= self.now_us - COMPARED_US - SECOND]
             early_us = wanted.right_us - self.now_us - max(band.high_us for band in bands)
-            since_us = max(wanted.made_us, self.leads_since_us + COMPARED_US)
+            since_us = max(wanted.created_us, self.leads_since_us + COMPARED_US)
             shown_us = self.now_us + min(band.low_us for band in bands)
             late_us = min(shown_us - wanted.right_us, self.now_us - since_us)
         else:
@@ -341,7 +343,7 @@ class History:
         for peer in asleep:
             peer.is_up = True
             if stand_still:
-                peer.stood_us += duration_us
+                peer.old_next_us += duration_us
                 peer.uncounted_us += duration_us
                 peer.error_us -= duration_us * (self.random.random() < 0.3)
         await self.changed()

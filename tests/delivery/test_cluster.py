@@ -38,12 +38,12 @@ def namespace() -> str:
 
 def call(peer: PeerProcess, method: str, request: object) -> bytes:
     with grpc.insecure_channel(peer.service_address) as channel:
-        answer: bytes = channel.unary_unary(f"/z4.{method}")(
+        response: bytes = channel.unary_unary(f"/z4.{method}")(
             request.SerializeToString(),  # type: ignore[attr-defined]
             timeout=60,
             wait_for_ready=True,
         )
-        return answer
+        return response
 
 
 def again(action: Callable[[], T], timeout_s: float = 60.0) -> T:
@@ -78,8 +78,8 @@ def followers(cluster: LocalCluster) -> list[PeerProcess]:
 
 def create(peer: PeerProcess, namespace: str, **fields: object) -> pb.Task:
     request = pb.CreateTaskRequest(namespace=namespace, **fields)  # type: ignore[arg-type]
-    answer = again(lambda: call(peer, "Collection/CreateTask", request))
-    return pb.CreateTaskResponse.FromString(answer).task
+    response = again(lambda: call(peer, "Collection/CreateTask", request))
+    return pb.CreateTaskResponse.FromString(response).task
 
 
 def state_of(peer: PeerProcess, task: pb.Task) -> pb.Task:
@@ -94,37 +94,37 @@ def test_follower_forwards_consumer_stream_to_leader(cluster: LocalCluster, name
             grpc.insecure_channel(peer.service_address) as channel,
             ConsumeCall(channel, namespace, credit=5, name=f"at-{peer.name}") as consumer,
         ):
-            made = create(peer, namespace)
+            created = create(peer, namespace)
             delivery = consumer.wait(1)[0]
-            assert delivery.task.id == made.id and delivery.task.lease_owner == f"at-{peer.name}"
+            assert delivery.task.id == created.id and delivery.task.lease_owner == f"at-{peer.name}"
             assert consumer.ack(delivery.lease_token)[0].status == 0
             assert consumer.started is not None
             assert consumer.started.leader_service_address == first.service_address
-        assert state_of(peer, made).state == "done"
+        assert state_of(peer, created).state == "done"
 
 
 def test_unary_lease_and_settle_work_through_any_peer(cluster: LocalCluster, namespace: str) -> None:
     for peer in cluster.peers:
-        made = create(peer, namespace, tts_ms=300)
+        created = create(peer, namespace, tts_ms=300)
         wanted = pb.LeaseRequest(namespaces=[namespace], wait_ms=8_000)
         (delivery,) = pb.LeaseResponse.FromString(call(peer, "Queue/Lease", wanted)).deliveries
-        assert delivery.task.id == made.id
+        assert delivery.task.id == created.id
         acks = [pb.Ack(lease_token=delivery.lease_token)]
         request = pb.SettleRequest(namespaces=[namespace], acks=acks)
         (settled,) = pb.SettleResponse.FromString(call(peer, "Queue/Settle", request)).settled
-        assert settled.status == 0 and state_of(peer, made).state == "done"
+        assert settled.status == 0 and state_of(peer, created).state == "done"
 
 
 def test_leases_are_released_immediately_when_consumer_leaves_follower(
     cluster: LocalCluster, namespace: str
 ) -> None:
     peer = followers(cluster)[0]
-    made = create(peer, namespace)
+    created = create(peer, namespace)
     with grpc.insecure_channel(peer.service_address) as channel:
         consumer = ConsumeCall(channel, namespace, credit=1, lease_ms=60_000)
         consumer.wait(1)
         consumer.cancel()
-    wait_for(lambda: state_of(peer, made).state == "scheduled", 20, "given back")
+    wait_for(lambda: state_of(peer, created).state == "scheduled", 20, "given back")
 
 
 def test_f26_legacy_streams_work_on_followers(cluster: LocalCluster, namespace: str) -> None:
@@ -133,32 +133,32 @@ def test_f26_legacy_streams_work_on_followers(cluster: LocalCluster, namespace: 
         grpc.insecure_channel(peer.service_address) as channel,
         TaskStream(channel, "/z4.Queue/Pull", metadata=(("queue", namespace),)) as stream,
     ):
-        made = create(peer, namespace)
-        assert stream.wait(1)[0].id == made.id
-        stream.send(pb.PullAck(reference=pb.TaskReference(queue=namespace, task_id=made.id)))
-        wait_for(lambda: state_of(peer, made).state == "done", 20, "done")
+        created = create(peer, namespace)
+        assert stream.wait(1)[0].id == created.id
+        stream.send(pb.PullAck(reference=pb.TaskReference(queue=namespace, task_id=created.id)))
+        wait_for(lambda: state_of(peer, created).state == "done", 20, "done")
 
 
 def test_forwarded_error_preserves_its_details(cluster: LocalCluster, namespace: str) -> None:
     peer = followers(cluster)[0]
-    made = create(peer, namespace, tts_seconds=100)
-    change = pb.ChangeTaskRequest(namespace=namespace, task_id=made.id)
+    created = create(peer, namespace, tts_seconds=100)
+    change = pb.ChangeTaskRequest(namespace=namespace, task_id=created.id)
     change.redrive.SetInParent()
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejected:
         call(peer, "Collection/ChangeTask", change)
-    assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-    status = rpc_status.from_call(refused.value)
+    assert rejected.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+    status = rpc_status.from_call(rejected.value)
     info = ErrorInfo()
     assert status is not None and status.details[0].Unpack(info) and info.reason == "WRONG_STATE"
 
 
 def test_changes_and_settings_go_through_followers(cluster: LocalCluster, namespace: str) -> None:
     peer = followers(cluster)[0]
-    made = create(peer, namespace, tts_seconds=100)
-    change = pb.ChangeTaskRequest(namespace=namespace, task_id=made.id)
+    created = create(peer, namespace, tts_seconds=100)
+    change = pb.ChangeTaskRequest(namespace=namespace, task_id=created.id)
     change.run_now.SetInParent()
-    answer = pb.ChangeTaskResponse.FromString(call(peer, "Collection/ChangeTask", change))
-    assert answer.forwarded_to == leader(cluster).service_address and answer.task.id == made.id
+    response = pb.ChangeTaskResponse.FromString(call(peer, "Collection/ChangeTask", change))
+    assert response.forwarded_to == leader(cluster).service_address and response.task.id == created.id
     update = pb.UpdateNamespaceRequest(namespace=namespace, max_attempts=7)
     assert pb.Namespace.FromString(call(peer, "Admin/UpdateNamespace", update)).max_attempts == 7
 
@@ -168,7 +168,7 @@ def test_f35_deposed_leader_neither_delivers_nor_accepts_acks_after_pause(
 ) -> None:
     first = leader(cluster)
     others = [peer for peer in cluster.peers if peer is not first]
-    made = create(first, namespace)
+    created = create(first, namespace)
     with (
         grpc.insecure_channel(first.service_address) as channel,
         grpc.insecure_channel(others[0].service_address) as other_channel,
@@ -181,7 +181,7 @@ def test_f35_deposed_leader_neither_delivers_nor_accepts_acks_after_pause(
             leader(cluster, others)
             awake = again(lambda: started(other_channel, namespace))
             delivery = awake.wait(1)[0]
-            assert delivery.task.id == made.id and awake.arrivals_s[0] >= lease_until_s
+            assert delivery.task.id == created.id and awake.arrivals_s[0] >= lease_until_s
             sleeper.send(pb.ConsumeRequest(acks=[pb.Ack(lease_token=token)]))
         finally:
             first.send_signal(signal.SIGCONT)
@@ -214,7 +214,7 @@ def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cle
     """No other consumer gets the task before the lease expires, and the new leader accepts its ack."""
     first = leader(cluster)
     others = [peer for peer in cluster.peers if peer is not first]
-    kept, lost = create(first, namespace, payload=b"kept"), create(first, namespace, payload=b"lost")
+    retained, lost = create(first, namespace, payload=b"kept"), create(first, namespace, payload=b"lost")
     with grpc.insecure_channel(first.service_address) as channel:
         holder = ConsumeCall(channel, namespace, credit=2, name="holder", lease_ms=6_000)
         deliveries = {one.task.payload: one for one in holder.wait(2)}
@@ -239,7 +239,7 @@ def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cle
             assert consumer.arrivals_s[0] >= lease_until_s, "not before the lease ended"
             assert got[0].task.attempts == 2
             consumer.cancel()
-        assert state_of(second, kept).state == "done"
+        assert state_of(second, retained).state == "done"
         assert state_of(second, lost).attempts >= 2
     finally:
         first.start()
@@ -250,14 +250,14 @@ def test_clean_leader_stop_releases_unsent_leases(cluster: LocalCluster, namespa
     """A stalled consumer holds many leases. The next leader delivers the unsent tasks without delay."""
     number, payload = 60, b"x" * 200_000
     for _ in range(number):
-        made = create(cluster.peers[0], namespace, payload=payload)
+        created = create(cluster.peers[0], namespace, payload=payload)
     first = leader(cluster)
     others = [peer for peer in cluster.peers if peer is not first]
 
     def leased(peer: PeerProcess) -> set[str]:
         listing = pb.ListTasksRequest(namespace=namespace, states=["leased"], page_size=1_000)
-        answer = again(lambda: call(peer, "Collection/ListTasks", listing))
-        return {task.id for task in pb.ListTasksResponse.FromString(answer).tasks}
+        response = again(lambda: call(peer, "Collection/ListTasks", listing))
+        return {task.id for task in pb.ListTasksResponse.FromString(response).tasks}
 
     try:
         with grpc.insecure_channel(first.service_address) as channel:
@@ -265,15 +265,15 @@ def test_clean_leader_stop_releases_unsent_leases(cluster: LocalCluster, namespa
             wait_for(lambda: len(leased(first)) == number, 30, "all are leased")
             assert first.stop() == 0
             second = leader(cluster, others)
-            state_of(second, made)  # Wait until the new leader has applied the releases.
-            kept = leased(second)
+            state_of(second, created)  # Wait until the new leader has applied the releases.
+            retained = leased(second)
             stuck.cancel()
         # Tasks already in flight stay leased to the consumer. Flow control limits their number.
-        assert len(kept) < number
+        assert len(retained) < number
         with grpc.insecure_channel(second.service_address) as channel:
             consumer = again(lambda: started(channel, namespace, credit=number))
-            got = consumer.wait(number - len(kept), timeout_s=30)
-            assert {one.task.id for one in got}.isdisjoint(kept)
+            got = consumer.wait(number - len(retained), timeout_s=30)
+            assert {one.task.id for one in got}.isdisjoint(retained)
             assert {one.task.attempts for one in got} == {1}
             consumer.cancel()
     finally:
@@ -291,7 +291,7 @@ def test_f35_reconnecting_consumer_receives_all_tasks_across_failover(
     cluster: LocalCluster, namespace: str
 ) -> None:
     """A consumer that reconnects receives every task from a producer that retries, despite a failover."""
-    made: set[str] = set()
+    created: set[str] = set()
     got: set[str] = set()
     peer = followers(cluster)[0]
     victim = leader(cluster)
@@ -299,7 +299,7 @@ def test_f35_reconnecting_consumer_receives_all_tasks_across_failover(
         consumer = consume(channel, namespace)
         for at in range(60):
             request_id = f"{namespace}-{at}"
-            made.add(create(peer, namespace, request_id=request_id).id)
+            created.add(create(peer, namespace, request_id=request_id).id)
             if at == 20:
                 victim.kill()
             if consumer.ended.is_set():
@@ -309,14 +309,14 @@ def test_f35_reconnecting_consumer_receives_all_tasks_across_failover(
                 consumer = consume(channel, namespace)
         victim.start()
 
-        def all_came() -> bool:
+        def all_arrived() -> bool:
             nonlocal consumer
             got.update(one.task.id for one in consumer.deliveries)
             if consumer.ended.is_set():
                 consumer = consume(channel, namespace)
-            return got >= made
+            return got >= created
 
-        wait_for(all_came, 20, f"{len(made)} tasks")
+        wait_for(all_arrived, 20, f"{len(created)} tasks")
         consumer.cancel()
     cluster.wait_healthy(victim)
 

@@ -18,7 +18,7 @@ from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.record import Record
 
 
-class Hands:
+class RecordingWorker:
     """A consumer that acks each task after ``work_s`` seconds, or nacks it if ``fails`` returns True."""
 
     def __init__(
@@ -29,7 +29,7 @@ class Hands:
         work_s: float = 0.01,
         fails: Callable[[Record], bool] = lambda record: False,
     ) -> None:
-        self.came: list[tuple[float, Record]] = []
+        self.received_tasks: list[tuple[float, Record]] = []
         self.running: Counter[str] = Counter()
         self.most: defaultdict[str, int] = defaultdict(int)
         self._world, self._work_s, self._fails, self._credit = world, work_s, fails, credit
@@ -47,16 +47,16 @@ class Hands:
 
     async def had(self, count: int, *, within_s: float = 1_000.0) -> list[Record]:
         async with asyncio.timeout(within_s):
-            while len(self.came) < count:
+            while len(self.received_tasks) < count:
                 await self._wake.wait()
                 self._wake.clear()
                 for delivery in self._consumer.take(1_000, 1 << 30):
                     self._take(delivery)
-        return [record for _, record in self.came]
+        return [record for _, record in self.received_tasks]
 
     def _take(self, delivery: Delivery) -> None:
         record, loop = Record(delivery.record), self._world.loop
-        self.came.append((loop.time(), record))
+        self.received_tasks.append((loop.time(), record))
         lane = record.lane.decode()
         for name in (lane, "all"):
             self.running[name] += 1
@@ -86,14 +86,16 @@ def test_group_runs_serially_in_order_despite_retries(tmp_path: Path) -> None:
         world = World(tmp_path / "state", 1)
         await world.create(numbered(20, group="a") + numbered(20, group="b"))
         await world.create(numbered(20))
-        hands = Hands(world, credit=50, fails=lambda record: number(record) == 5 and record.attempts == 1)
-        came = await hands.had(63)
+        hands = RecordingWorker(
+            world, credit=50, fails=lambda record: number(record) == 5 and record.attempts == 1
+        )
+        received_tasks = await hands.had(63)
         assert hands.most["\2\1\0a"] == hands.most["\2\1\0b"] == 1
         for lane in (b"\2\1\0a", b"\2\1\0b"):
-            order = [number(record) for record in came if record.lane == lane]
+            order = [number(record) for record in received_tasks if record.lane == lane]
             assert order == [*range(6), *range(5, 20)]
         # Tasks without a group do not wait for the groups.
-        assert {number(record) for record in came[:22] if not record.lane} == {*range(20)}
+        assert {number(record) for record in received_tasks[:22] if not record.lane} == {*range(20)}
 
     run(play())
 
@@ -105,7 +107,7 @@ def test_limits_hold_for_keys_and_for_the_namespace(tmp_path: Path) -> None:
         await world.carry_out(world.builder.set_limit("n", "vip", max_concurrency=4))
         keys = ("a", "b", "vip")
         await world.create([task for key in keys for task in numbered(40, limit_key=key)] + numbered(40))
-        hands = Hands(world, credit=100, work_s=0.1)
+        hands = RecordingWorker(world, credit=100, work_s=0.1)
         await hands.had(160)
         assert hands.most | {"": 0, "\3\3\0vip": 0} == {
             "\3\1\0a": 2,
@@ -124,10 +126,10 @@ def test_rate_limits_are_enforced_and_fully_used(tmp_path: Path) -> None:
         world = World(tmp_path / "state", 3)
         await world.configure("n", SettingsChange(rate_limit_per_key=10, rate_limit=100))
         await world.create(numbered(50, limit_key="a") + numbered(500))
-        hands = Hands(world, credit=1_000)
+        hands = RecordingWorker(world, credit=1_000)
         await hands.had(550)
         for lane, rate in ((b"\3\1\0a", 10), (None, 100)):
-            times = [at_s for at_s, record in hands.came if lane in (None, record.lane)]
+            times = [at_s for at_s, record in hands.received_tasks if lane in (None, record.lane)]
             took_s = times[-1] - times[0]
             assert 0.95 < took_s * rate / len(times) < 1.25, (lane, took_s)
 
@@ -142,9 +144,9 @@ def test_slow_log_does_not_reduce_namespace_rate(tmp_path: Path) -> None:
         world.log_delay_s = (0.03, 0.06)
         await world.configure("n", SettingsChange(rate_limit=40))
         await world.create(numbered(400))
-        hands = Hands(world, credit=100)
+        hands = RecordingWorker(world, credit=100)
         await hands.had(400)
-        took_s = hands.came[-1][0] - hands.came[0][0]
+        took_s = hands.received_tasks[-1][0] - hands.received_tasks[0][0]
         assert 0.98 < took_s * 40 / 400 < 1.03, took_s
 
     run(play())
@@ -154,7 +156,7 @@ def test_higher_priority_runs_first_without_starving_lower_ones(tmp_path: Path) 
     async def play() -> None:
         world = World(tmp_path / "state", 4)
         await world.create(numbered(200, priority=0) + numbered(200, priority=3) + numbered(400, priority=9))
-        hands = Hands(world, credit=5)
+        hands = RecordingWorker(world, credit=5)
         first = Counter(record.priority for record in (await hands.had(300))[:300])
         assert first[9] == pytest.approx(270, abs=6) and first[3] == pytest.approx(first[0], abs=4), first
 
@@ -177,9 +179,11 @@ def test_lower_priority_gets_one_in_ten_starts_of_saturated_key(
         await world.configure("n", SettingsChange(**limit))  # type: ignore[arg-type]  # by name
         for key in "abcde":
             await world.create(numbered(200, limit_key=key, priority=9) + numbered(50, limit_key=key))
-        came = (await Hands(world, credit=30).had(800))[:800]
-        assert 40 < sum(record.priority == 0 for record in came) < 120
-        assert {record.lane for record in came if record.priority == 0} == {record.lane for record in came}
+        received_tasks = (await RecordingWorker(world, credit=30).had(800))[:800]
+        assert 40 < sum(record.priority == 0 for record in received_tasks) < 120
+        assert {record.lane for record in received_tasks if record.priority == 0} == {
+            record.lane for record in received_tasks
+        }
 
     run(play())
 
@@ -190,16 +194,16 @@ def test_blocked_key_delays_no_other_and_resumes_when_limit_is_raised(tmp_path: 
         await world.carry_out(world.builder.set_limit("n", "blocked", max_concurrency=0))
         await world.create(numbered(500, limit_key="blocked"))
         await world.create(numbered(50, limit_key="free") + numbered(50))
-        hands = Hands(world, credit=10)
+        hands = RecordingWorker(world, credit=10)
         assert not any(record.lane == b"\3\7\0blocked" for record in await hands.had(100))
         await world.carry_out(world.builder.set_limit("n", "blocked", max_concurrency=-1))
         await hands.had(300)
         await world.configure("n", SettingsChange(max_concurrency_per_key=0))
         await asyncio.sleep(5)
-        await hands.had(len(hands.came))
-        stopped = len(hands.came)
+        await hands.had(len(hands.received_tasks))
+        stopped = len(hands.received_tasks)
         await asyncio.sleep(60)
-        assert len(hands.came) == stopped < 600
+        assert len(hands.received_tasks) == stopped < 600
         await world.configure("n", SettingsChange(max_concurrency_per_key=3))
         await hands.had(600, within_s=60)
 
@@ -214,7 +218,7 @@ def test_limit_raised_without_consumers_takes_effect_immediately(tmp_path: Path)
         await asyncio.sleep(10)
         await world.configure("n", SettingsChange(max_concurrency_per_key=-1))
         await asyncio.sleep(10)
-        await Hands(world, credit=10).had(30, within_s=2)
+        await RecordingWorker(world, credit=10).had(30, within_s=2)
 
     run(play())
 
@@ -237,14 +241,14 @@ def test_limits_hold_across_failovers(tmp_path: Path) -> None:
         world = World(tmp_path / "state", 7)
         await world.configure("n", SettingsChange(max_concurrency_per_key=3, max_concurrency=5))
         await world.create(numbered(30, limit_key="a") + numbered(30, group="b") + numbered(30))
-        hands = Hands(world, credit=20, work_s=0.3)
-        for part in range(1, 7):
-            await hands.had(10 * part)
+        hands = RecordingWorker(world, credit=20, work_s=0.3)
+        for ns_prefix in range(1, 7):
+            await hands.had(10 * ns_prefix)
             world.depose()
-            await world.dispatcher.sessions_found()
+            await world.dispatcher.wait_for_session_recovery()
             hands.connect()
         await hands.had(90)
         assert (hands.most["\3\1\0a"], hands.most["\2\1\0b"]) == (3, 1) and hands.most["all"] <= 5
-        assert len({(record.lane, number(record)) for _, record in hands.came}) == 90
+        assert len({(record.lane, number(record)) for _, record in hands.received_tasks}) == 90
 
     run(play())

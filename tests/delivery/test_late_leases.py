@@ -11,7 +11,7 @@ import pytest
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Consumer, Delivery
-from z4sql.delivery.leases import Settled, TaskLease
+from z4sql.delivery.leases import SettleResult, TaskLease
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.events import EventKind
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome, lease_outcome, settle_outcome
@@ -26,7 +26,7 @@ SLOW = (2 * LEASE_S, 3 * LEASE_S)
 LONG_MS = 3_600_000
 
 
-class Hand:
+class ManualConsumer:
     """A consumer that the test operates manually."""
 
     def __init__(
@@ -56,7 +56,7 @@ class Hand:
                 await self._ready.wait()
 
     async def settle(self, token: int, kind: SettleKind) -> SettleOutcome:
-        settled: asyncio.Future[Settled] = self._world.loop.create_future()
+        settled: asyncio.Future[SettleResult] = self._world.loop.create_future()
         self.consumer.settle(token, kind, settled.set_result)
         return (await settled).outcome
 
@@ -105,7 +105,7 @@ def test_lease_applied_after_its_expiry_is_not_delivered_and_uses_no_attempt(tmp
     async def scene(world: World) -> None:
         task_id = await one_task(world, max_attempts=1)
         world.log_delay_s = SLOW
-        hand = Hand(world)
+        hand = ManualConsumer(world)
         await until(lambda: stored(world, task_id).lease_token != 0)
         late = stored(world, task_id)
         assert late.lease_until_us is not None and late.lease_until_us < world.clock_us()
@@ -129,7 +129,7 @@ def test_slow_log_does_not_exhaust_attempts(tmp_path: Path) -> None:
     async def scene(world: World) -> None:
         task_id = await one_task(world, max_attempts=3)
         world.log_delay_s = SLOW
-        hand = Hand(world, credit=5)
+        hand = ManualConsumer(world, credit=5)
         await asyncio.sleep(60)
         waiting = stored(world, task_id)
         assert waiting.state in (State.SCHEDULED, State.LEASED) and waiting.attempts <= 1
@@ -143,7 +143,7 @@ def test_credit_is_refunded_when_lease_expires_before_it_is_applied(tmp_path: Pa
     async def scene(world: World) -> None:
         await one_task(world)
         world.log_delay_s = SLOW
-        hand = Hand(world, credit=3)
+        hand = ManualConsumer(world, credit=3)
         await until(lambda: hand.consumer.has_ready)
         await world.create([NewTask("n"), NewTask("n")])
         world.log_delay_s = FAST
@@ -160,9 +160,9 @@ def test_lease_uses_no_attempt_when_it_expires_before_consumer_reads_it(tmp_path
 
     async def scene(world: World) -> None:
         task_id = await one_task(world, max_attempts=1)
-        stuck = Hand(world)
+        stuck = ManualConsumer(world)
         await until(lambda: stuck.consumer.has_ready)
-        other = Hand(world)
+        other = ManualConsumer(world)
         delivery = await other.next(timeout_s=LEASE_S + 1)
         assert attempt(delivery) == 1
         assert stuck.consumer.take(10, 1 << 20) == [] and stuck.consumer.credit == 1
@@ -178,9 +178,9 @@ def test_consumer_is_deprioritized_when_it_lets_lease_expire(tmp_path: Path, rea
 
     async def scene(world: World) -> None:
         await one_task(world)
-        busy = Hand(world, credit=10, lease_ms=LONG_MS)
+        busy = ManualConsumer(world, credit=10, lease_ms=LONG_MS)
         await busy.next()
-        stuck = Hand(world, credit=10)
+        stuck = ManualConsumer(world, credit=10)
         for _ in range(3):
             await world.create([NewTask("n")])
             if reads and not stuck.lost:
@@ -191,7 +191,7 @@ def test_consumer_is_deprioritized_when_it_lets_lease_expire(tmp_path: Path, rea
         busy.consumer.leave()
         back = await stuck.next()
         assert await stuck.settle(back.token, SettleKind.ACK) is SettleOutcome.DONE
-        assert not stuck.consumer.is_silent
+        assert not stuck.consumer.is_stalled
 
     play(tmp_path, scene)
 
@@ -202,7 +202,7 @@ def test_sent_but_unsettled_delivery_uses_an_attempt(tmp_path: Path, late: bool)
 
     async def scene(world: World) -> None:
         task_id = await one_task(world, max_attempts=2)
-        hand = Hand(world, credit=2)
+        hand = ManualConsumer(world, credit=2)
         first = await hand.next()
         if late:
             world.log_delay_s = SLOW
@@ -224,21 +224,21 @@ def test_task_is_redelivered_immediately_when_released_to_new_leader(
 
     async def scene(world: World) -> None:
         task_id = await one_task(world, deliver_at_us=deliver_at_us)
-        former = await Hand(world, lease_ms=LONG_MS).next()
+        previous = await ManualConsumer(world, lease_ms=LONG_MS).next()
         before = stored(world, task_id)
         await until(lambda: not world.waiting)
         world.depose()
-        hand = Hand(world, lease_ms=LONG_MS)
+        hand = ManualConsumer(world, lease_ms=LONG_MS)
         # Wait until the queue has scanned all due tasks, so that its cursor is past this one.
         await asyncio.sleep(1)
         assert not hand.consumer.has_ready
-        assert await hand.settle(former.token, SettleKind.RELEASE) is SettleOutcome.DONE
+        assert await hand.settle(previous.token, SettleKind.RELEASE) is SettleOutcome.DONE
         again = await hand.next(timeout_s=1)
-        assert again.task_id == former.task_id == task_id and again.token != former.token
-        assert attempt(again) == attempt(former) == 1
+        assert again.task_id == previous.task_id == task_id and again.token != previous.token
+        assert attempt(again) == attempt(previous) == 1
         assert stored(world, task_id).next_attempt_at_us == before.next_attempt_at_us
         for kind in (SettleKind.RELEASE, SettleKind.ACK, SettleKind.EXTEND):
-            assert await hand.settle(former.token, kind) is SettleOutcome.STALE
+            assert await hand.settle(previous.token, kind) is SettleOutcome.STALE
         assert await hand.settle(again.token, SettleKind.ACK) is SettleOutcome.DONE
 
     play(tmp_path, scene)
@@ -248,11 +248,11 @@ def test_task_is_redelivered_immediately_when_released_to_new_leader(
 def test_lease_from_earlier_leader_can_be_nacked_or_extended(tmp_path: Path, kind: SettleKind) -> None:
     async def scene(world: World) -> None:
         task_id = await one_task(world)
-        former = await Hand(world).next()
+        previous = await ManualConsumer(world).next()
         await until(lambda: not world.waiting)
         world.depose()
-        hand = Hand(world)
-        assert await hand.settle(former.token, kind) is SettleOutcome.DONE
+        hand = ManualConsumer(world)
+        assert await hand.settle(previous.token, kind) is SettleOutcome.DONE
         if kind is SettleKind.DEAD:
             assert stored(world, task_id).state is State.DEAD
             return
@@ -262,7 +262,7 @@ def test_lease_from_earlier_leader_can_be_nacked_or_extended(tmp_path: Path, kin
         assert attempt(await hand.next()) == 2
         if extended:
             assert world.clock_us() - begun_us >= 0.8 * LEASE_MS * 1000
-        assert stored(world, task_id).lease_token != former.token
+        assert stored(world, task_id).lease_token != previous.token
 
     play(tmp_path, scene)
 
@@ -271,19 +271,19 @@ def test_lease_from_earlier_leader_can_be_nacked_or_extended(tmp_path: Path, kin
 def test_only_ack_can_be_repeated_after_task_is_done(tmp_path: Path, deposed: bool) -> None:
     async def scene(world: World) -> None:
         task_id = await one_task(world)
-        hand = Hand(world)
+        hand = ManualConsumer(world)
         delivery = await hand.next()
         assert await hand.settle(delivery.token, SettleKind.ACK) is SettleOutcome.DONE
         if deposed:
             await until(lambda: not world.waiting)
             world.depose()
-            hand = Hand(world)
+            hand = ManualConsumer(world)
         before = stored(world, task_id)
         for _ in range(2):
             assert await hand.settle(delivery.token, SettleKind.ACK) is SettleOutcome.REPEATED
         for kind in (SettleKind.NACK, SettleKind.DEAD, SettleKind.EXTEND, SettleKind.RELEASE):
             assert await hand.settle(delivery.token, kind) is SettleOutcome.STALE
-        stranger = Hand(world, namespace="other")
+        stranger = ManualConsumer(world, namespace="other")
         assert await stranger.settle(delivery.token, SettleKind.ACK) is SettleOutcome.STALE
         assert stored(world, task_id) == before
 
@@ -293,9 +293,9 @@ def test_only_ack_can_be_repeated_after_task_is_done(tmp_path: Path, deposed: bo
 def test_leased_task_is_not_sent_when_already_done(tmp_path: Path) -> None:
     async def scene(world: World) -> None:
         task_id = await one_task(world)
-        hand = Hand(world, lease_ms=LONG_MS)
+        hand = ManualConsumer(world, lease_ms=LONG_MS)
         await until(lambda: hand.consumer.has_ready)
-        guesser = Hand(world, credit=0)
+        guesser = ManualConsumer(world, credit=0)
         token = stored(world, task_id).lease_token
         assert await guesser.settle(token, SettleKind.ACK) is SettleOutcome.DONE
         assert hand.consumer.take(1, 1 << 20) == []
@@ -306,13 +306,13 @@ def test_leased_task_is_not_sent_when_already_done(tmp_path: Path) -> None:
 def test_expired_lease_from_earlier_leader_cannot_be_released(tmp_path: Path) -> None:
     async def scene(world: World) -> None:
         await one_task(world)
-        former = await Hand(world).next()
+        previous = await ManualConsumer(world).next()
         world.depose()
         await asyncio.sleep(3 * LEASE_S)
-        hand = Hand(world)
+        hand = ManualConsumer(world)
         again = await hand.next()
         assert attempt(again) == 2
-        assert await hand.settle(former.token, SettleKind.RELEASE) is SettleOutcome.STALE
+        assert await hand.settle(previous.token, SettleKind.RELEASE) is SettleOutcome.STALE
         assert await hand.settle(again.token, SettleKind.ACK) is SettleOutcome.DONE
 
     play(tmp_path, scene)
@@ -321,24 +321,24 @@ def test_expired_lease_from_earlier_leader_cannot_be_released(tmp_path: Path) ->
 @pytest.mark.parametrize("sent", [0, 3])
 def test_departing_leader_releases_unsent_and_in_flight_leases(tmp_path: Path, sent: int) -> None:
     async def scene(world: World) -> None:
-        made = await world.create([NewTask("n") for _ in range(20)])
-        hand = Hand(world, credit=10, lease_ms=LONG_MS)
-        kept = {(await hand.next()).task_id for _ in range(sent)}
+        created = await world.create([NewTask("n") for _ in range(20)])
+        hand = ManualConsumer(world, credit=10, lease_ms=LONG_MS)
+        retained = {(await hand.next()).task_id for _ in range(sent)}
         world.log_delay_s = (0.1, 0.1)
-        other = Hand(world, credit=5, lease_ms=LONG_MS)
+        other = ManualConsumer(world, credit=5, lease_ms=LONG_MS)
         await until(lambda: world.waiting > 0)
-        await world.dispatcher.hand_back()
-        leased = {task_id for task_id in made if stored(world, task_id).lease_token}
-        assert leased == kept
+        await world.dispatcher.drain()
+        leased = {task_id for task_id in created if stored(world, task_id).lease_token}
+        assert leased == retained
         # No more tasks are leased, even if a consumer adds credit.
         other.consumer.add_credit(100)
         await asyncio.sleep(1)
         assert other.consumer.take(100, 1 << 20) == hand.consumer.take(100, 1 << 20) == []
         world.depose()
         world.log_delay_s = FAST
-        fresh = Hand(world, credit=100)
+        fresh = ManualConsumer(world, credit=100)
         got = [await fresh.next() for _ in range(20 - sent)]
-        assert {one.task_id for one in got} == set(made) - kept
+        assert {one.task_id for one in got} == set(created) - retained
         assert {attempt(one) for one in got} == {1}
 
     play(tmp_path, scene)
@@ -350,14 +350,14 @@ def test_task_released_during_clock_step_is_redelivered(tmp_path: Path, by_us: i
 
     async def scene(world: World) -> None:
         await one_task(world, deliver_at_us=world.clock_us() - 3_600_000_000)
-        former = await Hand(world, lease_ms=LONG_MS).next()
-        stood_us = read_header(former.record).next_attempt_at_us - world.clock().offset_us
+        previous = await ManualConsumer(world, lease_ms=LONG_MS).next()
+        old_next_us = read_header(previous.record).next_attempt_at_us - world.clock().offset_us
         await world.set_clock(by_us)
-        hand = Hand(world)
+        hand = ManualConsumer(world)
         await asyncio.sleep(1)
-        back = Settlement(former.place, former.token, SettleKind.RELEASE, stood_us)
+        back = Settlement(previous.task_key, previous.token, SettleKind.RELEASE, old_next_us)
         await world.carry_out(world.commands.settle([back]))
-        assert (await hand.next()).task_id == former.task_id
+        assert (await hand.next()).task_id == previous.task_id
 
     play(tmp_path, scene)
 
@@ -381,7 +381,7 @@ def test_state_machine_releases_lease_that_expired_before_commit(tmp_path: Path)
         again = await world.carry_out(world.commands.lease("other", world.stamp_us() + 10**9, [ended, due]))
         assert isinstance(again, bytes) and lease_outcome(again) == [0, 0]
         settled = await world.carry_out(
-            world.commands.settle([Settlement(due.place, token, SettleKind.RELEASE)])
+            world.commands.settle([Settlement(due.task_key, token, SettleKind.RELEASE)])
         )
         assert isinstance(settled, bytes) and settle_outcome(settled) == [SettleOutcome.DONE]
         after = stored(world, task_id)

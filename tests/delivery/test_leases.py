@@ -54,19 +54,19 @@ def configure(channel: grpc.Channel, namespace: str, **settings: object) -> pb.N
 
 def test_a_task_is_leased_delivered_and_done_when_acknowledged(channel: grpc.Channel, namespace: str) -> None:
     with ConsumeCall(channel, namespace, credit=5, name="worker-1", lease_ms=30_000) as consumer:
-        made = create(channel, namespace, payload=b"work", metadata={"k": "v"})
+        created = create(channel, namespace, payload=b"work", metadata={"k": "v"})
         delivery = consumer.wait(1)[0]
-        assert (delivery.task.id, delivery.task.payload) == (made.id, b"work")
+        assert (delivery.task.id, delivery.task.payload) == (created.id, b"work")
         assert delivery.task.state == "leased" and delivery.task.attempts == 1
         assert delivery.task.lease_owner == "worker-1"
         assert consumer.started is not None and consumer.started.consumer == "worker-1"
         assert consumer.ack(delivery.lease_token)[0].status == 0
-        stored = get(channel, namespace, made.id)
+        stored = get(channel, namespace, created.id)
         assert (stored.state, stored.lease_owner) == ("done", "")
         assert [event.kind for event in stored.events] == ["created", "leased", "acked"]
         assert consumer.ack(delivery.lease_token)[0].status == 0, "done as asked, however often"
         assert consumer.nack(delivery.lease_token).status == FAILED_PRECONDITION
-        assert get(channel, namespace, made.id) == stored
+        assert get(channel, namespace, created.id) == stored
         assert len(consumer.deliveries) == 1
 
 
@@ -101,7 +101,7 @@ def test_nacked_task_is_redelivered_after_its_delay(channel: grpc.Channel, names
 
 def test_snooze_uses_no_attempt(channel: grpc.Channel, namespace: str) -> None:
     configure(channel, namespace, max_attempts=1, min_backoff_ms=10, max_backoff_ms=10)
-    made = create(channel, namespace)
+    created = create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=10) as consumer:
         for time_, fields in enumerate([{"delay_ms": 300}, {}, {"delay_ms": 0}], start=1):
             delivery = consumer.wait(time_)[-1]
@@ -110,7 +110,7 @@ def test_snooze_uses_no_attempt(channel: grpc.Channel, namespace: str) -> None:
             assert settled.status == 0
         assert consumer.arrivals_s[1] - consumer.arrivals_s[0] >= 0.3
         delivery = consumer.wait(4)[-1]
-        stored = get(channel, namespace, made.id)
+        stored = get(channel, namespace, created.id)
         assert (stored.attempts, stored.last_error) == (1, "")
         assert [event.detail for event in stored.events if event.kind == "snoozed"] == ["no ink"] * 3
         both = consumer.nack(delivery.lease_token, snooze=True, dead=True)
@@ -119,18 +119,18 @@ def test_snooze_uses_no_attempt(channel: grpc.Channel, namespace: str) -> None:
             "exactly one of these fields must be set: dead, release, snooze",
         )
         assert consumer.nack(delivery.lease_token).status == 0
-        assert get(channel, namespace, made.id).state == "dead"
+        assert get(channel, namespace, created.id).state == "dead"
 
 
 def test_done_task_stores_result_up_to_size_limit(channel: grpc.Channel, namespace: str) -> None:
-    made = create(channel, namespace)
+    created = create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=1) as consumer:
         token = consumer.wait(1)[0].lease_token
         for size, status in ((4097, 3), (4096, 0), (0, 0)):
             acks = [pb.Ack(lease_token=token, result=b"\xff" * size)]
             consumer.send(pb.ConsumeRequest(acks=acks))
             assert consumer.outcome(token).status == status
-    task = get(channel, namespace, made.id)
+    task = get(channel, namespace, created.id)
     assert (task.state, task.result) == ("done", b"\xff" * 4096)
 
 
@@ -138,7 +138,7 @@ def test_backoff_grows_and_a_task_dies_after_its_last_attempt(channel: grpc.Chan
     configure(
         channel, namespace, max_attempts=3, min_backoff_ms=50, max_backoff_ms=10_000, backoff_multiplier=4.0
     )
-    made = create(channel, namespace)
+    created = create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=10) as consumer:
         for attempt in range(1, 4):
             delivery = consumer.wait(attempt)[-1]
@@ -146,20 +146,20 @@ def test_backoff_grows_and_a_task_dies_after_its_last_attempt(channel: grpc.Chan
             assert consumer.nack(delivery.lease_token, error=f"failure {attempt}").status == 0
         gaps = [late - early for early, late in pairwise(consumer.arrivals_s)]
         assert gaps[0] >= 0.05 and gaps[1] >= 0.15
-        dead = get(channel, namespace, made.id)
+        dead = get(channel, namespace, created.id)
         assert (dead.state, dead.last_error, dead.attempts) == ("dead", "failure 3", 3)
-        change = pb.ChangeTaskRequest(namespace=namespace, task_id=made.id)
+        change = pb.ChangeTaskRequest(namespace=namespace, task_id=created.id)
         change.redrive.SetInParent()
         call(channel, "Collection/ChangeTask", change)
         again = consumer.wait(4)[-1]
-        assert (again.task.id, again.task.attempts) == (made.id, 1)
+        assert (again.task.id, again.task.attempts) == (created.id, 1)
 
 
 def test_consumer_can_mark_task_dead(channel: grpc.Channel, namespace: str) -> None:
-    made = create(channel, namespace)
+    created = create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=1) as consumer:
         consumer.nack(consumer.wait(1)[0].lease_token, error="poison", dead=True)
-        assert get(channel, namespace, made.id).state == "dead"
+        assert get(channel, namespace, created.id).state == "dead"
 
 
 def test_f13_task_is_redelivered_when_lease_expires(channel: grpc.Channel, namespace: str) -> None:
@@ -167,14 +167,14 @@ def test_f13_task_is_redelivered_when_lease_expires(channel: grpc.Channel, names
     with ConsumeCall(channel, namespace, credit=10, lease_ms=500) as consumer:
         tasks = [delivery.task for delivery in consumer.wait(4)]
         assert [task.attempts for task in tasks] == [1, 2, 3, 4]
-        for former, task in pairwise(tasks):
-            length_ns = former.lease_until.ToNanoseconds() - former.last_retry.ToNanoseconds()
+        for previous, task in pairwise(tasks):
+            length_ns = previous.lease_until.ToNanoseconds() - previous.last_retry.ToNanoseconds()
             assert 250_000_000 < length_ns <= 500_000_000
-            assert task.last_retry.ToNanoseconds() >= former.lease_until.ToNanoseconds()
+            assert task.last_retry.ToNanoseconds() >= previous.lease_until.ToNanoseconds()
 
 
 def test_extended_lease_outlasts_original_deadline(channel: grpc.Channel, namespace: str) -> None:
-    made = create(channel, namespace)
+    created = create(channel, namespace)
     with (
         ConsumeCall(channel, namespace, credit=1, lease_ms=3_000) as worker,
         ConsumeCall(channel, namespace, credit=0) as other,
@@ -188,7 +188,7 @@ def test_extended_lease_outlasts_original_deadline(channel: grpc.Channel, namesp
         time.sleep(max(0.0, delivery.task.lease_until.ToNanoseconds() / 1e9 + 0.3 - time.time()))
         assert not other.deliveries
         assert worker.ack(token)[0].status == 0
-        assert get(channel, namespace, made.id).attempts == 1
+        assert get(channel, namespace, created.id).attempts == 1
 
 
 def test_f15_tasks_are_redelivered_immediately_when_consumer_disconnects(
@@ -225,7 +225,7 @@ def test_competing_consumers_share_and_nothing_is_delivered_twice(
 def test_f17_ack_is_rejected_when_token_is_unknown_or_from_another_namespace(
     channel: grpc.Channel, namespace: str
 ) -> None:
-    made = create(channel, namespace)
+    created = create(channel, namespace)
     with (
         ConsumeCall(channel, namespace, credit=1) as consumer,
         ConsumeCall(channel, f"{namespace}-other", credit=1) as stranger,
@@ -233,7 +233,7 @@ def test_f17_ack_is_rejected_when_token_is_unknown_or_from_another_namespace(
         token = consumer.wait(1)[0].lease_token
         wrong = [token, 0, 1, token + 1, (1 << 64) - 1]
         assert [one.status for one in stranger.ack(*wrong)] == [FAILED_PRECONDITION] * len(wrong)
-        assert get(channel, namespace, made.id).state == "leased"
+        assert get(channel, namespace, created.id).state == "leased"
         assert consumer.ack(token)[0].status == 0
 
 
@@ -315,22 +315,22 @@ def test_f05_f09_overdue_tasks_are_delivered_regardless_of_age(channel: grpc.Cha
         for age_s in (90, 86_400, 40 * 365 * 86_400, 1):
             request = pb.CreateTaskRequest(namespace=namespace)
             request.deliver_at.FromSeconds(int(time.time()) - age_s)
-            answer = call(channel, "Collection/CreateTask", request)
-            old.append(pb.CreateTaskResponse.FromString(answer).task.id)
+            response = call(channel, "Collection/CreateTask", request)
+            old.append(pb.CreateTaskResponse.FromString(response).task.id)
         consumer.wait(5)
         assert {delivery.task.id for delivery in consumer.deliveries} == {first, *old}
 
 
 def test_a_canceled_lease_cannot_be_acknowledged(channel: grpc.Channel, namespace: str) -> None:
-    made = create(channel, namespace)
+    created = create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=1) as consumer:
         token = consumer.wait(1)[0].lease_token
-        change = pb.ChangeTaskRequest(namespace=namespace, task_id=made.id)
+        change = pb.ChangeTaskRequest(namespace=namespace, task_id=created.id)
         change.cancel.SetInParent()
-        answer = call(channel, "Collection/ChangeTask", change)
-        assert pb.ChangeTaskResponse.FromString(answer).task.state == "canceled"
+        response = call(channel, "Collection/ChangeTask", change)
+        assert pb.ChangeTaskResponse.FromString(response).task.state == "canceled"
         assert consumer.ack(token)[0].status == FAILED_PRECONDITION
-        assert get(channel, namespace, made.id).state == "canceled"
+        assert get(channel, namespace, created.id).state == "canceled"
 
 
 def test_expired_tasks_are_not_delivered(channel: grpc.Channel, namespace: str) -> None:
@@ -349,13 +349,13 @@ def test_finished_tasks_are_deleted_after_retention_period(channel: grpc.Channel
     with ConsumeCall(channel, namespace, credit=100, auto_ack=True) as consumer:
         consumer.wait(50)
 
-        def forgotten() -> bool:
+        def deleted() -> bool:
             page = pb.ListTasksResponse.FromString(
                 call(channel, "Collection/ListTasks", pb.ListTasksRequest(namespace=namespace))
             )
             return not page.tasks
 
-        wait_for(forgotten, 10, f"{len(ids)} tasks are forgotten")
+        wait_for(deleted, 10, f"{len(ids)} tasks are forgotten")
 
 
 def test_a_message_settles_a_bounded_number_of_leases(channel: grpc.Channel, namespace: str) -> None:
@@ -375,34 +375,34 @@ def lease(channel: grpc.Channel, *namespaces: str, **fields: object) -> list[pb.
 
 def settle(channel: grpc.Channel, *namespaces: str, **fields: object) -> dict[int, pb.Settlement]:
     request = pb.SettleRequest(namespaces=namespaces, **fields)  # type: ignore[arg-type]
-    answer = pb.SettleResponse.FromString(call(channel, "Queue/Settle", request))
-    return {settled.lease_token: settled for settled in answer.settled}
+    response = pb.SettleResponse.FromString(call(channel, "Queue/Settle", request))
+    return {settled.lease_token: settled for settled in response.settled}
 
 
 def test_worker_can_lease_and_settle_with_unary_calls(channel: grpc.Channel, namespace: str) -> None:
     ids = create_many(channel, namespace, 5)
-    done, refused = lease(channel, namespace, max_tasks=2, consumer="plain", lease_ms=60_000)
-    (kept,) = lease(channel, namespace, lease_ms=10_000)
+    done, rejected = lease(channel, namespace, max_tasks=2, consumer="plain", lease_ms=60_000)
+    (retained,) = lease(channel, namespace, lease_ms=10_000)
     brief, lost = lease(channel, namespace, max_tasks=10, lease_ms=1_500)
-    assert [one.task.id for one in (done, refused, kept, brief, lost)] == ids
+    assert [one.task.id for one in (done, rejected, retained, brief, lost)] == ids
     assert (done.task.payload, done.task.lease_owner) == (b"0", "plain")
     settled = settle(
         channel,
         namespace,
         acks=[pb.Ack(lease_token=done.lease_token, result=b"kept")],
-        nacks=[pb.Nack(lease_token=refused.lease_token, dead=True, error="poison")],
-        extensions=[pb.Extension(lease_token=kept.lease_token, lease_ms=60_000)],
+        nacks=[pb.Nack(lease_token=rejected.lease_token, dead=True, error="poison")],
+        extensions=[pb.Extension(lease_token=retained.lease_token, lease_ms=60_000)],
     )
-    assert [settled[one.lease_token].status for one in (done, refused, kept)] == [0, 0, 0]
-    assert settled[kept.lease_token].lease_until.seconds > kept.task.lease_until.seconds + 30
+    assert [settled[one.lease_token].status for one in (done, rejected, retained)] == [0, 0, 0]
+    assert settled[retained.lease_token].lease_until.seconds > retained.task.lease_until.seconds + 30
     again = [lease(channel, namespace, wait_ms=30_000)[0] for _ in range(2)]
     assert sorted(one.task.id for one in again) == sorted([brief.task.id, lost.task.id])
     assert {one.task.attempts for one in again} == {2}
     assert lease(channel, namespace, wait_ms=10) == []
     late = settle(channel, namespace, acks=[pb.Ack(lease_token=brief.lease_token)])
     assert late[brief.lease_token].status == FAILED_PRECONDITION
-    foreign = settle(channel, "another", acks=[pb.Ack(lease_token=kept.lease_token)])
-    assert foreign[kept.lease_token].status == FAILED_PRECONDITION
+    foreign = settle(channel, "another", acks=[pb.Ack(lease_token=retained.lease_token)])
+    assert foreign[retained.lease_token].status == FAILED_PRECONDITION
     states = [get(channel, namespace, task_id).state for task_id in ids]
     assert states == ["done", "dead", "leased", "leased", "leased"]
     assert (
@@ -434,15 +434,15 @@ def test_unary_caller_is_listed_as_consumer_while_it_holds_leases(
 
 
 def test_lease_call_waits_for_first_due_task(channel: grpc.Channel, namespace: str) -> None:
-    made = create(channel, namespace, tts_ms=2_000)
+    created = create(channel, namespace, tts_ms=2_000)
     assert lease(channel, namespace) == []
     begun_s = time.monotonic()
     (delivery,) = lease(channel, namespace, "beside it", max_tasks=5, wait_ms=60_000)
-    assert delivery.task.id == made.id and time.monotonic() - begun_s < 50
+    assert delivery.task.id == created.id and time.monotonic() - begun_s < 50
 
 
 def test_lease_calls_draw_from_all_requested_namespaces(channel: grpc.Channel, namespace: str) -> None:
-    names = [f"{namespace} {part}" for part in "ab"]
+    names = [f"{namespace} {ns_prefix}" for ns_prefix in "ab"]
     for name in names:
         create_many(channel, name, 20)
     taken = [lease(channel, *names)[0].task.namespace for _ in range(20)]
@@ -471,9 +471,9 @@ def test_delivery_in_lost_response_is_returned_by_next_lease_call(
     )
     assert (again.task.id, again.task.attempts) == (lost.task.id, 1)
     assert get(channel, namespace, held.task.id).state == "leased"
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejected:
         lease(channel, namespace, session=session, session_call=3)
-    assert refused.value.code() is grpc.StatusCode.ABORTED
+    assert rejected.value.code() is grpc.StatusCode.ABORTED
 
 
 @pytest.mark.parametrize(
@@ -492,10 +492,10 @@ def test_delivery_in_lost_response_is_returned_by_next_lease_call(
 def test_invalid_lease_or_settle_request_reports_its_field(
     channel: grpc.Channel, method: str, request_message: pb.LeaseRequest | pb.SettleRequest, named: str
 ) -> None:
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejected:
         call(channel, f"Queue/{method}", request_message)
-    assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert refused.value.details().startswith(f"{named}: ")
+    assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert rejected.value.details().startswith(f"{named}: ")
 
 
 @pytest.mark.parametrize(
@@ -512,7 +512,7 @@ def test_invalid_consume_start_reports_its_field(
     channel: grpc.Channel, request_message: pb.ConsumeRequest, named: str
 ) -> None:
     consume = channel.stream_stream("/z4.Queue/Consume")
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejected:
         list(consume(iter([request_message.SerializeToString()]), timeout=60))
-    assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert refused.value.details().startswith(named)
+    assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert rejected.value.details().startswith(named)

@@ -39,8 +39,8 @@ def create_many(channel: grpc.Channel, items: list[pb.CreateTaskRequest]) -> Non
 def metrics(peer: PeerProcess) -> dict[str, float]:
     """Return the peer's Prometheus samples, keyed by metric name and labels."""
     address = f"http://127.0.0.1:{peer.ports.metrics}/metrics"
-    with urllib.request.urlopen(address, timeout=60) as answer:
-        lines = answer.read().decode().splitlines()
+    with urllib.request.urlopen(address, timeout=60) as response:
+        lines = response.read().decode().splitlines()
     return {
         name: float(value) for name, _, value in (line.rpartition(" ") for line in lines if line[0] != "#")
     }
@@ -72,8 +72,8 @@ class Heartbeats:
 
     def _fresh(self, peer: PeerProcess) -> dict[str, float]:
         read = 'z4_host_busy_ratio{worker="turns"}'
-        former = metrics(peer)[read]
-        return wait_for(lambda: (now := metrics(peer))[read] != former and now, 10, "a reading")
+        previous = metrics(peer)[read]
+        return wait_for(lambda: (now := metrics(peer))[read] != previous and now, 10, "a reading")
 
 
 @pytest.mark.parametrize("number", [10_000, pytest.param(100_000, marks=pytest.mark.long)])
@@ -100,10 +100,10 @@ def test_burst_of_due_tasks_is_delivered_without_an_election(cluster: LocalClust
     silence_s, missed = heartbeats.longest_silence_s(), heartbeats.missed()
     # A heartbeat passes through three processes, and the OS may delay each of them.
     late_s = 3 * idle.latest_s()
-    told = f"{missed} silences, the longest {silence_s} s; late by the machine's own fault: {late_s} s"
+    reported = f"{missed} silences, the longest {silence_s} s; late by the machine's own fault: {late_s} s"
     # The metric is a one-minute maximum, so it may include the cluster's startup.
-    assert 0 < silence_s < max(ELECTION_TIMEOUT_S + late_s, 1.01 * former_silence_s), told
-    assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, told
+    assert 0 < silence_s < max(ELECTION_TIMEOUT_S + late_s, 1.01 * former_silence_s), reported
+    assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, reported
 
 
 @pytest.mark.long
@@ -168,11 +168,11 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
         key = f'z4_removed_task_total{{method="ack",task_namespace="{namespace}"}}'
         synced = "z4_raft_log_fsync_duration_seconds_count"
 
-        def told() -> dict[str, float] | None:
+        def reported() -> dict[str, float] | None:
             found = metrics(peer)
             return found if found.get(key) == 10 and found[synced] > before[synced] > 0 else None
 
-        after = wait_for(told, 30, "ten acknowledged, and what was synced for them")
+        after = wait_for(reported, 30, "ten acknowledged, and what was synced for them")
     labels = f'{{method="CreateTask",namespace="{namespace}"}}'
     assert after["create_task_request_total" + labels] == after["z4_create_task_request_total" + labels] == 10
     assert after[f'z4_pushed_task_total{{method="CreateTask",task_namespace="{namespace}"}}'] == 10
@@ -223,8 +223,8 @@ def test_metrics_count_sql_connections_statements_and_rows(cluster: LocalCluster
         def grown(name: str) -> float:
             return metrics(peer).get(name, 0) - before.get(name, 0)
 
-        refused = 'z4_sql_statements_total{outcome="refused",verb="select"}'
-        wait_for(lambda: grown(refused) == 1, 10, "the unbounded one was refused")
+        rejected = 'z4_sql_statements_total{outcome="refused",verb="select"}'
+        wait_for(lambda: grown(rejected) == 1, 10, "the unbounded one was refused")
         assert grown('z4_sql_statements_total{outcome="refused",verb="other"}') == 1
         assert grown('z4_sql_statements_total{outcome="ok",verb="select"}') >= 1
         assert grown("z4_sql_scanned_rows_total") == 3

@@ -43,7 +43,7 @@ class Crowd:
     """One consumer for each item of ``namespaces``. Records the tasks of each and their lateness."""
 
     def __init__(self, addresses: list[str], namespaces: list[str]) -> None:
-        self.came: list[Counter[str]] = [Counter() for _ in namespaces]
+        self.received_tasks: list[Counter[str]] = [Counter() for _ in namespaces]
         self.lateness_s: list[float] = []
         self._addresses = addresses
         self._namespaces = namespaces
@@ -68,7 +68,7 @@ class Crowd:
     async def _consume(self, client: AsyncClient, number: int, namespace: str) -> None:
         async with client.consume(namespace, prefetch=CREDIT, name=f"worker{number}") as tasks:
             async for delivery in tasks:
-                self.came[number][delivery.task.id] += 1
+                self.received_tasks[number][delivery.task.id] += 1
                 self.lateness_s.append(time.time() - delivery.task.deliver_at.timestamp())
                 await asyncio.sleep(0.005)
                 await delivery.ack()
@@ -79,7 +79,7 @@ class Crowd:
 
     @property
     def ids(self) -> Counter[str]:
-        return sum(self.came, Counter())
+        return sum(self.received_tasks, Counter())
 
 
 async def until(found: Callable[[], bool], timeout_s: float, what: str) -> None:
@@ -109,7 +109,7 @@ async def share(cluster: LocalCluster, number: int) -> None:
             created += await asyncio.gather(*(client.create(namespace) for _ in range(number // 4)))
             await crowd.had(len(created), 60)
     assert crowd.ids == Counter(created), "each came once"
-    counts = [came.total() for came in crowd.came]
+    counts = [received_tasks.total() for received_tasks in crowd.received_tasks]
     assert min(counts) >= 2 and max(counts) <= 10, sorted(counts)
     late_s = 3 * idle.latest_s()
     assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, f"by the machine's fault: {late_s} s"
@@ -118,10 +118,10 @@ async def share(cluster: LocalCluster, number: int) -> None:
 
 @pytest.mark.parametrize("number", [60, pytest.param(500, marks=pytest.mark.long)])
 def test_consumers_of_many_namespaces_are_served_concurrently(cluster: LocalCluster, number: int) -> None:
-    asyncio.run(side_by_side(cluster, number))
+    asyncio.run(run_concurrently(cluster, number))
 
 
-async def side_by_side(cluster: LocalCluster, number: int) -> None:
+async def run_concurrently(cluster: LocalCluster, number: int) -> None:
     leader = leader_of(cluster)
     addresses = [peer.service_address for peer in cluster.peers]
     before, memory, idle = elections(cluster), resident_mib(leader.pid), IdleProcess()
@@ -136,7 +136,10 @@ async def side_by_side(cluster: LocalCluster, number: int) -> None:
         await crowd.had(len(created), 60)
     assert crowd.ids == Counter(created), "each came once"
     for position in range(number):
-        assert crowd.came[position].total() + crowd.came[number + position].total() == per_namespace
+        assert (
+            crowd.received_tasks[position].total() + crowd.received_tasks[number + position].total()
+            == per_namespace
+        )
     late_s = 3 * idle.latest_s()
     assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, f"by the machine's fault: {late_s} s"
     assert resident_mib(leader.pid) - memory < 200 + 0.6 * number

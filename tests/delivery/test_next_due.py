@@ -9,10 +9,10 @@ import pytest
 
 from raftcore.storage.kv import Batch, Store
 from tests.samples import sampled
-from z4sql.delivery.due_queue import MARKS_MAX, NextDue
+from z4sql.delivery.due_queue import MAX_MARKS, NextDue
 from z4sql.tasks.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.due import DueReader, cursor_before
-from z4sql.tasks.keys import AT_TIME, DUE, index_key, namespace_part, place, time_bytes
+from z4sql.tasks.keys import AT_TIME, DUE, encode_suffix, index_key, namespace_prefix, time_bytes
 
 pytestmark = pytest.mark.fast
 
@@ -36,10 +36,10 @@ class Index:
         self.store.write(batch)
 
     def _key(self, time_us: int) -> bytes:
-        where = namespace_part(NAME) + place(START_US, 1)
+        task_key = namespace_prefix(NAME) + encode_suffix(START_US, 1)
         if time_us % 3:
-            return index_key(DUE, where, time_us)
-        return index_key(AT_TIME, where, time_us + self._offset_us)
+            return index_key(DUE, task_key, time_us)
+        return index_key(AT_TIME, task_key, time_us + self._offset_us)
 
     def change(self, come: set[int], gone: set[int]) -> None:
         batch = Batch()
@@ -77,7 +77,7 @@ def test_next_due_time_is_never_later_than_first_task(tmp_path: Path, seed: int)
     index.store.close()
 
 
-class Counting(DueReader):
+class CountingReader(DueReader):
     """A `DueReader` that records the cursor at which each scan starts."""
 
     def __init__(self, store: Store) -> None:
@@ -92,9 +92,9 @@ class Counting(DueReader):
 
 def test_deleted_entries_of_acked_leases_are_scanned_once(tmp_path: Path) -> None:
     index = Index(tmp_path / "store", 0)
-    reader = Counting(index.store)
+    reader = CountingReader(index.store)
     next_due = NextDue(reader, NAME)
-    rounds = 2 * MARKS_MAX
+    rounds = 2 * MAX_MARKS
     for now_us in range(START_US, START_US + rounds):
         lease = {now_us + 300_000_000}
         index.change(lease, set())

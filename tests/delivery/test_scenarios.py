@@ -44,25 +44,25 @@ def namespace() -> str:
 
 
 def call(channel: grpc.Channel, method: str, request: object) -> bytes:
-    answer: bytes = channel.unary_unary(f"/z4.{method}")(
+    response: bytes = channel.unary_unary(f"/z4.{method}")(
         request.SerializeToString(),  # type: ignore[attr-defined]
         timeout=60,
         wait_for_ready=True,
     )
-    return answer
+    return response
 
 
 def create_many(channel: grpc.Channel, requests: list[pb.CreateTaskRequest]) -> list[str]:
-    answer = call(channel, "Collection/CreateTasks", pb.CreateTasksRequest(tasks=requests))
-    results = pb.CreateTasksResponse.FromString(answer).results
+    response = call(channel, "Collection/CreateTasks", pb.CreateTasksRequest(tasks=requests))
+    results = pb.CreateTasksResponse.FromString(response).results
     assert not any(result.status for result in results), results
     return [result.task_id for result in results]
 
 
 def stamp(at: datetime) -> Timestamp:
-    made = Timestamp()
-    made.FromDatetime(at.replace(tzinfo=None))
-    return made
+    created = Timestamp()
+    created.FromDatetime(at.replace(tzinfo=None))
+    return created
 
 
 def test_f11_edge_times_are_the_same_in_the_api_and_in_sql(peer: PeerProcess, namespace: str) -> None:

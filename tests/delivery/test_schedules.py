@@ -24,7 +24,7 @@ from z4sql.tasks import table
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.model import NewTask, Task
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.schedules import ScheduleCommands, checked_plan, shown_times
+from z4sql.tasks.schedules import ScheduleCommands, format_next_times, validate_plan
 
 MINUTE_US = 60_000_000
 IN_TIME_US = 200_000
@@ -32,10 +32,10 @@ IN_TIME_US = 200_000
 
 async def set_schedule(world: World, name: str, plan: pb.Schedule) -> None:
     commands = ScheduleCommands(world.builder)
-    await world.carry_out(commands.set("n", name, checked_plan(plan, None, world.clock_us())))
+    await world.carry_out(commands.set("n", name, validate_plan(plan, None, world.clock_us())))
 
 
-def made(world: World, name: str) -> list[Task]:
+def created(world: World, name: str) -> list[Task]:
     """Return the tasks that the named schedule created, in order of delivery time."""
     tasks = TaskReader(world.machine.store).page("n", 0, 1 << 62, limit=100_000).tasks
     return [task for task in tasks if task.metadata["schedule"] == name]
@@ -60,13 +60,13 @@ def test_each_occurrence_creates_one_task_across_leader_changes(tmp_path: Path, 
             schedule = TaskReader(world.machine.store).schedule("n", f"every {number}")
             assert schedule is not None
             every_us, anchor_us = schedule.plan.every_ms * 1000, schedule.plan.anchor_us
-            times = [task.deliver_at_us for task in made(world, f"every {number}")]
+            times = [task.deliver_at_us for task in created(world, f"every {number}")]
             assert times == [anchor_us + every_us * (at + 1) for at in range(len(times))]
             assert len(times) == schedule.count and schedule.next_us is not None
             assert schedule.next_us > world.clock_us() - IN_TIME_US
-        minutes = [task.deliver_at_us for task in made(world, "cron")]
+        minutes = [task.deliver_at_us for task in created(world, "cron")]
         assert len(minutes) == (world.clock_us() - IN_TIME_US) // MINUTE_US - begun_us // MINUTE_US
-        late_us = [task.created_at_us - task.deliver_at_us for task in made(world, "cron")]
+        late_us = [task.created_at_us - task.deliver_at_us for task in created(world, "cron")]
         assert min(late_us) >= 0
         assert audit(world.machine.store) == []
 
@@ -84,10 +84,10 @@ def test_forward_clock_step_is_an_outage_and_backward_step_repeats_nothing(
         # Move the clock to minute three of a five-minute interval.
         await world.set_clock(8 * MINUTE_US - world.clock_us() % (5 * MINUTE_US))
         await asyncio.sleep(1)
-        before = {name: len(made(world, name)) for name in names}
+        before = {name: len(created(world, name)) for name in names}
 
         def since() -> dict[str, int]:
-            return {name: len(made(world, name)) - before[name] for name in names}
+            return {name: len(created(world, name)) - before[name] for name in names}
 
         await world.set_clock(25 * MINUTE_US)
         await asyncio.sleep(1)
@@ -95,7 +95,7 @@ def test_forward_clock_step_is_an_outage_and_backward_step_repeats_nothing(
         await world.set_clock(-15 * MINUTE_US)
         await asyncio.sleep(15 * 60)
         assert since() == {"last": 1, "none": 0, "all": 5}
-        times = Counter(task.deliver_at_us for task in made(world, "all"))
+        times = Counter(task.deliver_at_us for task in created(world, "all"))
         assert set(times.values()) == {1} and not any(at_us % (5 * MINUTE_US) for at_us in times)
 
     run(history())
@@ -123,7 +123,7 @@ def test_schedules_resume_when_clock_that_was_years_ahead_is_corrected(tmp_path:
         await asyncio.sleep(3_600)
         for when in ("before", "meanwhile"):
             for name, count in (("cron", 12), ("every", 12), ("skip", 1)):
-                times = [task.deliver_at_us for task in made(world, f"{when} {name}")]
+                times = [task.deliver_at_us for task in created(world, f"{when} {name}")]
                 assert sum(begun_us < at_us <= world.clock_us() for at_us in times) == count, (when, name)
         assert audit(world.machine.store) == []
 
@@ -136,12 +136,12 @@ def test_full_disk_is_an_outage_and_skipped_occurrences_are_not_counted(tmp_path
         for overlap in ("skip", "all"):
             await set_schedule(world, overlap, pb.Schedule(every_ms=300_000, overlap=overlap))
         await asyncio.sleep(301)
-        world.has_room = False
+        world.has_disk_space = False
         await asyncio.sleep(1_000)
-        assert [len(made(world, name)) for name in ("skip", "all")] == [1, 1]
-        world.has_room = True
+        assert [len(created(world, name)) for name in ("skip", "all")] == [1, 1]
+        world.has_disk_space = True
         await asyncio.sleep(1)
-        assert [len(made(world, name)) for name in ("skip", "all")] == [1, 2]
+        assert [len(created(world, name)) for name in ("skip", "all")] == [1, 2]
         found = [TaskReader(world.machine.store).schedule("n", name) for name in ("skip", "all")]
         assert [one and one.count for one in found] == [1, 2]
 
@@ -162,9 +162,9 @@ def test_unreadable_schedule_does_not_block_others(tmp_path: Path) -> None:
         )
         await set_schedule(world, "ticks", pb.Schedule(every_ms=1_000, overlap="all"))
         await asyncio.sleep(10.5)
-        assert (len(made(world, "ticks")), len(made(world, "lost"))) == (10, 0)
+        assert (len(created(world, "ticks")), len(created(world, "lost"))) == (10, 0)
         lost = TaskReader(world.machine.store).schedule("n", "lost")
-        assert lost is not None and shown_times(lost, 5) == ["2023-11-14T22:13:21+00:00"]
+        assert lost is not None and format_next_times(lost, 5) == ["2023-11-14T22:13:21+00:00"]
 
     run(history())
 
@@ -238,7 +238,7 @@ def test_schedule_misses_no_occurrence_when_set_again_at_its_due_time(tmp_path: 
             before_us = world.random.randrange(3_000)
             await asyncio.sleep(max(schedule.next_us - before_us - world.clock_us(), 0) / 1e6)
             await calls.set()
-        times = [task.deliver_at_us for task in made(world, "n")]
+        times = [task.deliver_at_us for task in created(world, "n")]
         assert len(times) > 100 and {b - a for a, b in pairwise(times)} == {1_000_000}
 
     run(history())
@@ -280,14 +280,14 @@ def test_backlogs_delay_no_other_schedule(
 ) -> None:
     async def history() -> None:
         world = World(tmp_path / "state", 1)
-        world.has_room = False
+        world.has_disk_space = False
         plan = pb.Schedule(every_ms=1_000, overlap="all", catch_up="all", payload=bytes(payload_bytes))
         for number in range(count):
             await store_unchecked(world, f"heavy{number % 50}", str(number), plan, late_s)
         await set_schedule(world, "ticks", pb.Schedule(every_ms=1_000, overlap="all"))
-        world.has_room, world.log_delay_s = True, (0.1, 0.1)
+        world.has_disk_space, world.log_delay_s = True, (0.1, 0.1)
         await asyncio.sleep(3.5)
-        late_us = [task.created_at_us - task.deliver_at_us for task in made(world, "ticks")]
+        late_us = [task.created_at_us - task.deliver_at_us for task in created(world, "ticks")]
         assert len(late_us) == 3 and max(late_us) < IN_TIME_US
         assert max(len(entry.data) for entry in world.log) < 2 << 20
         if count == 1:
@@ -302,12 +302,12 @@ def test_many_schedules_of_one_namespace_do_not_delay_another_namespace(tmp_path
     async def history() -> None:
         world = World(tmp_path / "state", 1)
         commands = ScheduleCommands(world.builder)
-        plan = checked_plan(pb.Schedule(every_ms=2_000, payload=bytes(4_000)), None, world.clock_us())
+        plan = validate_plan(pb.Schedule(every_ms=2_000, payload=bytes(4_000)), None, world.clock_us())
         sets = [commands.set("a", str(number), plan) for number in range(500)]
         await asyncio.gather(*map(world.carry_out, [*sets, commands.set("n", "ticks", plan)]))
         world.log_delay_s = (0.1, 0.1)
         await asyncio.sleep(2.5)
-        (task,) = made(world, "ticks")
+        (task,) = created(world, "ticks")
         assert task.created_at_us - task.deliver_at_us < IN_TIME_US and world.reader.count("a") < 500
 
     run(history())
@@ -367,7 +367,7 @@ def test_backlog_is_kept_when_a_schedule_is_set_again(tmp_path: Path, cluster_ve
         await calls.service.set(request, cast("Context", calls))
         assert (await calls.get()).lateness_ms > 0
         await asyncio.sleep(3)
-        times = [task.deliver_at_us for task in made(world, "n")]
+        times = [task.deliver_at_us for task in created(world, "n")]
         assert len(times) > 900 and {b - a for a, b in pairwise(times)} == {1_000_000}
 
     run(history())
@@ -380,12 +380,12 @@ def test_full_quota_is_an_outage_for_a_schedule(tmp_path: Path) -> None:
         await calls.set()
         await world.carry_out(world.builder.set_quota("n*", max_tasks=3))
         await asyncio.sleep(20)
-        assert len(made(world, "n")) == 3 and "max_tasks" in (await calls.get()).error
+        assert len(created(world, "n")) == 3 and "max_tasks" in (await calls.get()).error
         for max_tasks in (10, 17):
             await world.carry_out(world.builder.set_quota("n*", max_tasks=max_tasks))
             await calls.set(b"%d" % max_tasks)
             await asyncio.sleep(3)
-            times = [task.deliver_at_us for task in made(world, "n")]
+            times = [task.deliver_at_us for task in created(world, "n")]
             assert len(times) == max_tasks and {b - a for a, b in pairwise(times)} == {1_000_000}
         await calls.change("pause")
         assert not (await calls.get()).error

@@ -85,11 +85,11 @@ def test_f02_f03_f06_task_is_delivered_on_time_once_and_only_to_its_namespace(
         subscribe(channel, namespace[:-1] or "other") as shorter,
     ):
         with within(5.0):
-            made = create(channel, namespace, tts_seconds=1, payload=b"bytes", metadata={"k": "v"})
+            created = create(channel, namespace, tts_seconds=1, payload=b"bytes", metadata={"k": "v"})
             got = stream.wait(1)[0]
-        assert first_generation(got) == first_generation(made)
+        assert first_generation(got) == first_generation(created)
         assert dict(got.metadata) == {"k": "v"}
-        wait_for(lambda: state_of(channel, made) == "done", 3, "done once it was sent")
+        wait_for(lambda: state_of(channel, created) == "done", 3, "done once it was sent")
         time.sleep(1)
         assert len(stream.tasks()) == 1
         assert not longer.tasks() and not shorter.tasks()
@@ -103,10 +103,10 @@ def test_f04_task_is_not_delivered_before_its_time(channel: grpc.Channel, namesp
 
 
 def test_f05_late_subscriber_receives_overdue_tasks(channel: grpc.Channel, namespace: str) -> None:
-    made = create(channel, namespace)
+    created = create(channel, namespace)
     time.sleep(1)
     with subscribe(channel, namespace) as stream:
-        assert stream.wait(1)[0].id == made.id
+        assert stream.wait(1)[0].id == created.id
 
 
 def test_f12_sixteen_writers_lose_nothing_and_keep_their_order(channel: grpc.Channel, namespace: str) -> None:
@@ -123,8 +123,8 @@ def test_f12_sixteen_writers_lose_nothing_and_keep_their_order(channel: grpc.Cha
         got = [task.payload.decode().split(":") for task in stream.wait(3_200, timeout_s=60)]
     assert len({tuple(one) for one in got}) == len(got) == 3_200
     for writer in range(16):
-        mine = [int(at) for one, at in got if int(one) == writer]
-        assert mine == sorted(mine)
+        own = [int(at) for one, at in got if int(one) == writer]
+        assert own == sorted(own)
 
 
 def test_a_server_stream_client_half_closes_and_still_gets_tasks(
@@ -133,8 +133,8 @@ def test_a_server_stream_client_half_closes_and_still_gets_tasks(
     answers = channel.unary_stream(GET_STREAM)(
         pb.StreamTasksRequest(namespace=namespace).SerializeToString(), timeout=60
     )
-    made = create(channel, namespace)
-    assert pb.Task.FromString(next(answers)).id == made.id
+    created = create(channel, namespace)
+    assert pb.Task.FromString(next(answers)).id == created.id
     answers.cancel()
 
 
@@ -155,15 +155,15 @@ def test_acked_stream_completes_task_only_on_valid_ack(
             stream.send(pb.PullRequest(ack=pb.AckReference(namespace=queue, task_id=task_id)))
 
     with stream:
-        made = create(channel, namespace)
+        created = create(channel, namespace)
         other = create(channel, namespace)
         stream.wait(2)
-        assert state_of(channel, made) == "leased"
+        assert state_of(channel, created) == "leased"
         # f17: invalid acks are ignored, and the stream stays open.
         ack("no such id")
-        ack(made.id, queue="elsewhere")
-        ack(made.id)
-        wait_for(lambda: state_of(channel, made) == "done", 20, "done")
+        ack(created.id, queue="elsewhere")
+        ack(created.id)
+        wait_for(lambda: state_of(channel, created) == "done", 20, "done")
         assert state_of(channel, other) == "leased"
     wait_for(lambda: state_of(channel, other) == "scheduled", 20, "given back when the stream ended")
 
@@ -192,18 +192,18 @@ def test_pull_requires_exactly_one_queue(channel: grpc.Channel) -> None:
         ((), "missing metadata"),
         ((("queue", "a"), ("queue", "b")), "expected one queue in metadata"),
     ):
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             list(channel.stream_stream(PULL)(iter(()), metadata=metadata, timeout=60))
-        assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-        assert refused.value.details() == message
+        assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+        assert rejected.value.details() == message
 
 
 def test_push_get_and_delete(channel: grpc.Channel, namespace: str) -> None:
     push = pb.PushTaskRequest(queue=namespace, payload=b"p", metadata={"a": "b"}, tts_seconds=60)
-    made = pb.PushTaskResponse.FromString(call(channel, "Queue/Push", push)).task
-    reference = pb.TaskReference(queue=namespace, task_id=made.id)
+    created = pb.PushTaskResponse.FromString(call(channel, "Queue/Push", push)).task
+    reference = pb.TaskReference(queue=namespace, task_id=created.id)
     got = pb.Task.FromString(call(channel, "Queue/Get", pb.TaskLookup(reference=reference)))
-    assert (got.id, got.payload, got.state) == (made.id, b"p", "scheduled")
+    assert (got.id, got.payload, got.state) == (created.id, b"p", "scheduled")
     call(channel, "Queue/Delete", pb.TaskDeletion(reference=reference))
     with pytest.raises(grpc.RpcError) as missing:
         call(channel, "Queue/Get", pb.TaskLookup(reference=reference))
@@ -239,7 +239,7 @@ def test_push_stream_takes_its_queue_from_the_metadata(channel: grpc.Channel, na
             timeout=60,
         )
     )
-    tasks = [pb.PushTaskStreamResponse.FromString(answer) for answer in answers]
+    tasks = [pb.PushTaskStreamResponse.FromString(response) for response in answers]
     assert [one.status for one in tasks] == [0] * 10
     assert [one.task.payload for one in tasks] == [request.payload for request in requests]
     assert {one.task.namespace for one in tasks} == {namespace}
@@ -252,5 +252,5 @@ def test_push_stream_errors_use_legacy_field_names(channel: grpc.Channel, namesp
     answers = channel.stream_stream("/z4.Queue/PushStream")(
         (request.SerializeToString() for request in requests), timeout=60
     )
-    messages = [pb.PushTaskStreamResponse.FromString(answer).message for answer in answers]
+    messages = [pb.PushTaskStreamResponse.FromString(response).message for response in answers]
     assert [message.partition(":")[0] for message in messages] == ["queue", "schedule_time", "tts_seconds"]

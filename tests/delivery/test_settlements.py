@@ -8,10 +8,10 @@ from collections.abc import Callable
 import pytest
 
 from raftcore.core.errors import Busy, NotAccepted, NotLeader, RaftError, TransferInProgress
-from tests.delivery.world import Observed
+from tests.delivery.world import RecordingObserver
 from z4sql.delivery.leases import SettlementBatcher
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import CommandBuilder, LifeCommands
+from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
 from z4sql.versions import NEWEST
 
@@ -34,14 +34,16 @@ def test_rejected_settlement_command_is_retried(refusal: NotAccepted, at_once: b
                     raise refusals.pop()
                 loop.call_soon(done, refusals.pop())
                 return
-            loop.call_soon(done, bytes(len(pb.Command.FromString(command).settle.places)))
+            loop.call_soon(done, bytes(len(pb.Command.FromString(command).settle.task_keys)))
 
         def done(item: Settlement, outcome: SettleOutcome) -> None:
             assert outcome is SettleOutcome.DONE
             answered.append(item.token)
 
         batcher = SettlementBatcher(
-            propose, LifeCommands(CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST)), Observed()
+            propose,
+            LifecycleCommands(CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST)),
+            RecordingObserver(),
         )
         for token in range(1, 4):
             batcher.add(Settlement(b"\x01n" + bytes(16), token, SettleKind.ACK), done)

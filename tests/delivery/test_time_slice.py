@@ -24,11 +24,11 @@ async def test_work_per_loop_iteration_is_bounded_by_time_slice(seed: int) -> No
     time_slice = TimeSlice(SLICE_S)
     turn, done, by_turn = 0, 0, {}
 
-    def next_turn() -> None:
+    def next_iteration() -> None:
         nonlocal turn
         turn += 1
         if not over:
-            loop.call_soon(next_turn)
+            loop.call_soon(next_iteration)
 
     async def work() -> None:
         nonlocal done
@@ -42,7 +42,7 @@ async def test_work_per_loop_iteration_is_bounded_by_time_slice(seed: int) -> No
         done += 1
 
     over = False
-    loop.call_soon(next_turn)
+    loop.call_soon(next_iteration)
     workers = [asyncio.create_task(work()) for _ in range(WORKERS)]
     canceled = chance.sample(workers, WORKERS // 3)
     for worker in canceled:

@@ -13,7 +13,7 @@ import pytest
 from raftcore.storage.kv import Store
 from tests.delivery.world import Listener, World, run
 from z4sql.delivery import due_queue
-from z4sql.delivery.consumer import Claim, Consumer
+from z4sql.delivery.consumer import Consumer, SessionClaim
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.namespaces import SettingsChange, namespaces_in
@@ -21,11 +21,11 @@ from z4sql.tasks.namespaces import SettingsChange, namespaces_in
 BACKLOG = 150
 
 
-class Steady:
+class SteadyConsumer:
     """A consumer that acks its tasks in order and adds one credit for each."""
 
     def __init__(self, world: World, namespaces: list[str], credit: int) -> None:
-        self.came: list[str] = []
+        self.received_tasks: list[str] = []
         self._wake = asyncio.Event()
         self._consumer: Consumer = world.dispatcher.register(
             namespaces,
@@ -39,13 +39,13 @@ class Steady:
 
     async def had(self, count: int) -> list[str]:
         """Wait for at least ``count`` deliveries and return their namespaces."""
-        while len(self.came) < count:
+        while len(self.received_tasks) < count:
             await self._wake.wait()
             self._wake.clear()
             for delivery in self._consumer.take(100, 1 << 20):
-                self.came.append(delivery.namespace)
+                self.received_tasks.append(delivery.namespace)
                 self._consumer.acknowledge([delivery.token], lambda *_: self._consumer.add_credit(1))
-        return self.came
+        return self.received_tasks
 
 
 @pytest.mark.parametrize("credit", [1, 10, 100])
@@ -56,9 +56,9 @@ def test_no_namespace_waits_for_the_backlog_of_another(tmp_path: Path, credit: i
         busy = [name for name in names if name != "idle"]
         for name in busy:
             await world.create([NewTask(name) for _ in range(BACKLOG)])
-        came = await Steady(world, names, credit).had(BACKLOG)
+        received_tasks = await SteadyConsumer(world, names, credit).had(BACKLOG)
         for count in range(credit, BACKLOG, 7):
-            counts = [Counter(came[:count])[name] for name in busy]
+            counts = [Counter(received_tasks[:count])[name] for name in busy]
             assert max(counts) - min(counts) <= credit, (count, counts)
 
     run(play())
@@ -71,7 +71,7 @@ async def leased_by_call(world: World, namespace: str) -> str:
         [namespace],
         "caller",
         credit=1,
-        claim=Claim(by_calls=True),
+        claim=SessionClaim(is_unary=True),
         listener=Listener(on_ready=ready.set),
     )
     with suppress(TimeoutError):
@@ -87,8 +87,8 @@ def test_unary_calls_lease_from_namespaces_round_robin(tmp_path: Path) -> None:
         world = World(tmp_path / "state", 3)
         for name in ("mail.a", "mail.b", "mail.c"):
             await world.create([NewTask(name) for _ in range(4)])
-        came = [await leased_by_call(world, "mail.*") for _ in range(12)]
-        assert [len({*came[at : at + 3]}) for at in range(0, 12, 3)] == [3] * 4, came
+        received_tasks = [await leased_by_call(world, "mail.*") for _ in range(12)]
+        assert [len({*received_tasks[at : at + 3]}) for at in range(0, 12, 3)] == [3] * 4, received_tasks
 
     run(play())
 
@@ -124,13 +124,13 @@ def test_pattern_matches_existing_and_future_namespaces(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 2)
         await world.create([NewTask("mail.a") for _ in range(9)] + [NewTask("mailbox"), NewTask("other")])
-        consumer = Steady(world, ["mail.*", "named"], 4)
+        consumer = SteadyConsumer(world, ["mail.*", "named"], 4)
         await consumer.had(9)
         await world.create([NewTask("mail.b", priority=3), NewTask("named"), NewTask("mail.")])
-        came = Counter(await consumer.had(12))
-        assert came == {"mail.a": 9, "mail.b": 1, "named": 1, "mail.": 1}
+        received_tasks = Counter(await consumer.had(12))
+        assert received_tasks == {"mail.a": 9, "mail.b": 1, "named": 1, "mail.": 1}
         await asyncio.sleep(5)
-        assert len(consumer.came) == 12
+        assert len(consumer.received_tasks) == 12
 
     run(play())
 
@@ -139,7 +139,7 @@ def test_consumer_without_initial_credit_receives_tasks_of_new_namespaces(tmp_pa
     async def play() -> None:
         world = World(tmp_path / "state", 3)
         await world.create([NewTask("mail.a")])
-        consumer = Steady(world, ["mail.*"], 0)
+        consumer = SteadyConsumer(world, ["mail.*"], 0)
         await world.create([NewTask("mail.b")])
         consumer.ask(2)
         assert {*await consumer.had(2)} == {"mail.a", "mail.b"}
@@ -151,12 +151,12 @@ def test_idle_namespace_does_not_accumulate_share(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 1)
         await world.create([NewTask("a") for _ in range(2 * BACKLOG)])
-        consumer = Steady(world, ["a", "b"], 4)
+        consumer = SteadyConsumer(world, ["a", "b"], 4)
         await consumer.had(BACKLOG)
         await world.create([NewTask("b") for _ in range(BACKLOG)])
-        first = len(consumer.came)
-        came = (await consumer.had(first + 100))[first:]
-        assert abs(Counter(came)["a"] - 50) <= 8, came
+        first = len(consumer.received_tasks)
+        received_tasks = (await consumer.had(first + 100))[first:]
+        assert abs(Counter(received_tasks)["a"] - 50) <= 8, received_tasks
 
     run(play())
 
@@ -168,9 +168,9 @@ def test_registering_pattern_defers_reading_its_namespaces(
     turn, looked = 0, Counter[int]()
     has_levels = DueReader.has_levels
 
-    def looking(due: DueReader, part: bytes, count: int) -> bool:
+    def looking(due: DueReader, ns_prefix: bytes, count: int) -> bool:
         looked[turn] += 1
-        return has_levels(due, part, count)
+        return has_levels(due, ns_prefix, count)
 
     monkeypatch.setattr(DueReader, "has_levels", looking)
 
@@ -179,7 +179,7 @@ def test_registering_pattern_defers_reading_its_namespaces(
         world = World(tmp_path / "state", 4)
         await world.create([NewTask(f"mail.{number}") for number in range(100)])
         turn = 1
-        consumer = Steady(world, ["mail.*"], 10)
+        consumer = SteadyConsumer(world, ["mail.*"], 10)
         turn = 2
         assert len({*await consumer.had(100)}) == 100
 

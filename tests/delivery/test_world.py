@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from tests.delivery.world import LEASE_MS, Caller, Worker, World, run
 from tests.tasks.audit import audit
-from z4sql.delivery.consumer import SILENT_S_MAX
+from z4sql.delivery.consumer import MAX_AUTO_RENEWAL_S
 from z4sql.tasks.lifecycle import ChangeKind
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.namespaces import SettingsChange
@@ -32,7 +32,7 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> No
     if random.random() < 0.8:
         await world.set_clock(random.choice([-3_600_000_000, 3_600_000_000]))
     world.busy_share = random.choice([0.0, 0.05, 0.3])
-    made: dict[str, str] = {}
+    created: dict[str, str] = {}
     workers: list[Worker] = []
     for namespace in NAMESPACES:
         await world.configure(
@@ -44,7 +44,7 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> No
     )
     await world.configure(LANES, limits)
     for _ in range(random.randrange(60, 200)):
-        await take_random_step(world, made, workers, worker_kind)
+        await take_random_step(world, created, workers, worker_kind)
         assert not world.failures, world.failures[:3]
     for worker in workers:
         await worker.leave()
@@ -52,7 +52,7 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> No
     for namespace in NAMESPACES:
         await world.configure(namespace, SettingsChange(paused=False))
     last = worker_kind(world, NAMESPACES, credit=1000, reliable=True)
-    await settle_down(world, made)
+    await run_until_idle(world, created)
     await last.leave()
     assert not world.failures, world.failures[:3]
     assert not audit(world.machine.store)
@@ -60,9 +60,9 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> No
 
 
 async def take_random_step(
-    world: World, made: dict[str, str], workers: list[Worker], worker_kind: type[Worker]
+    world: World, created: dict[str, str], workers: list[Worker], worker_kind: type[Worker]
 ) -> None:
-    """Create or change tasks, start or stop a worker, or inject a fault. Update ``made`` and ``workers``."""
+    """Create or change tasks, start or stop a worker, or inject a fault."""
     random = world.random
     match random.randrange(16):
         case 0 | 1 | 2 | 3 | 4 | 5:
@@ -70,7 +70,7 @@ async def take_random_step(
             for task_id in await world.create(
                 [new_task(world, namespace) for _ in range(random.randrange(1, 30))]
             ):
-                made[task_id] = namespace
+                created[task_id] = namespace
         case 6 | 7 if len(workers) < 5:
             some = random.sample(NAMESPACES, random.randrange(1, 4))
             workers.append(
@@ -87,13 +87,13 @@ async def take_random_step(
         case 9:
             # The old leader's leases remain valid, but its deliveries in flight are lost.
             if random.random() < 0.3:
-                await world.dispatcher.hand_back()
+                await world.dispatcher.drain()
             world.depose()
-        case 10 if made:
-            task_id = random.choice(list(made))
+        case 10 if created:
+            task_id = random.choice(list(created))
             kind = random.choice([ChangeKind.RUN_NOW, ChangeKind.RESCHEDULE, ChangeKind.REDRIVE])
             at_us = world.clock_us() + random.randrange(-5_000_000, 5_000_000)
-            await world.change(made[task_id], task_id, kind, at_us)
+            await world.change(created[task_id], task_id, kind, at_us)
         case 11:
             paused = random.random() < 0.5
             await world.configure(random.choice(NAMESPACES), SettingsChange(paused=paused))
@@ -127,24 +127,24 @@ def new_task(world: World, namespace: str) -> NewTask:
     )
 
 
-async def settle_down(world: World, made: dict[str, str]) -> None:
+async def run_until_idle(world: World, created: dict[str, str]) -> None:
     """Wait until every task has finished, and check the final states.
 
-    The wait allows for several leases, delays and clock steps. It also covers `SILENT_S_MAX`, because a task
-    that its consumer never settles stays leased for longer.
+    The wait allows for several leases, delays and clock steps. It also covers `MAX_AUTO_RENEWAL_S`, because a
+    task that its consumer never settles stays leased for longer.
     """
     reader = TaskReader(world.machine.store)
-    for _ in range(40 + int(SILENT_S_MAX * 1000 / LEASE_MS)):
+    for _ in range(40 + int(MAX_AUTO_RENEWAL_S * 1000 / LEASE_MS)):
         await asyncio.sleep(LEASE_MS / 1000)
         left = [
             task
-            for task_id, namespace in made.items()
+            for task_id, namespace in created.items()
             if (task := reader.get(namespace, task_id)) is not None and task.state not in FINISHED
         ]
         if not left:
             break
-    assert not left, f"{len(left)} of {len(made)} tasks were not delivered, such as {left[0]}"
-    for task_id, namespace in made.items():
+    assert not left, f"{len(left)} of {len(created)} tasks were not delivered, such as {left[0]}"
+    for task_id, namespace in created.items():
         task = reader.get(namespace, task_id)
         assert task is not None
         assert task.state in (State.DONE, State.EXPIRED), task

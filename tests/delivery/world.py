@@ -22,16 +22,16 @@ from raftcore.core.codec import encode_group
 from raftcore.core.errors import Busy, NotLeader, OutcomeUnknown, PayloadTooLarge, RaftError
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.replica import ReplicaLimits
-from z4sql.delivery.consumer import Claim, Closing, Consumer, Delivery
+from z4sql.delivery.consumer import CloseReason, Consumer, Delivery, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
-from z4sql.delivery.leases import Settled, TaskLease
+from z4sql.delivery.leases import SettleResult, TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.commands import CommandBuilder, LifeCommands
+from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, Task, id_place
+from z4sql.tasks.model import NewTask, Task, id_key
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FLAG_BY_CLOCK, read_header
@@ -77,7 +77,7 @@ def run(world: Coroutine[object, object, None]) -> None:
         loop.close()
 
 
-class Observed:
+class RecordingObserver:
     """A delivery observer that collects metrics and asserts their invariants."""
 
     def __init__(self) -> None:
@@ -116,7 +116,7 @@ class Listener:
 
     on_ready: Callable[[], object] = lambda: None
     on_lost: Callable[[TaskLease], object] = lambda _: None
-    on_closed: Callable[[Closing], object] = lambda _: None
+    on_closed: Callable[[CloseReason], object] = lambda _: None
 
 
 class World:
@@ -130,7 +130,7 @@ class World:
         self.machine = TaskMachine(path)
         self.machine.open()
         self.log: list[Entry] = []
-        self.observed = Observed()
+        self.observed = RecordingObserver()
         self.busy_share = 0.0
         self.log_delay_s = (0.0, 0.02)
         """The minimum and maximum time to commit a command, in seconds."""
@@ -153,19 +153,19 @@ class World:
         self._elect()
 
     def _elect(self) -> None:
-        self.has_room = True
+        self.has_disk_space = True
         self._leader = SimpleNamespace(leads=True)
         self.builder = CommandBuilder(
             self.count_us, lambda: self.machine.clock_us, self.cluster_version, lambda: self.clock().offset_us
         )
-        self.commands = LifeCommands(self.builder)
+        self.commands = LifecycleCommands(self.builder)
         self.stamp_us = self.builder.stamp_us
         self.dispatcher = Dispatcher(
             self, self, self._leader, self.builder, disks=self, observer=self.observed
         )
         self.dispatcher.role_changed()
 
-    def entries(self, lo: Index, bytes_max: int) -> list[Entry]:
+    def entries(self, lo: Index, max_bytes: int) -> list[Entry]:
         return self.log[lo - 1 : lo]
 
     def store(self) -> Store:
@@ -174,8 +174,8 @@ class World:
     def applied_index(self) -> int:
         return self.machine.applied_index
 
-    def arrived(self) -> Mapping[bytes, bytes]:
-        return self.machine.lanes.take_arrived()
+    def take_insertions(self) -> Mapping[bytes, bytes]:
+        return self.machine.lanes.take_insertions()
 
     def cluster_version(self) -> int:
         return self.machine.cluster_version
@@ -259,7 +259,7 @@ class World:
     async def change(self, namespace: str, task_id: str, kind: ChangeKind, deliver_at_us: int = 0) -> None:
         if kind is not ChangeKind.RESCHEDULE:
             self.hurried.add(task_id)
-        change = TaskChange(id_place(namespace, task_id), kind, "", deliver_at_us)
+        change = TaskChange(id_key(namespace, task_id), kind, "", deliver_at_us)
         await self.carry_out(self.commands.change_task(change))
 
     async def configure(self, namespace: str, change: SettingsChange) -> None:
@@ -269,7 +269,7 @@ class World:
 class Worker:
     """A consumer with seeded random behavior that reconnects when the leader changes."""
 
-    by_calls = False
+    is_unary = False
 
     def __init__(
         self, world: World, namespaces: list[str], *, credit: int, reliable: bool, slow_s: float = 0.0
@@ -317,7 +317,7 @@ class Worker:
         dispatcher = None
         while dispatcher is not self.world.dispatcher:
             dispatcher = self.world.dispatcher
-            await dispatcher.sessions_found()
+            await dispatcher.wait_for_session_recovery()
         self._streams += 1
         held = frozenset(self._open)
         self._consumer = self.world.dispatcher.register(
@@ -325,14 +325,14 @@ class Worker:
             "worker",
             lease_ms=LEASE_MS,
             credit=self._credit,
-            claim=Claim(self._session, self._streams, held, self.by_calls)
+            claim=SessionClaim(self._session, self._streams, held, self.is_unary)
             if self._session
-            else Claim(by_calls=self.by_calls),
+            else SessionClaim(is_unary=self.is_unary),
             listener=Listener(on_ready=self._wake.set, on_lost=self._lost, on_closed=self._closed),
         )
 
-    def _closed(self, why: Closing) -> None:
-        if why is Closing.TAKEN_OVER:
+    def _closed(self, why: CloseReason) -> None:
+        if why is CloseReason.TAKEN_OVER:
             return
         self._consumer = None
         self._gone = True
@@ -363,7 +363,7 @@ class Worker:
     def _received(self, consumer: Consumer, delivery: Delivery) -> None:
         world = self.world
         header, steps = read_header(delivery.record), delivery.clock
-        task = Task.from_record(delivery.place, delivery.record, delivery.payload, steps)
+        task = Task.from_record(delivery.task_key, delivery.record, delivery.payload, steps)
         assert task.id == delivery.task_id
         # The start and end of the lease must use the same clock offset, because clients subtract them.
         sent = replace(task, last_attempt_at_us=header.last_attempt_at_us + steps.offset_us)
@@ -389,7 +389,7 @@ class Worker:
             world.failures.append(f"{task.id} came {world.sent[task.id]} times, at attempt {task.attempts}")
         world.holders[task.id] = (self, header.lease_until_us)
         self._open.add(delivery.token)
-        if not self.by_calls and world.random.random() < 0.5:
+        if not self.is_unary and world.random.random() < 0.5:
             consumer.begin([delivery.token])
         chance = 1.0 if self._reliable else world.random.random()
         if chance > 0.4:
@@ -412,7 +412,7 @@ class Worker:
             return
         world, task_id = self.world, delivery.task_id
 
-        def done(settled: Settled) -> None:
+        def done(settled: SettleResult) -> None:
             if kind is SettleKind.EXTEND:
                 if settled.lease_until_us is not None and not consumer.closed:
                     until_us = settled.lease_until_us - world.clock().offset_us
@@ -431,7 +431,7 @@ class Worker:
             world.holders.pop(task_id, None)
             self._open.discard(delivery.token)
         if kind is SettleKind.ACK and world.random.random() < 0.8:
-            consumer.acknowledge([delivery.token], lambda token, outcome: done(Settled(token, outcome)))
+            consumer.acknowledge([delivery.token], lambda token, outcome: done(SettleResult(token, outcome)))
         else:
             consumer.settle(delivery.token, kind, done, delay_ms=delay_ms, error="refused", lease_ms=0)
 
@@ -439,7 +439,7 @@ class Worker:
 class Caller(Worker):
     """A worker that uses consecutive unary calls. If it has a session, some responses are lost."""
 
-    by_calls = True
+    is_unary = True
 
     def lose_connection(self) -> None:
         """Do nothing, because this worker has no persistent connection."""

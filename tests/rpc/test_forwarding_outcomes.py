@@ -20,7 +20,7 @@ from z4sql.rpc.methods import LocalCall
 from z4sql.services.change_tasks import RANGE_TIMEOUT_S, TaskChanges
 from z4sql.services.creation.forwarder import Forwarder
 from z4sql.tasks.commands import CommandBuilder
-from z4sql.tasks.lifecycle import RangeChanged, range_result
+from z4sql.tasks.lifecycle import RangeChangeResult, range_result
 from z4sql.versions import NEWEST
 
 Lead = Callable[[bytes], Awaitable[bytes]]
@@ -236,7 +236,7 @@ def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) ->
             if not self.left:
                 raise no_leader()
             self.left -= 1
-            return range_result(RangeChanged(1000, 1000, b"\1n" + bytes(8)))
+            return range_result(RangeChangeResult(1000, 1000, b"\1n" + bytes(8)))
 
     async def run() -> CallError:
         removed: list[tuple[str, str, int]] = []

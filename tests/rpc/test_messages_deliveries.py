@@ -9,7 +9,7 @@ from tests.tasks.records import INSTANTS, TOKENS, records
 from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_deliveries, encode_settled, encode_task, task_message
-from z4sql.tasks.keys import namespace_part, place
+from z4sql.tasks.keys import encode_suffix, namespace_prefix
 from z4sql.tasks.model import Task
 from z4sql.tasks.record import task_id_of
 
@@ -20,7 +20,7 @@ SEQUENCES = st.integers(0, (1 << 64) - 1)
 @st.composite
 def deliveries(draw: st.DrawFn) -> Delivery:
     data, payload = draw(records())
-    where = namespace_part(draw(NAMESPACES).encode()) + place(draw(INSTANTS), draw(SEQUENCES))
+    where = namespace_prefix(draw(NAMESPACES).encode()) + encode_suffix(draw(INSTANTS), draw(SEQUENCES))
     return Delivery(task_id_of(where, data), where, data, payload, draw(TOKENS))
 
 
@@ -28,7 +28,7 @@ def deliveries(draw: st.DrawFn) -> Delivery:
 def test_encoded_deliveries_match_protobuf_messages(found: list[Delivery], done: list[int]) -> None:
     expected = pb.ConsumeResponse()
     for one in found:
-        task = Task.from_record(one.place, one.record, one.payload)
+        task = Task.from_record(one.task_key, one.record, one.payload)
         message = task_message(task, with_events=False)
         assert pb.Task.FromString(encode_task(one)) == message
         assert one.task_id == task.id

@@ -32,11 +32,11 @@ from z4sql.rpc.methods import LocalCall
 from z4sql.services import consume
 from z4sql.services.leasing import _OneMessage
 from z4sql.services.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.keys import EXPIRY, LANE, SEQUENCE_BITS
 from z4sql.tasks.lifecycle import RangeChange, RangeKind
-from z4sql.tasks.model import DELIVER_AT_MAX_US, NewTask, range_places
+from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import PAGE_BYTES, TaskReader
 from z4sql.tasks.record import State
@@ -100,8 +100,8 @@ def create(log: TaskLog, make: Callable[[str], NewTask]) -> bytes:
 
 
 def purge(log: TaskLog) -> bytes:
-    change = RangeChange(*range_places("a", 0, DELIVER_AT_MAX_US), RangeKind.PURGE, frozenset(State), 1_000)
-    return LifeCommands(log.builder).change_tasks(change)
+    change = RangeChange(*task_key_range("a", 0, MAX_DELIVER_AT_US), RangeKind.PURGE, frozenset(State), 1_000)
+    return LifecycleCommands(log.builder).change_tasks(change)
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ def test_namespace_with_many_limits_is_deleted_in_steps(tmp_path: Path) -> None:
 def test_page_of_tasks_is_bounded_by_metadata(tmp_path: Path) -> None:
     log, machine = TaskLog(), opened(tmp_path / "state")
     log.create(machine, [NewTask("a", {"key": "v" * 16_000})] * 200)
-    page = TaskReader(machine.store).page("a", 0, DELIVER_AT_MAX_US, limit=1_000, with_payload=False)
+    page = TaskReader(machine.store).page("a", 0, MAX_DELIVER_AT_US, limit=1_000, with_payload=False)
     assert page.after is not None and len(page.tasks) <= PAGE_BYTES // 16_000 + 1
     machine.close()
 
@@ -227,11 +227,11 @@ def test_leases_of_a_departed_consumer_are_returned_in_steps(
         await asyncio.sleep(1)
         with count_calls(leases.SettlementBatcher, "add") as counter:
             world.dispatcher.consumers[0].leave()
-            await world.dispatcher.hand_back()
+            await world.dispatcher.drain()
         counter.check(100, 10)
         assert world.reader.counts("a")[State.SCHEDULED] == 100
 
-    monkeypatch.setattr(leases, "RETURNS_PER_ITERATION", 10)
+    monkeypatch.setattr(leases, "RELEASES_PER_ITERATION", 10)
     run(play())
 
 

@@ -17,6 +17,6 @@ def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> 
     defaults: dict[str, Any] = dict.fromkeys(field.name for field in fields(ServiceContext)) | {
         "state": SimpleNamespace(reader=lambda: reader),
         "clock": SimpleNamespace(now_us=lambda: now_us),
-        "reports": SimpleNamespace(check_room=lambda *_: None),
+        "reports": SimpleNamespace(check_disk_space=lambda *_: None),
     }
     return ServiceContext(**defaults | components)

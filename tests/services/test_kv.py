@@ -23,7 +23,7 @@ from tests.services.contexts import build_context
 from tests.web.test_app_endpoints import HttpResponse, ask
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, InvalidArgument, PreconditionFailed
-from z4sql.cluster.kv_stores import KeyStores
+from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.shards import KEYS
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
@@ -324,7 +324,7 @@ async def test_watch_forwarded_to_dead_peer_fails_as_unavailable() -> None:
     """Once the channel knows that the peer is down, the call fails before the request is written."""
     (dead,) = free_port_numbers(1)
     async with Dialer().dial(f"127.0.0.1:{dead}") as channel:
-        stores = cast(KeyStores, SimpleNamespace(others=lambda _shard: [channel]))
+        stores = cast(KvStores, SimpleNamespace(others=lambda _shard: [channel]))
         keys = KeyValue(build_context(), stores)
         for _ in range(20):
             with pytest.raises(CallError) as refused:

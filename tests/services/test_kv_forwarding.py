@@ -15,7 +15,7 @@ from raftcore.kv._pb import kv_pb2 as kv
 from raftcore.kv.errors import NotTheLeader
 from raftcore.kv.shard import KvShard
 from tests.services.contexts import build_context
-from z4sql.cluster.kv_stores import KeyStores
+from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.shards import KEYS
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
@@ -71,7 +71,7 @@ class Cluster:
         return cast("grpc.aio.Channel", SimpleNamespace(unary_unary=method))
 
 
-class _Stores(KeyStores):
+class _Stores(KvStores):
     copy: SimpleNamespace
 
     def of(self, _shard: ShardId) -> KvShard:

@@ -16,7 +16,7 @@ from z4sql.sql.context import FixedPosition
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.server import Front
 from z4sql.sql.values.text_encoding import render_text
-from z4sql.tasks.commands import CommandBuilder, LifeCommands
+from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.lifecycle import SettleKind, Settlement, lease_outcome
 from z4sql.tasks.machine import TaskMachine
@@ -56,7 +56,7 @@ class Kitchen:
         self.machine.open()
         self.now_us = NOON_US - 86_400 * _SECOND_US
         self._builder = CommandBuilder(lambda: self.now_us, lambda: 0, lambda: NEWEST)
-        self._life = LifeCommands(self._builder)
+        self._life = LifecycleCommands(self._builder)
         self._fill()
         service, self._copy = service_over(self.machine)
         self._service = service
@@ -132,7 +132,7 @@ class Kitchen:
         due = DueReader(self.machine.store).due(part, after=None, until_us=at_us, limit=count)
         tokens = lease_outcome(self._carry_out(self._life.lease(owner, at_us + 300 * _SECOND_US, due)))
         assert all(tokens)
-        return [(one.place, token) for one, token in zip(due, tokens, strict=True)]
+        return [(one.task_key, token) for one, token in zip(due, tokens, strict=True)]
 
     def _settle(
         self, stamp_us: int, kind: SettleKind, taken: list[tuple[bytes, int]], **said: int | str

@@ -44,7 +44,7 @@ from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, SqlType, T
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
 from z4sql.sql.wire.stream import WireSettings
-from z4sql.tasks.keys import namespace_part, task_key
+from z4sql.tasks.keys import build_store_key, namespace_prefix
 from z4sql.tasks.record import NONE, RECORD_VERSION, Header, metadata_json
 from z4sql.tasks.table import CounterTable
 
@@ -215,10 +215,10 @@ def recorded_tasks(directory: Path, rows: Iterable[Row]) -> Iterator[Store]:
     batch, counters = Batch(), CounterTable()
     ordered = sorted(rows, key=lambda row: (row["deliver_at"], row["id"]))
     for sequence, row in enumerate(ordered):
-        key = task_key(row["namespace"].encode(), row["deliver_at"], sequence)
+        key = build_store_key(row["namespace"].encode(), row["deliver_at"], sequence)
         found[row["namespace"], row["id"]].append((key, record := _record(row)))
         batch.put(key, record)
-        counters.created(namespace_part(row["namespace"].encode()), 1)
+        counters.created(namespace_prefix(row["namespace"].encode()), 1)
     counters.write(batch)
     store = Store.open(directory / "tasks", wal=False)
     store.write(batch)

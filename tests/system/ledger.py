@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
-from z4sql.tasks.events import EVENTS_MAX
+from z4sql.tasks.events import MAX_EVENTS
 
 NEVER_US = 1 << 62
 """The end time of something that has not ended."""
@@ -174,7 +174,7 @@ class Final:
     @property
     def whole_life(self) -> bool:
         """Return True if no event is missing. A long history retains only its first and newest events."""
-        return 0 < len(self.steps) < EVENTS_MAX
+        return 0 < len(self.steps) < MAX_EVENTS
 
     def was_leased(self, at_us: int) -> bool:
         """Return True if the task was leased at `at_us`, or if the events for that time were dropped."""

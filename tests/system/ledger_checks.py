@@ -52,7 +52,7 @@ from tests.system.ledger import (
     Step,
     Word,
 )
-from z4sql.delivery.levels import LOWER_EVERY
+from z4sql.delivery.levels import LOW_PRIORITY_INTERVAL
 from z4sql.tasks.keys import SEQUENCE_BITS
 
 GIVEN_BACK = "the consumer disconnected before acknowledging the task"
@@ -499,7 +499,7 @@ class _Ledger:
             meanwhile = [one for one in starts if from_us < one.leased_us < late.leased_us - order_us]
             lower = sum(self._lane(one).priority < priority for one in meanwhile)
             # A new leader resets its count of starts, and leases that are in flight may be rejected.
-            if lower > len(meanwhile) / LOWER_EVERY + 2 and not self._history.disturbed(
+            if lower > len(meanwhile) / LOW_PRIORITY_INTERVAL + 2 and not self._history.disturbed(
                 from_us, late.leased_us, self._limits.aftermath_us
             ):
                 yield f"I14: {late.task_id} waited, and {lower} of {len(meanwhile)} starts were of lower ones"

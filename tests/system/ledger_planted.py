@@ -14,7 +14,7 @@ from itertools import count
 
 from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.delivery.due_queue import DueQueue, DueQueues
-from z4sql.delivery.leases import Done, SettlementBatcher, TaskLease
+from z4sql.delivery.leases import SettleCallback, SettlementBatcher, TaskLease
 from z4sql.delivery.retention import Retention
 from z4sql.delivery.scheduler import Scheduler, _DueSchedule
 from z4sql.sql.__main__ import main as sql_main
@@ -36,12 +36,12 @@ _SQL = "--sql"
 
 def retention_is_ignored() -> None:
     """Inject a bug that deletes finished tasks immediately."""
-    true = Retention._forget_finished
+    true = Retention._delete_finished
 
     async def forget(self: Retention, name: str, settings: NamespaceSettings) -> bool:
         return await true(self, name, replace(settings, retention_seconds=0))
 
-    Retention._forget_finished = forget  # type: ignore[method-assign]
+    Retention._delete_finished = forget  # type: ignore[method-assign]
 
 
 def requests_are_forgotten() -> None:
@@ -56,7 +56,7 @@ def requests_are_forgotten() -> None:
 def _answered_but_not_done(kind: SettleKind) -> None:
     true = SettlementBatcher.add
 
-    def add(self: SettlementBatcher, item: Settlement, done: Done) -> None:
+    def add(self: SettlementBatcher, item: Settlement, done: SettleCallback) -> None:
         if item.kind is kind:
             done(item, SettleOutcome.DONE)
         else:
@@ -89,7 +89,7 @@ def newcomers_take_from_others() -> None:
     def register(self: DueQueues, consumer: Consumer) -> None:
         for lease in self.leases.oldest(1_000_000):
             if lease.sent and not lease.settling:
-                self.leases.give_back(lease)
+                self.leases.release(lease)
         true(self, consumer)
 
     DueQueues.register = register  # type: ignore[method-assign]
@@ -98,8 +98,8 @@ def newcomers_take_from_others() -> None:
 def the_last_is_first() -> None:
     true = DueQueue._propose
 
-    def propose(self: DueQueue, wanting: list[Consumer], takes: list[Due]) -> bool:
-        return true(self, wanting, takes[::-1])
+    def propose(self: DueQueue, eligible: list[Consumer], selected: list[Due]) -> bool:
+        return true(self, eligible, selected[::-1])
 
     DueQueue._propose = propose  # type: ignore[method-assign]
 
@@ -107,11 +107,11 @@ def the_last_is_first() -> None:
 def arrivals_are_overlooked() -> None:
     """Inject a bug that makes a due queue miss tasks that are inserted before its cursor."""
 
-    def arrived(self: DueQueue, cursor: bytes, times: Iterable[bytes]) -> None:
+    def on_insert(self: DueQueue, cursor: bytes, times: Iterable[bytes]) -> None:
         if self.cursor is None or cursor >= self.cursor:
-            self.look()
+            self.wake()
 
-    DueQueue.arrived = arrived  # type: ignore[method-assign]
+    DueQueue.on_insert = on_insert  # type: ignore[method-assign]
 
 
 def contents_are_altered() -> None:
@@ -133,27 +133,27 @@ def sql_overlooks_acknowledgements() -> None:
 
 
 def _sql() -> int:
-    true = lifecycle.acknowledged  # type: ignore[attr-defined]
+    true = lifecycle.apply_ack  # type: ignore[attr-defined]
     calls = count()
 
     def acknowledged(data: bytes, token: int, stamp_us: int) -> tuple[bytes, int] | None:
         return None if next(calls) % 2 else true(data, token, stamp_us)
 
-    lifecycle.acknowledged = acknowledged  # type: ignore[attr-defined]  # patch the call site
+    lifecycle.apply_ack = acknowledged  # type: ignore[attr-defined]  # patch the call site
     return sql_main(sys.argv[2:])
 
 
 def one_replica_differs() -> None:
     """Inject a bug that makes peer2 store a different error text than the other peers."""
     if os.environ["Z4_PEER_ID"] == "peer2":
-        true = lifecycle._try_again
-        lifecycle._try_again = lambda record, at_us, error: true(record, at_us, error + b"!")
+        true = lifecycle._schedule_retry
+        lifecycle._schedule_retry = lambda record, at_us, error: true(record, at_us, error + b"!")
 
 
 def unique_keys_are_free() -> None:
     """Inject a bug that treats every unique key as unused."""
 
-    def holder(self: UniqueKeys, part: bytes, name: bytes, now_us: int) -> KeyHolder | None:
+    def holder(self: UniqueKeys, ns_prefix: bytes, name: bytes, now_us: int) -> KeyHolder | None:
         return None
 
     UniqueKeys.holder = holder  # type: ignore[method-assign]
@@ -166,26 +166,26 @@ def occurrences_are_made_twice() -> None:
     def propose(self: Scheduler, due: _DueSchedule, now_us: int) -> None:
         schedule = schedule_of(self._context.store, due.key)
         if schedule is not None and schedule.is_due(now_us):
-            self._context.propose(self._commands.make_owed(schedule), lambda _: None)
+            self._context.propose(self._commands.create_due_tasks(schedule), lambda _: None)
         true(self, due, now_us)
 
     Scheduler._propose = propose  # type: ignore[method-assign]
-    ScheduleTable.waits_for = lambda self, occurrence: True  # type: ignore[method-assign]
+    ScheduleTable.is_next = lambda self, occurrence: True  # type: ignore[method-assign]
 
 
 def groups_run_two_tasks_at_once() -> None:
     true = LaneTable._start_group
 
-    def start_group(self: LaneTable, part: bytes, suffix: bytes, name: bytes) -> bool:
-        lane = self._touch(part, name)
+    def start_group(self: LaneTable, ns_prefix: bytes, suffix: bytes, name: bytes) -> bool:
+        lane = self._touch(ns_prefix, name)
         running = lane.running
         lane.running = max(running - 1, 0)
-        started = true(self, part, suffix, name)
+        started = true(self, ns_prefix, suffix, name)
         lane.running = running + started
         return started
 
     LaneTable._start_group = start_group  # type: ignore[method-assign]
-    lanes._ONE_AFTER_ANOTHER = Limits(max_concurrency=2)  # type: ignore[misc]
+    lanes._SERIAL_LIMITS = Limits(max_concurrency=2)  # type: ignore[misc]
 
 
 def limit_keys_have_no_limits() -> None:
@@ -200,7 +200,7 @@ def limit_keys_have_no_limits() -> None:
 def ended_tasks_keep_their_places() -> None:
     """Inject a bug that counts finished tasks as running in their group or limit key forever."""
 
-    def ended(self: LaneTable, place: bytes, order: Order) -> None:
+    def ended(self: LaneTable, task_key: bytes, order: Order) -> None:
         pass
 
     LaneTable.ended = ended  # type: ignore[method-assign]

@@ -67,9 +67,9 @@ class Dying(Archiver, Destination):
         super().sync(path)
         self.life.step()
 
-    def give_name(self, part: str) -> None:
+    def publish(self, part: str) -> None:
         self.life.step()
-        super().give_name(part)
+        super().publish(part)
         self.life.step()
 
     async def _set(self, archive: pb.Archive) -> pb.Archive:

@@ -26,7 +26,7 @@ from tests.cli.called import called
 from tests.system.peers import wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.backup.format import BackupInfo, write_backup
-from z4sql.backup.restore import CannotRecover, Survivor, restore, who_goes_on
+from z4sql.backup.restore import RecoveryError, Survivor, find_live_members, restore
 from z4sql.cli.cluster import backup
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
@@ -274,12 +274,12 @@ def test_restore_leaves_no_files_when_the_log_disk_is_full(
 
     with monkeypatch.context() as patched:
         patched.setattr(RocksLogStore, "set_seed", refuse)
-        with pytest.raises(CannotRecover, match="no room; nothing was restored"):
+        with pytest.raises(RecoveryError, match="no room; nothing was restored"):
             restore(file, *places, now_us=0, paused=False)
         assert os.listdir(tmp_path) == ["b"]
         for place in places:
             place.mkdir()
-        with pytest.raises(CannotRecover):
+        with pytest.raises(RecoveryError):
             restore(file, *places, now_us=0, paused=False)
     assert not any(os.listdir(place) for place in places)
     restore(file, *places, now_us=0, paused=False)
@@ -372,8 +372,8 @@ async def test_recover_without_certificates_does_not_treat_a_tls_peer_as_dead(tm
             last_index=1,
             clock_us=0,
         )
-        with pytest.raises(CannotRecover, match="uses TLS"):
-            await who_goes_on(found, (), None)
+        with pytest.raises(RecoveryError, match="uses TLS"):
+            await find_live_members(found, (), None)
 
 
 @pytest.mark.long

@@ -24,7 +24,7 @@ from tests.system.ledger import (
     Word,
 )
 from tests.system.ledger_checks import GIVEN_BACK, Limits, violations
-from z4sql.tasks.events import EVENTS_MAX
+from z4sql.tasks.events import MAX_EVENTS
 
 S = 1_000_000
 T0 = 1_700_000_000 * S
@@ -329,7 +329,7 @@ def test_checker_allows_a_replacement_when_the_lease_event_was_dropped() -> None
     """A long event history loses older events, including the lease during which the key was taken."""
     case = good()
     for runs in case.finals("runs"):
-        later = [Step("extended", at(2.2), 1, "a")] * EVENTS_MAX
+        later = [Step("extended", at(2.2), 1, "a")] * MAX_EVENTS
         runs.steps = [runs.steps[0], *later[1:], runs.steps[-1]]
     assert case.found == []
 

@@ -22,7 +22,7 @@ from raftcore.transport.frames import VERSION
 from tests.system.releases import ROOT, run_source, source_of
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import AccessFileError, new_token, token_hash
-from z4sql.backup.restore import CannotRecover, Survivor, who_goes_on
+from z4sql.backup.restore import RecoveryError, Survivor, find_live_members
 from z4sql.cli import z4, z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
@@ -115,9 +115,9 @@ def test_client_certificate_neither_opens_the_peer_port_nor_obtains_the_token(tm
         tls = Security(
             load({"peer_id": "peer1"}, cluster.peers[0].environment | {"Z4_JOIN": ""})
         ).peer_client_tls
-        until(lambda: asyncio.run(who_goes_on(found, addresses, tls, ["old"])), "the peers respond")
-        with pytest.raises(CannotRecover):
-            until(lambda: asyncio.run(who_goes_on(found, addresses, tls)), "a peer rejects the call")
+        until(lambda: asyncio.run(find_live_members(found, addresses, tls, ["old"])), "the peers respond")
+        with pytest.raises(RecoveryError):
+            until(lambda: asyncio.run(find_live_members(found, addresses, tls)), "a peer rejects the call")
 
         # The others keep calling the service port of a peer that is gone, with the token in each call.
         cluster.peers[0].stop()

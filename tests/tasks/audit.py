@@ -26,18 +26,18 @@ from z4sql.tasks.keys import (
     TIME_BYTES,
     UNIQUE,
     WAITING,
+    decode_suffix,
     index_key,
-    level_part,
+    level_prefix,
     namespace_of_level,
     split_index_key,
     time_bytes,
-    unpack_place,
 )
 from z4sql.tasks.lanes import EXPIRING, Lane
 from z4sql.tasks.quotas import quotas_in, task_size
 from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Extra, Record, State, due_value
-from z4sql.tasks.schedules import schedules_in, waiting_in
-from z4sql.tasks.table import decoded_counts, id_place_of, index_of
+from z4sql.tasks.schedules import scan_occurrences, schedules_in
+from z4sql.tasks.table import decoded_counts, get_id_key, index_of
 
 DIFFERENCES_MAX: Final = 1_000
 
@@ -56,82 +56,85 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
     counts: Counter[tuple[bytes, int]] = Counter()
     in_lanes: Counter[tuple[bytes, int]] = Counter()
     for key, data in _all(store, TASK):
-        place = key[1:]
+        task_key = key[1:]
         record = _read(data)
         if record is None:
-            yield f"{_named(place)}: its record cannot be read"
+            yield f"{_describe_task(task_key)}: its record cannot be read"
             continue
-        counts[place[:-SUFFIX_BYTES], record.state] += 1
+        counts[task_key[:-SUFFIX_BYTES], record.state] += 1
         if record.lane and record.state not in FINISHED:
-            in_lanes[place[:-SUFFIX_BYTES] + record.lane, record.state] += 1
-        for difference in _of_task(store, place, data, record, indexed=indexed):
-            yield f"{_named(place)}: {difference}"
-    yield from _of_indexes(store, indexed)
-    yield from _of_payloads_and_moves(store)
-    yield from _of_unique_keys(store)
-    yield from _of_schedules(store)
-    yield from _of_lanes(store, in_lanes, indexed=indexed)
-    yield from _of_counters(store, counts)
+            in_lanes[task_key[:-SUFFIX_BYTES] + record.lane, record.state] += 1
+        for difference in _audit_task(store, task_key, data, record, indexed=indexed):
+            yield f"{_describe_task(task_key)}: {difference}"
+    yield from _audit_indexes(store, indexed)
+    yield from _audit_payloads_and_moves(store)
+    yield from _audit_unique_keys(store)
+    yield from _audit_schedules(store)
+    yield from _audit_lanes(store, in_lanes, indexed=indexed)
+    yield from _audit_counters(store, counts)
     yield from _check_quotas(store, counts)
 
 
-def _of_task(store: Store, place: bytes, data: bytes, record: Record, *, indexed: bool) -> Iterator[str]:
-    yield from _of_record(data, record)
-    origin = id_place_of(place, record)
-    if origin != place and store.get(MOVED + origin) != place[-SUFFIX_BYTES:-TIME_BYTES]:
+def _audit_task(
+    store: Store, task_key: bytes, data: bytes, record: Record, *, indexed: bool
+) -> Iterator[str]:
+    yield from _audit_record(data, record)
+    origin = get_id_key(task_key, record)
+    if origin != task_key and store.get(MOVED + origin) != task_key[-SUFFIX_BYTES:-TIME_BYTES]:
         yield "it was moved, and no key leads from its id to it"
-    if record.apart:
+    if record.has_external_payload:
         payload = store.get(PAYLOAD + origin)
         if payload is None or len(payload) != record.payload_length:
             yield f"its payload of {record.payload_length} bytes is not there"
     if record.state == State.SCHEDULED and record.order:
-        yield from _of_waiting(store, place, record, indexed=indexed)
+        yield from _audit_waiting(store, task_key, record, indexed=indexed)
         return
     if not indexed:
         return
     if record.state in FINISHED:
-        if store.get(index_key(FINISH, place, record.finished_at_us)) is None:
+        if store.get(index_key(FINISH, task_key, record.finished_at_us)) is None:
             yield "it is finished, and not in the finish index"
     else:
-        value = store.get(index_key(index_of(record.state, record.flags), place, record.stands_at_us))
+        value = store.get(index_key(index_of(record.state, record.flags), task_key, record.index_time_us))
         if value is None:
             yield "it is unfinished, and not in the due index"
         elif value != due_value(data):
             yield "the due index tells another lease or expire_at"
 
 
-def _of_waiting(store: Store, place: bytes, record: Record, *, indexed: bool) -> Iterator[str]:
+def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bool) -> Iterator[str]:
     """Yield the inconsistencies of a scheduled task that has a priority or a lane."""
-    part, suffix, at_us = place[:-SUFFIX_BYTES], place[-SUFFIX_BYTES:], record.next_attempt_at_us
+    ns_prefix, suffix, at_us = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:], record.next_attempt_at_us
     index, by_clock = index_of(record.state, record.flags), bool(record.flags & FLAG_BY_CLOCK)
     if record.lane:
-        lane = Lane(part, record.lane, None)
+        lane = Lane(ns_prefix, record.lane, None)
         if (
             store.get(lane.queue(record.priority, by_clock).prefix + lane.turn(at_us, suffix) + suffix)
             is None
         ):
             yield "it is scheduled, and does not wait in its lane"
     elif (
-        indexed and store.get(index_key(index, level_part(part, 2 * record.priority) + suffix, at_us)) is None
+        indexed
+        and store.get(index_key(index, level_prefix(ns_prefix, 2 * record.priority) + suffix, at_us)) is None
     ):
         yield "it is scheduled, and not in the due index under its priority"
-    expires = index_key(AT_TIME, level_part(part, EXPIRING) + suffix, record.expire_at_us)
+    expires = index_key(AT_TIME, level_prefix(ns_prefix, EXPIRING) + suffix, record.expire_at_us)
     if indexed and record.expire_at_us != NONE and store.get(expires) is None:
         yield "it waits, and nothing tells that it expires"
 
 
-def _of_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bool) -> Iterator[str]:
+def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bool) -> Iterator[str]:
     """Yield lane inconsistencies. ``tasks`` counts the unfinished tasks by lane and state."""
     for key, value in _all(store, LANE):
-        part, name = key[1 : 2 + key[1]], key[2 + key[1] :]
-        lane = Lane(part, name, value)
+        ns_prefix, name = key[1 : 2 + key[1]], key[2 + key[1] :]
+        lane = Lane(ns_prefix, name, value)
         lane.read_latest(store)
-        named = f"{part[1:].decode(errors='replace')}, lane {name!r}"
+        named = f"{ns_prefix[1:].decode(errors='replace')}, lane {name!r}"
         running, waiting = tasks.pop((key[1:], State.LEASED), 0), tasks.pop((key[1:], State.SCHEDULED), 0)
         if (lane.running, lane.waiting) != (running, waiting):
             yield f"{named}: {running} run and {waiting} wait, counted as {lane.running} and {lane.waiting}"
         first: dict[int, bytes] = {}
-        behind = WAITING + part + name
+        behind = WAITING + ns_prefix + name
         for waits in store.keys(behind, behind + b"\xff") if name else ():
             first.setdefault(waits[len(behind)], waits[-SUFFIX_BYTES:])
             waiting -= 1
@@ -140,17 +143,19 @@ def _of_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bool)
         if first != {queue: head.suffix for queue, head in lane.heads.items()}:
             yield f"{named}: its heads are not the first that wait"
         for head in lane.heads.values():
-            where = index_key(head.stands_in, level_part(part, head.level) + head.suffix, head.stands_us)
-            if indexed and head.stands_in and store.get(where) is None:
+            where = index_key(
+                head.index_kind, level_prefix(ns_prefix, head.level) + head.suffix, head.index_time_us
+            )
+            if indexed and head.index_kind and store.get(where) is None:
                 yield f"{named}: its head is not in the due index"
     for (key, _), count in tasks.items():
         yield f"{key!r}: {count} tasks are in a lane that is not there"
 
 
-def _of_record(data: bytes, record: Record) -> Iterator[str]:
+def _audit_record(data: bytes, record: Record) -> Iterator[str]:
     if record.encode() != data:
         yield "its record is not what its parts make"
-    inline = 0 if record.apart else record.payload_length
+    inline = 0 if record.has_external_payload else record.payload_length
     if len(record.payload) != inline:
         yield f"its record ends with {len(record.payload)} bytes of payload, not {inline}"
     leased = record.state == State.LEASED
@@ -164,68 +169,69 @@ def _of_record(data: bytes, record: Record) -> Iterator[str]:
         yield "its state and its times contradict each other"
 
 
-def _of_indexes(store: Store, indexed: bool) -> Iterator[str]:
+def _audit_indexes(store: Store, indexed: bool) -> Iterator[str]:
     for kind, name in ((DUE, "due"), (AT_TIME, "due"), (FINISH, "finish")):
         for key, _ in _all(store, kind):
-            place, time_us = split_index_key(key)
+            task_key, time_us = split_index_key(key)
             if not indexed:
-                yield f"{_named(place)}: it stands in the {name} index, which this store has not"
+                yield f"{_describe_task(task_key)}: it stands in the {name} index, which this store has not"
                 continue
-            level = 0 if place[0] else place[-SUFFIX_BYTES - 1]
-            place = namespace_of_level(place[:-SUFFIX_BYTES]) + place[-SUFFIX_BYTES:]
-            data = store.get(TASK + place)
+            level = 0 if task_key[0] else task_key[-SUFFIX_BYTES - 1]
+            task_key = namespace_of_level(task_key[:-SUFFIX_BYTES]) + task_key[-SUFFIX_BYTES:]
+            data = store.get(TASK + task_key)
             if data is None:
-                yield f"{_named(place)}: the {name} index names it, and there is no such task"
+                yield f"{_describe_task(task_key)}: the {name} index names it, and there is no such task"
                 continue
             record = _read(data)
             if record is None:
                 continue
             if record.state == State.SCHEDULED and record.order:
-                if not _stands_so(store, place, record, (level, kind, time_us)):
-                    yield f"{_named(place)}: it stands at a second place, {time_us}, under level {level}"
+                if not _is_indexed(store, task_key, record, (level, kind, time_us)):
+                    yield f"{_describe_task(task_key)}: second index entry at {time_us} in level {level}"
                 continue
-            if level or index_of(record.state, record.flags) != kind or record.stands_at_us != time_us:
-                yield f"{_named(place)}: it stands at a second place, {time_us}, in the {name} index"
+            if level or index_of(record.state, record.flags) != kind or record.index_time_us != time_us:
+                yield f"{_describe_task(task_key)}: second entry at {time_us} in the {name} index"
 
 
-def _stands_so(store: Store, place: bytes, record: Record, stands: tuple[int, bytes, int]) -> bool:
+def _is_indexed(store: Store, task_key: bytes, record: Record, index_entry: tuple[int, bytes, int]) -> bool:
     """Return whether a task with a priority or a lane belongs at this position of the due index.
 
-    ``stands`` is the level, the index and the time of the index entry.
+    ``index_entry`` is the level, the index and the time of the index entry.
     """
-    if stands[0] == EXPIRING:
-        return stands[1:] == (AT_TIME, record.expire_at_us)
+    if index_entry[0] == EXPIRING:
+        return index_entry[1:] == (AT_TIME, record.expire_at_us)
     if not record.lane:
         index = index_of(record.state, record.flags)
-        return stands == (2 * record.priority, index, record.next_attempt_at_us)
-    part, suffix = place[:-SUFFIX_BYTES], place[-SUFFIX_BYTES:]
-    heads = Lane(part, record.lane, store.get(LANE + part + record.lane)).heads.values()
+        return index_entry == (2 * record.priority, index, record.next_attempt_at_us)
+    ns_prefix, suffix = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:]
+    heads = Lane(ns_prefix, record.lane, store.get(LANE + ns_prefix + record.lane)).heads.values()
     return any(
-        (head.suffix, head.level, head.stands_in, head.stands_us) == (suffix, *stands) for head in heads
+        (head.suffix, head.level, head.index_kind, head.index_time_us) == (suffix, *index_entry)
+        for head in heads
     )
 
 
-def _of_payloads_and_moves(store: Store) -> Iterator[str]:
+def _audit_payloads_and_moves(store: Store) -> Iterator[str]:
     for key in store.keys(PAYLOAD, _behind(PAYLOAD)):
         origin = key[1:]
-        place = _moved_to(origin, store.get(MOVED + origin))
-        record = _read(store.get(TASK + place))
-        if record is None or not record.apart or id_place_of(place, record) != origin:
-            yield f"{_named(origin)}: a payload lies here without a task"
+        task_key = _moved_to(origin, store.get(MOVED + origin))
+        record = _read(store.get(TASK + task_key))
+        if record is None or not record.has_external_payload or get_id_key(task_key, record) != origin:
+            yield f"{_describe_task(origin)}: a payload lies here without a task"
     for key, moved in _all(store, MOVED):
         origin = key[1:]
-        place = _moved_to(origin, moved)
-        record = _read(store.get(TASK + place))
-        if place == origin or record is None or id_place_of(place, record) != origin:
-            yield f"{_named(origin)}: a moved key leads to {_named(place)}, where its task is not"
+        task_key = _moved_to(origin, moved)
+        record = _read(store.get(TASK + task_key))
+        if task_key == origin or record is None or get_id_key(task_key, record) != origin:
+            yield f"{_describe_task(origin)}: dangling moved key to {_describe_task(task_key)}"
 
 
-def _of_unique_keys(store: Store) -> Iterator[str]:
+def _audit_unique_keys(store: Store) -> Iterator[str]:
     """Check that each unique key refers to its task, or has an expiry entry if the task was deleted."""
     for key, value in _all(store, UNIQUE):
-        part, name = key[1 : 2 + key[1]], key[2 + key[1] :]
-        named = f"{part[1:].decode(errors='replace')}, unique key {name!r}"
-        origin = part + value[-SUFFIX_BYTES:]
+        ns_prefix, name = key[1 : 2 + key[1]], key[2 + key[1] :]
+        named = f"{ns_prefix[1:].decode(errors='replace')}, unique key {name!r}"
+        origin = ns_prefix + value[-SUFFIX_BYTES:]
         record = _read(store.get(TASK + _moved_to(origin, store.get(MOVED + origin))))
         if record is not None and record.extras.get(Extra.UNIQUE_KEY) != name:
             yield f"{named}: the task that has it does not say so"
@@ -234,15 +240,15 @@ def _of_unique_keys(store: Store) -> Iterator[str]:
             yield f"{named}: its task is gone, and nothing ends its period"
 
 
-def _of_schedules(store: Store) -> Iterator[str]:
+def _audit_schedules(store: Store) -> Iterator[str]:
     """Check that each schedule is indexed at its next occurrence and at no other time."""
-    waiting = Counter((key, at_us) for at_us, key in waiting_in(store))
+    waiting = Counter((key, at_us) for at_us, key in scan_occurrences(store))
     expected = Counter((one.key, one.next_us) for one in schedules_in(store) if one.next_us is not None)
     for key, _ in (waiting - expected) | (expected - waiting):
         yield f"schedule {key[1:]!r}: it does not wait for its next time, or for another one"
 
 
-def _of_counters(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[str]:
+def _audit_counters(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[str]:
     names = {name for name, _ in counts} | {key[1:] for key in store.keys(COUNTER, _behind(COUNTER))}
     for name in sorted(names):
         shown = name[1:].decode(errors="replace")
@@ -260,15 +266,15 @@ def _check_quotas(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[
     for quota in quotas_in(store):
         sizes = (
             task_size(data) if quota.is_measured(key[1:]) else 0
-            for part in {part for part, _ in counts if quota.covers(part[1:])}
-            for key, data in store.scan(TASK + part, TASK + part + b"\xff" * (SUFFIX_BYTES + 1))
+            for ns_prefix in {ns_prefix for ns_prefix, _ in counts if quota.covers(ns_prefix[1:])}
+            for key, data in store.scan(TASK + ns_prefix, TASK + ns_prefix + b"\xff" * (SUFFIX_BYTES + 1))
             if _read(data) is not None
         )
-        tasks = sum(count for (part, _), count in counts.items() if quota.covers(part[1:]))
+        tasks = sum(count for (ns_prefix, _), count in counts.items() if quota.covers(ns_prefix[1:]))
         copies = [
             usage
-            for part, archive in archives_in(store)
-            if quota.covers(part[1:])
+            for ns_prefix, archive in archives_in(store)
+            if quota.covers(ns_prefix[1:])
             for usage in (archive.older_copies, archive.newer_copies)
         ]
         actual = tasks + sum(one.tasks for one in copies), sum(sizes) + sum(one.size_bytes for one in copies)
@@ -292,9 +298,9 @@ def _moved_to(origin: bytes, moved: bytes | None) -> bytes:
     return origin if moved is None else origin[:-SUFFIX_BYTES] + moved + origin[-TIME_BYTES:]
 
 
-def _named(place: bytes) -> str:
-    deliver_at_us, sequence = unpack_place(place[-SUFFIX_BYTES:])
-    return f"{place[1:-SUFFIX_BYTES].decode(errors='replace')} {deliver_at_us} {sequence}"
+def _describe_task(task_key: bytes) -> str:
+    deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
+    return f"{task_key[1:-SUFFIX_BYTES].decode(errors='replace')} {deliver_at_us} {sequence}"
 
 
 def _all(store: Store, kind: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -13,17 +13,17 @@ from typing import Any
 
 from tests.tasks.life_model import LifeModel, ModelTask
 from tests.tasks.task_log import START_US, TaskLog
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.due import Due
-from z4sql.tasks.keys import format_id, namespace_part, place, sequence_of
+from z4sql.tasks.keys import encode_suffix, format_id, namespace_prefix, sequence_of
 from z4sql.tasks.lifecycle import (
     ALLOWED_STATES,
     ChangeKind,
     ChangeProblem,
     RangeChange,
-    RangeChanged,
+    RangeChangeResult,
     RangeKind,
-    Retired,
+    RetireResult,
     SettleKind,
     Settlement,
     TaskChange,
@@ -34,7 +34,7 @@ from z4sql.tasks.lifecycle import (
     settle_outcome,
 )
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, range_places
+from z4sql.tasks.model import NewTask, task_key_range
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import State
 from z4sql.tasks.requests import WINDOW_US
@@ -50,7 +50,7 @@ class Step:
     """An encoded command, a function that decodes its result, and the expected result."""
 
     data: bytes
-    meaning: Callable[[bytes], Any]
+    decode_result: Callable[[bytes], Any]
     expected: Any
 
 
@@ -67,7 +67,7 @@ class History:
         self.random = random.Random(seed)
         self.log = TaskLog(cluster_version)
         self.model = LifeModel()
-        self.life = LifeCommands(self.log.builder)
+        self.life = LifecycleCommands(self.log.builder)
         self.steps: list[list[Step]] = []
         self._witness = witness
         self._commands_max = commands_max
@@ -91,7 +91,7 @@ class History:
     def check(self, position: int, results: list[bytes]) -> None:
         """Assert that the results of the entry at ``position`` match the model."""
         for step, result in zip(self.steps[position], results, strict=True):
-            found = step.meaning(result)
+            found = step.decode_result(result)
             assert found == step.expected, f"entry {position + 1}: {found} is not {step.expected}"
 
     def _step(self) -> Step:
@@ -141,15 +141,15 @@ class History:
         first = self._token(len(asked))
         ids: list[str | None] = []
         for ordinal, task in enumerate(asked):
-            made = self._made_once(task, first + ordinal)
+            made = self._create_once(task, first + ordinal)
             ids.append(made if isinstance(made, str) else None)
 
-        def meaning(result: bytes) -> list[str | None]:
+        def decode_result(result: bytes) -> list[str | None]:
             return [task_id or None for task_id in command.outcome(result).ids]
 
-        return Step(command.data, meaning, ids)
+        return Step(command.data, decode_result, ids)
 
-    def _made_once(self, task: NewTask, sequence: int) -> object:
+    def _create_once(self, task: NewTask, sequence: int) -> object:
         """Create a task in the model unless its request ID is known. Return the task's ID or a conflict."""
         due_us = task.due_us(self.log.now_us)
 
@@ -177,7 +177,7 @@ class History:
         owner = self.random.choice(("worker", "ü", ""))
         takes = self._some(State.SCHEDULED)
         times = [(task.next_attempt_at_us or now_us) + self.random.choice((0, 0, 0, 1)) for task in takes]
-        due = [Due(place_of(task), at_us, 0, None) for task, at_us in zip(takes, times, strict=True)]
+        due = [Due(task_key_of(task), at_us, 0, None) for task, at_us in zip(takes, times, strict=True)]
         data = self.life.lease(owner, until_us, due)
         asked = [(task.sequence, task.deliver_at_us, at_us) for task, at_us in zip(takes, times, strict=True)]
         expected = self.model.lease(asked, owner, until_us, now_us, self._token(len(takes)))
@@ -195,7 +195,7 @@ class History:
             token = task.lease_token + self.random.choice((0, 0, 0, 0, 1))
             at_us, error = self._soon_us(), self.random.choice(("", "fehler ö"))
             result = self.random.choice((b"", b"kept")) if kind is SettleKind.ACK else b""
-            items.append(Settlement(place_of(task), token, kind, at_us, error, result))
+            items.append(Settlement(task_key_of(task), token, kind, at_us, error, result))
             expected.append(self.model.settle(task.sequence, token, kind, at_us, error, result, now_us))
         return Step(self.life.settle(items), settle_outcome, expected)
 
@@ -218,12 +218,12 @@ class History:
         id_us = task.origin_us
         if task.deliver_at_us != id_us and self.random.random() < 0.3:
             known, id_us = None, task.deliver_at_us
-        where = namespace_part(task.namespace.encode()) + place(id_us, task.sequence)
+        where = namespace_prefix(task.namespace.encode()) + encode_suffix(id_us, task.sequence)
         change = TaskChange(where, kind, etag, deliver_at_us, metadata, payload)
         data = self.life.change_task(change, request_id)
 
         def act() -> object:
-            answer = self.model.change(
+            response = self.model.change(
                 known,
                 kind,
                 now_us,
@@ -232,7 +232,7 @@ class History:
                 metadata=metadata,
                 payload=payload,
             )
-            return place_of(answer) if isinstance(answer, ModelTask) else answer
+            return task_key_of(response) if isinstance(response, ModelTask) else response
 
         asked = (
             where,
@@ -248,7 +248,7 @@ class History:
             if self.model.is_remembered(scoped_id, now_us) or not is_retry_across_upgrade:
                 request_id = scoped_id
         expected = self.model.once(request_id, asked, now_us, act)
-        return Step(data, _change_meaning, expected)
+        return Step(data, _decode_change, expected)
 
     def _change_range(self) -> Step:
         namespace, kind = self.random.choice(NAMESPACES), self.random.choice(list(RangeKind))
@@ -259,22 +259,26 @@ class History:
         )
         limit = self.random.choice((1, 2, 5))
         data = self.life.change_tasks(
-            RangeChange(*range_places(namespace, from_us, to_us), kind, states, limit)
+            RangeChange(*task_key_range(namespace, from_us, to_us), kind, states, limit)
         )
         changed, examined, following = self.model.change_range(
             namespace, from_us, to_us, kind, states, limit=limit, now_us=self.log.now_us
         )
-        next_place = None if following is None else namespace_part(namespace.encode()) + place(*following)
+        next_key = (
+            None if following is None else namespace_prefix(namespace.encode()) + encode_suffix(*following)
+        )
         return Step(
             data,
             range_outcome,
-            RangeChanged(changed, examined, next_place),
+            RangeChangeResult(changed, examined, next_key),
         )
 
     def _retire(self) -> Step:
         forget = self._some(State.DONE, State.DEAD, State.CANCELED, State.EXPIRED)
         expire = self._some(State.SCHEDULED)
-        data = self.life.retire([place_of(task) for task in forget], [place_of(task) for task in expire])
+        data = self.life.retire(
+            [task_key_of(task) for task in forget], [task_key_of(task) for task in expire]
+        )
         expected = self.model.retire(
             [(task.sequence, task.deliver_at_us) for task in forget],
             [(task.sequence, task.deliver_at_us) for task in expire],
@@ -283,7 +287,7 @@ class History:
         return Step(
             data,
             retire_outcome,
-            Retired(*expected),
+            RetireResult(*expected),
         )
 
     def _read_etag(self) -> None:
@@ -291,15 +295,15 @@ class History:
         if not self.model.tasks:
             return
         task = self.random.choice(list(self.model.tasks.values()))
-        stored = TaskReader(self._witness.store).task_at(place_of(task))
+        stored = TaskReader(self._witness.store).task_at(task_key_of(task))
         assert stored is not None
         self._etags[task.sequence] = (stored.etag, task.revision)
 
 
-def place_of(task: ModelTask) -> bytes:
-    return namespace_part(task.namespace.encode()) + place(task.deliver_at_us, task.sequence)
+def task_key_of(task: ModelTask) -> bytes:
+    return namespace_prefix(task.namespace.encode()) + encode_suffix(task.deliver_at_us, task.sequence)
 
 
-def _change_meaning(result: bytes) -> bytes | ChangeProblem | None:
+def _decode_change(result: bytes) -> bytes | ChangeProblem | None:
     changed = change_outcome(result)
-    return changed.problem if changed.problem is not None else changed.place
+    return changed.problem if changed.problem is not None else changed.task_key

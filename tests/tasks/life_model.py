@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from z4sql.tasks.events import EVENTS_MAX, EventKind
+from z4sql.tasks.events import MAX_EVENTS, EventKind
 from z4sql.tasks.lifecycle import (
     ALLOWED_STATES,
     CHANGE_OF_RANGE,
@@ -47,7 +47,7 @@ class ModelTask:
         return self.deliver_at_us, self.sequence
 
     @property
-    def stands_at_us(self) -> int:
+    def index_time_us(self) -> int:
         at_us = self.lease_until_us if self.state is State.LEASED else self.next_attempt_at_us
         at_us = self.finished_at_us if self.state in FINISHED else at_us
         assert at_us is not None
@@ -58,7 +58,7 @@ class ModelTask:
         last = self.events[-1] if self.events else None
         if last and kind is EventKind.EXTENDED and (last[0], last[2]) == (kind, self.attempts):
             self.events.pop()
-        self.events = [*self.events, (kind, at_us, self.attempts, detail)][-EVENTS_MAX:]
+        self.events = [*self.events, (kind, at_us, self.attempts, detail)][-MAX_EVENTS:]
 
     def end_lease(self) -> None:
         self.lease_token, self.lease_owner, self.lease_until_us = 0, "", None
@@ -216,8 +216,8 @@ class LifeModel:
         changed = 0
         for task in inside[:limit]:
             if not states or task.state in states:
-                answer = self.change(task, CHANGE_OF_RANGE[kind], now_us)
-                changed += isinstance(answer, ModelTask)
+                response = self.change(task, CHANGE_OF_RANGE[kind], now_us)
+                changed += isinstance(response, ModelTask)
         return changed, len(inside[:limit]), inside[limit].order if len(inside) > limit else None
 
     def retire(
@@ -227,12 +227,12 @@ class LifeModel:
 
         Each task is given as (sequence, deliver_at), as the leader read it.
         """
-        forgotten = expired = 0
+        deleted = expired = 0
         for sequence, deliver_at_us in forget:
             task = self.tasks.get(sequence)
             if task is not None and task.deliver_at_us == deliver_at_us and task.state in FINISHED:
                 del self.tasks[sequence]
-                forgotten += 1
+                deleted += 1
         for sequence, deliver_at_us in expire:
             task = self.tasks.get(sequence)
             if task is None or task.deliver_at_us != deliver_at_us or task.state is not State.SCHEDULED:
@@ -241,7 +241,7 @@ class LifeModel:
                 task.note(EventKind.EXPIRED, now_us)
                 task.finish(State.EXPIRED, now_us)
                 expired += 1
-        return forgotten, expired
+        return deleted, expired
 
     def is_remembered(self, request_id: str, now_us: int) -> bool:
         return request_id in self.requests and now_us < self.requests[request_id][0] + WINDOW_US
@@ -250,9 +250,9 @@ class LifeModel:
         """Return the result of ``act``, or the earlier result for this request ID within the window."""
         if not request_id:
             return act()
-        stamp_us, before, answer = self.requests.get(request_id, (-WINDOW_US, None, None))
+        stamp_us, before, response = self.requests.get(request_id, (-WINDOW_US, None, None))
         if now_us < stamp_us + WINDOW_US:
-            return answer if before == asked else ChangeProblem.CONFLICT
-        answer = act()
-        self.requests[request_id] = (now_us, asked, answer)
-        return answer
+            return response if before == asked else ChangeProblem.CONFLICT
+        response = act()
+        self.requests[request_id] = (now_us, asked, response)
+        return response

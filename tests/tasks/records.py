@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from z4sql.tasks.events import EVENTS_MAX, EventKind, appended
-from z4sql.tasks.model import DELIVER_AT_MAX_US
+from z4sql.tasks.events import MAX_EVENTS, EventKind, append_event
+from z4sql.tasks.model import MAX_DELIVER_AT_US
 from z4sql.tasks.record import NONE, Extra, Record, State, metadata_json, new_record
 
 INSTANTS = st.one_of(
-    st.integers(0, DELIVER_AT_MAX_US), st.sampled_from([0, 1, 999_999, 1_000_000, 1_700_000_000_000_000])
+    st.integers(0, MAX_DELIVER_AT_US), st.sampled_from([0, 1, 999_999, 1_000_000, 1_700_000_000_000_000])
 )
 TOKENS = st.integers(1, (1 << 64) - 1) | st.integers(1, 1 << 22)
 _MAYBE = st.just(NONE) | INSTANTS
@@ -55,7 +55,9 @@ def records(draw: st.DrawFn, *states: State) -> tuple[bytes, bytes]:
     record.request_id = draw(_TEXTS).encode()
     record.request_id_length = len(record.request_id)
     record.events = b""
-    for _ in range(draw(st.integers(0, EVENTS_MAX + 2))):
+    for _ in range(draw(st.integers(0, MAX_EVENTS + 2))):
         kind = draw(st.sampled_from(EventKind))
-        record.events = appended(record.events, kind, draw(INSTANTS), draw(_NUMBERS), draw(_TEXTS).encode())
+        record.events = append_event(
+            record.events, kind, draw(INSTANTS), draw(_NUMBERS), draw(_TEXTS).encode()
+        )
     return record.encode(), payload

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
-from z4sql.tasks.commands import CommandBuilder, CreateCommand, Created
+from z4sql.tasks.commands import CommandBuilder, CreateCommand, CreateResult
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 from z4sql.versions import NEWEST
@@ -36,7 +36,7 @@ class TaskLog:
         self.entries.append(entry)
         return entry
 
-    def create(self, machine: TaskMachine, tasks: Sequence[NewTask], request_id: str = "") -> Created:
+    def create(self, machine: TaskMachine, tasks: Sequence[NewTask], request_id: str = "") -> CreateResult:
         """Create tasks in a separate entry and apply it immediately."""
         command = self.builder.create_tasks(tasks, request_id)
         return command.outcome(self.apply(machine, command))

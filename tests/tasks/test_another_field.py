@@ -38,7 +38,7 @@ one.colour = 7
 leased = record.leased(one.encode(), 2, 9, owner=b"w", until_us=5, stamp_us=3, clock_us=3)
 done, _ = record.acknowledged(leased, 9, 4)
 header = record.read_header(done)
-assert header.colour == 7 and record.payload_within(done, header) == b"load"
+assert header.colour == 7 and record.inline_payload(done, header) == b"load"
 
 import pytest
 

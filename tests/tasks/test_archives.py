@@ -14,7 +14,7 @@ from tests.tasks.life_history import NAMESPACES, History
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import SET
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.errors import QuotaExceeded
 from z4sql.tasks.lifecycle import (
     ChangeKind,
@@ -25,7 +25,7 @@ from z4sql.tasks.lifecycle import (
     range_outcome,
 )
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, id_place, range_places
+from z4sql.tasks.model import NewTask, id_key, task_key_range
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED
 
@@ -114,7 +114,7 @@ class ArchivedNamespace:
 
     def __init__(self, machine: TaskMachine) -> None:
         self.machine, self.log, self.reader = machine, TaskLog(), TaskReader(machine.store)
-        self.life = LifeCommands(self.log.builder)
+        self.life = LifecycleCommands(self.log.builder)
         self.apply(self.log.builder.set_archive("a", 0, pb.Archive()))
 
     def apply(self, *commands: bytes) -> bytes:
@@ -123,11 +123,11 @@ class ArchivedNamespace:
 
     def build_change(self, task_id: str, kind: ChangeKind, payload: bytes | None = None) -> bytes:
         self.log.now_us += 1
-        return self.life.change_task(TaskChange(id_place("a", task_id), kind, payload=payload))
+        return self.life.change_task(TaskChange(id_key("a", task_id), kind, payload=payload))
 
     def build_range(self, kind: RangeKind) -> bytes:
         self.log.now_us += 1
-        return self.life.change_tasks(RangeChange(*range_places("a", 0, 1 << 62), kind))
+        return self.life.change_tasks(RangeChange(*task_key_range("a", 0, 1 << 62), kind))
 
     def archive(self, limit: int) -> list[bytes]:
         """Archive at most ``limit`` finishes, and return their payloads."""
@@ -210,6 +210,6 @@ def test_redrive_of_a_range_copies_a_bounded_size_in_one_command(tmp_path: Path)
             space.log.create(machine, [NewTask("a", payload=bytes(1 << 20))])
         space.apply(space.build_range(RangeKind.CANCEL))
         first = range_outcome(space.apply(space.build_range(RangeKind.REDRIVE)))
-        assert first.changed == 4 and first.next_place is not None
-        rest = RangeChange(first.next_place, range_places("a", 0, 1 << 62)[1], RangeKind.REDRIVE)
+        assert first.changed == 4 and first.next_key is not None
+        rest = RangeChange(first.next_key, task_key_range("a", 0, 1 << 62)[1], RangeKind.REDRIVE)
         assert range_outcome(space.apply(space.life.change_tasks(rest))).changed == 2

@@ -50,8 +50,8 @@ def repeating(kind: bytes) -> Callable[[Store, Batch], None]:
     """Return a function that adds a second index entry for a task, at a different time."""
 
     def plant(store: Store, batch: Batch) -> None:
-        place, time_us = keys.split_index_key(first(store, kind))
-        batch.put(keys.index_key(kind, place, time_us + 1), b"")
+        task_key, time_us = keys.split_index_key(first(store, kind))
+        batch.put(keys.index_key(kind, task_key, time_us + 1), b"")
 
     return plant
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tasks.task_log import START_US, TaskLog, opened
-from z4sql.tasks.clock_steps import STEPS_MAX, ClockSteps
+from z4sql.tasks.clock_steps import MAX_STEPS, ClockSteps
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import NONE
@@ -27,16 +27,18 @@ def test_vectorized_time_conversion_matches_scalar_conversion(
 ) -> None:
     clock = ClockSteps()
     for count_us, offset_us in sorted(steps):
-        clock = clock.stepped(count_us, offset_us)
-    assert clock.all_shown(np.array(instants, np.int64)).tolist() == [clock.shown(one) for one in instants]
+        clock = clock.with_step(count_us, offset_us)
+    assert clock.to_wall_clock_array(np.array(instants, np.int64)).tolist() == [
+        clock.to_wall_clock(one) for one in instants
+    ]
 
 
 def test_steps_are_bounded() -> None:
     clock = ClockSteps()
-    for count_us in range(STEPS_MAX + 10):
-        clock = clock.stepped(count_us, count_us)
-    assert len(clock.encode()) == 16 * STEPS_MAX
-    assert clock.shown(STEPS_MAX + 10) == 2 * STEPS_MAX + 19
+    for count_us in range(MAX_STEPS + 10):
+        clock = clock.with_step(count_us, count_us)
+    assert len(clock.encode()) == 16 * MAX_STEPS
+    assert clock.to_wall_clock(MAX_STEPS + 10) == 2 * MAX_STEPS + 19
 
 
 def test_clock_step_shifts_future_times_but_not_past_times(tmp_path: Path) -> None:

@@ -12,10 +12,10 @@ from raftcore.storage.kv import Batch
 from raftcore.transport import frames
 from tests.tasks.task_log import TaskLog, opened
 from z4sql import versions
-from z4sql.tasks.errors import NewerCommand
+from z4sql.tasks.errors import UnsupportedCommand
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import FORMAT_KEY, TaskReader
-from z4sql.versions import NEWEST, OLDEST, RELEASES, Release, who_reads
+from z4sql.versions import NEWEST, OLDEST, RELEASES, Release, describe_required_release
 
 pytestmark = pytest.mark.fast
 
@@ -54,7 +54,7 @@ def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path
     machine, log = opened(tmp_path / "state"), TaskLog()
     log.create(machine, [NewTask("n")])
     before = TaskReader(machine.store).state_hash()
-    with pytest.raises(NewerCommand, match="a release newer than"):
+    with pytest.raises(UnsupportedCommand, match="a release newer than"):
         machine.apply([log.add(log.builder.raise_cluster_version(NEWEST + 1))])
     assert TaskReader(machine.store).state_hash() == before
     for version, wrote in (
@@ -73,7 +73,7 @@ def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path
 def test_older_data_names_the_last_release_that_reads_it(monkeypatch: pytest.MonkeyPatch) -> None:
     later = [Release(f"0.{number}.0", number + 1, 1) for number in range(1, 6)]
     monkeypatch.setattr(versions, "RELEASES", later)
-    assert "upgrade to z4 0.3.0 first" in who_reads(3)
+    assert "upgrade to z4 0.3.0 first" in describe_required_release(3)
 
 
 def test_consecutive_releases_use_the_same_peer_protocol() -> None:

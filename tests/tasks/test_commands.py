@@ -12,7 +12,7 @@ from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks.commands import CommandBuilder, Conflict, settings_outcome
 from z4sql.tasks.errors import InvalidTask, RequestIdReused
 from z4sql.tasks.keys import parse_id
-from z4sql.tasks.model import DELIVER_AT_MAX_US, NewTask
+from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask
 from z4sql.tasks.namespaces import LIMITS, NamespaceSettings, SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.requests import WINDOW_US
@@ -41,7 +41,7 @@ GOOD = NewTask("n")
         (NewTask("n", tts_seconds=-1), "tts_seconds"),
         (NewTask("n", tts_seconds=1 << 62), "tts_seconds"),
         (NewTask("n", deliver_at_us=-1), "deliver_at"),
-        (NewTask("n", deliver_at_us=DELIVER_AT_MAX_US + 1), "deliver_at"),
+        (NewTask("n", deliver_at_us=MAX_DELIVER_AT_US + 1), "deliver_at"),
         (NewTask("n", deliver_at_us=1 << 62), "deliver_at"),
     ],
 )
@@ -66,7 +66,7 @@ def test_invalid_task_reports_its_field_and_does_not_fail_the_batch(
         NewTask("n", payload=bytes(1 << 20)),
         NewTask("n", request_id="r" * 255),
         NewTask("n", deliver_at_us=0),
-        NewTask("n", deliver_at_us=DELIVER_AT_MAX_US),
+        NewTask("n", deliver_at_us=MAX_DELIVER_AT_US),
     ],
 )
 def test_values_exactly_at_the_limits_are_accepted(tmp_path: Path, task: NewTask) -> None:
@@ -151,9 +151,9 @@ def test_settings_are_merged_and_conflicting_values_are_rejected(tmp_path: Path)
     second = settings_outcome(change(paused=False, retention_seconds=0, backoff_multiplier=1.5))
     assert (second.max_attempts, second.paused, second.retention_seconds) == (3, False, 0)
     assert second.created_at_us == START_US
-    with pytest.raises(InvalidTask, match="backoff") as refused:
+    with pytest.raises(InvalidTask, match="backoff") as rejected:
         settings_outcome(change(min_backoff_ms=4_000_000))
-    assert refused.value.field == "min_backoff_ms"
+    assert rejected.value.field == "min_backoff_ms"
     reader = TaskReader(machine.store)
     assert reader.settings("n") == second
     assert reader.namespaces() == {"n": second}

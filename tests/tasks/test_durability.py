@@ -13,9 +13,9 @@ from raftcore.core.types import Entry
 from tests.samples import sampled
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.due import Due
-from z4sql.tasks.keys import namespace_part, place, sequence_of
+from z4sql.tasks.keys import encode_suffix, namespace_prefix, sequence_of
 from z4sql.tasks.lifecycle import ChangeKind, SettleKind, Settlement, TaskChange
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
@@ -28,8 +28,8 @@ ENTRIES = 4000
 def entries() -> list[Entry]:
     """Build a log in which tasks are created, leased, settled or rescheduled, and finally deleted."""
     log = TaskLog()
-    life = LifeCommands(log.builder)
-    places: list[bytes] = []
+    life = LifecycleCommands(log.builder)
+    task_keys: list[bytes] = []
     for number in range(ENTRIES):
         log.now_us += 1_000_000
         namespace = f"n{number % 7}"
@@ -38,29 +38,33 @@ def entries() -> list[Entry]:
         data = log.builder.create_tasks(tasks).data
         assert data is not None
         commands = [data]
-        places.append(namespace_part(namespace.encode()) + place(log.now_us, sequence_of(number + 1, 0)))
+        task_keys.append(
+            namespace_prefix(namespace.encode()) + encode_suffix(log.now_us, sequence_of(number + 1, 0))
+        )
         if number >= 30:
-            commands += _life(life, log.now_us, number, places)
+            commands += _life(life, log.now_us, number, task_keys)
         log.add(*commands)
     return log.entries
 
 
-def _life(life: LifeCommands, now_us: int, number: int, places: list[bytes]) -> list[bytes]:
+def _life(life: LifecycleCommands, now_us: int, number: int, task_keys: list[bytes]) -> list[bytes]:
     due_us = now_us - 10_000_000
-    take = Due(places[number - 10], due_us, 0, None)
+    take = Due(task_keys[number - 10], due_us, 0, None)
     # The lease was granted ten entries ago, by the second command of its entry.
     kind = (SettleKind.ACK, SettleKind.NACK, SettleKind.DEAD)[number % 3]
-    settlement = Settlement(places[number - 20], sequence_of(number - 9, 1), kind, now_us + 60_000_000, "no")
-    reschedule = TaskChange(places[number - 5], ChangeKind.RESCHEDULE, deliver_at_us=now_us + number)
+    settlement = Settlement(
+        task_keys[number - 20], sequence_of(number - 9, 1), kind, now_us + 60_000_000, "no"
+    )
+    reschedule = TaskChange(task_keys[number - 5], ChangeKind.RESCHEDULE, deliver_at_us=now_us + number)
     return [
         life.lease("worker", now_us + 60_000_000, [take]),
         life.settle([settlement]),
         *([life.change_task(reschedule, f"c{number % 800}")] if number % 4 == 0 else []),
-        life.retire([places[number - 30]], []),
+        life.retire([task_keys[number - 30]], []),
     ]
 
 
-def apply_for_ever(path: Path) -> None:
+def apply_forever(path: Path) -> None:
     """Apply the log in slices and print the index after each sync. The test kills this process."""
     machine, log = opened(path), entries()
     for at in range(machine.applied_index, ENTRIES, 10):
@@ -102,4 +106,4 @@ def test_state_matches_exact_log_prefix_after_kill(tmp_path: Path, seed: int) ->
 
 
 if __name__ == "__main__":
-    apply_for_ever(Path(sys.argv[1]))
+    apply_forever(Path(sys.argv[1]))

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.keys import format_id, format_ids, parse_id, place
-from z4sql.tasks.model import DELIVER_AT_MAX_US
+from z4sql.tasks.keys import encode_suffix, format_id, format_ids, parse_id
+from z4sql.tasks.model import MAX_DELIVER_AT_US
 
 pytestmark = pytest.mark.fast
 
-INSTANTS = (-(1 << 63), -1, 0, 1, 1_650_000_000_123_456, DELIVER_AT_MAX_US, (1 << 63) - 1)
+INSTANTS = (-(1 << 63), -1, 0, 1, 1_650_000_000_123_456, MAX_DELIVER_AT_US, (1 << 63) - 1)
 SEQUENCES = (0, 1, 31, 32, 1 << 20, (1 << 63) - 1, 1 << 63, (1 << 64) - 1)
 PLACES = [(instant, sequence) for instant in INSTANTS for sequence in SEQUENCES]
 
@@ -29,7 +29,7 @@ def test_id_round_trips_delivery_time_and_sequence(where: tuple[int, int]) -> No
 def test_ids_and_keys_sort_in_delivery_order() -> None:
     assert sorted(PLACES) == PLACES
     assert [format_id(*where) for where in PLACES] == sorted(format_id(*where) for where in PLACES)
-    assert [place(*where) for where in PLACES] == sorted(place(*where) for where in PLACES)
+    assert [encode_suffix(*where) for where in PLACES] == sorted(encode_suffix(*where) for where in PLACES)
 
 
 def test_vectorized_id_formatting_matches_scalar_formatting() -> None:
@@ -66,6 +66,6 @@ def test_vectorized_id_formatting_matches_scalar_formatting() -> None:
     ],
 )
 def test_malformed_id_is_rejected_with_reason(text: str, problem: str) -> None:
-    with pytest.raises(InvalidTask, match=re.escape(problem)) as refused:
+    with pytest.raises(InvalidTask, match=re.escape(problem)) as rejected:
         parse_id(text)
-    assert refused.value.field == "task_id"
+    assert rejected.value.field == "task_id"

@@ -18,7 +18,7 @@ import pytest
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks import lanes, machine
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.due import Due
 from z4sql.tasks.keys import AT_TIME, DUE, LANE, WAITING, split_index_key
 from z4sql.tasks.lanes import EXPIRING, Limits
@@ -31,7 +31,7 @@ from z4sql.tasks.lifecycle import (
     settle_outcome,
 )
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, id_place
+from z4sql.tasks.model import NewTask, id_key
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import Record, State
@@ -43,10 +43,10 @@ ENDING = ("choose", "land", "settle")
 
 
 @pytest.fixture(autouse=True)
-def little_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_caches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shrink the caches so that even short histories have to reload queues and lanes."""
     monkeypatch.setattr(lanes, "_READ_AHEAD", 2)
-    monkeypatch.setattr(lanes, "_KEPT_MAX", 3)
+    monkeypatch.setattr(lanes, "_MAX_CACHED_LANES", 3)
 
 
 class Player:
@@ -56,7 +56,7 @@ class Player:
         self.random = random.Random(seed)
         self.machine: TaskMachine = opened(path)
         self.log = TaskLog()
-        self.life = LifeCommands(self.log.builder)
+        self.life = LifecycleCommands(self.log.builder)
         self.offset_us = 0
         self.log.builder.offset_us = lambda: self.offset_us
         self.lanes: dict[str, str] = {}
@@ -118,9 +118,9 @@ class Player:
         behind = [b"\1n" + key[-16:] for key in store.keys(WAITING, b"x")]
         due += self.random.sample(behind, min(len(behind), self.random.randint(0, 2)))
         takes = []
-        for place, data in zip(due, TaskReader(store).records_at(due), strict=True):
+        for task_key, data in zip(due, TaskReader(store).records_at(due), strict=True):
             assert data is not None
-            takes.append(Due(place, Record(data).next_attempt_at_us, 0, None))
+            takes.append(Due(task_key, Record(data).next_attempt_at_us, 0, None))
         self.flight.append((takes, self.life.lease("w", now_us + 3600 * SECOND_US, takes)))
 
     def land(self) -> None:
@@ -131,10 +131,10 @@ class Player:
         for take, token in zip(takes, tokens, strict=True):
             if not token:
                 continue
-            task = TaskReader(self.machine.store).task_at(take.place)
+            task = TaskReader(self.machine.store).task_at(take.task_key)
             assert task is not None
             lane = self.lanes[task.id]
-            self.held[task.id] = (take.place, token)
+            self.held[task.id] = (take.task_key, token)
             for name, limits in (("all", self.whole_limits), (lane, self.key_limits)):
                 if name[:1] == "g":
                     assert task.id == min(one for one in self.lanes if self.lanes[one] == lane), "order"
@@ -174,7 +174,7 @@ class Player:
         kind = self.random.choice(
             (ChangeKind.CANCEL, ChangeKind.REMOVE, ChangeKind.RUN_NOW, ChangeKind.UPDATE)
         )
-        self.carry_out(self.life.change_task(TaskChange(id_place("n", one), kind, payload=b"new")))
+        self.carry_out(self.life.change_task(TaskChange(id_key("n", one), kind, payload=b"new")))
         if kind in (ChangeKind.CANCEL, ChangeKind.REMOVE):
             del self.lanes[one]
             self.held.pop(one, None)
@@ -245,7 +245,7 @@ def test_rate_is_sustained_when_each_start_is_slightly_late(per_second: int) -> 
         starts.append(now_us)
         from_us = limits.next_start_us(next_start_us, now_us) - limits.slack_us
         now_us = max(now_us, from_us) + chance.randrange(min(limits.interval_us, 10_000))
-        assert limits.room(0, next_start_us, now_us) > 0
+        assert limits.capacity(0, next_start_us, now_us) > 0
     took_s = (starts[-1] - starts[0]) / SECOND_US
     assert took_s * per_second / len(starts) < 1.01
     for first, beyond in zip(starts, starts[per_second + 1 + per_second // 50 :], strict=False):
@@ -289,15 +289,15 @@ def test_task_that_expires_before_lease_unblocks_next_task(tmp_path: Path, field
     over_us = player.log.now_us + SECOND_US
     asked = [NewTask("n", expire_at_us=over_us, **fields), NewTask("n", **fields)]
     first, second = player.log.create(player.machine, asked).ids
-    places = [id_place("n", one) for one in (first, second)]
+    task_keys = [id_key("n", one) for one in (first, second)]
     player.log.now_us = over_us
-    for place, state in zip(places, (State.EXPIRED, State.LEASED), strict=True):
-        (record,) = TaskReader(player.machine.store).records_at([place])
+    for task_key, state in zip(task_keys, (State.EXPIRED, State.LEASED), strict=True):
+        (record,) = TaskReader(player.machine.store).records_at([task_key])
         assert record is not None
-        take = Due(place, Record(record).next_attempt_at_us, 0, None)
+        take = Due(task_key, Record(record).next_attempt_at_us, 0, None)
         # List the task twice, like a leader that read it at both its old and its new position.
         player.carry_out(player.life.lease("w", over_us + SECOND_US, [take, take]))
-        task = TaskReader(player.machine.store).task_at(place)
+        task = TaskReader(player.machine.store).task_at(task_key)
         assert task is not None and task.state is state
     assert audit(player.machine.store) == []
 
@@ -307,7 +307,7 @@ def test_task_stays_in_due_index_when_moved_to_another_queue_of_its_key(tmp_path
     player = Player(tmp_path / "state", 0)
     player.limit(-1, 1, -1, 0)
     asked = [NewTask("n", deliver_at_us=player.log.now_us, limit_key="k") for _ in range(2)]
-    first, second = [id_place("n", one) for one in player.log.create(player.machine, asked).ids]
+    first, second = [id_key("n", one) for one in player.log.create(player.machine, asked).ids]
     player.carry_out(
         player.life.lease("w", player.log.now_us + 9 * SECOND_US, [Due(first, player.log.now_us, 0, None)])
     )

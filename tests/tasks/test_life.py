@@ -13,16 +13,16 @@ from raftcore.storage.kv import Batch, Store
 from tests.tasks.audit import audit
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import CommandBuilder, LifeCommands, settings_outcome
+from z4sql.tasks.commands import CommandBuilder, LifecycleCommands, settings_outcome
 from z4sql.tasks.due import Due, DueReader, cursor_before
-from z4sql.tasks.errors import InvalidTask, NewerCommand
-from z4sql.tasks.events import EVENTS_MAX, EventKind, appended, clipped, decode_events
+from z4sql.tasks.errors import InvalidTask, UnsupportedCommand
+from z4sql.tasks.events import MAX_EVENTS, EventKind, append_event, decode_events, truncate_utf8
 from z4sql.tasks.lifecycle import (
-    Changed,
     ChangeKind,
     ChangeProblem,
+    ChangeResult,
     RangeChange,
-    RangeChanged,
+    RangeChangeResult,
     RangeKind,
     SettleKind,
     Settlement,
@@ -34,7 +34,7 @@ from z4sql.tasks.lifecycle import (
     retire_outcome,
     settle_outcome,
 )
-from z4sql.tasks.model import NewTask, Task, id_place, range_places
+from z4sql.tasks.model import NewTask, Task, id_key, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import ETAG_BYTES, State
@@ -52,7 +52,7 @@ class Bench:
     def __init__(self, path: Path) -> None:
         self.machine = opened(path)
         self.log = TaskLog()
-        self.life = LifeCommands(self.log.builder)
+        self.life = LifecycleCommands(self.log.builder)
 
     @property
     def now_us(self) -> int:
@@ -76,12 +76,12 @@ class Bench:
         return lease_outcome(self.carry_out(self.life.lease("w", until_us, takes)))
 
     def settle(self, task_id: str, token: int, kind: SettleKind, **fields: Any) -> SettleOutcome:
-        item = Settlement(self.get(task_id).place, token, kind, **fields)
+        item = Settlement(self.get(task_id).task_key, token, kind, **fields)
         (outcome,) = settle_outcome(self.carry_out(self.life.settle([item])))
         return outcome
 
-    def change(self, task_id: str, kind: ChangeKind, request_id: str = "", **fields: Any) -> Changed:
-        change = TaskChange(id_place("n", task_id), kind, **fields)
+    def change(self, task_id: str, kind: ChangeKind, request_id: str = "", **fields: Any) -> ChangeResult:
+        change = TaskChange(id_key("n", task_id), kind, **fields)
         return change_outcome(self.carry_out(self.life.change_task(change, request_id)))
 
     def carry_out(self, command: bytes) -> bytes:
@@ -99,7 +99,7 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
 class TestLeases:
     def test_task_is_never_leased_early_or_twice(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=1)
-        early = Due(bench.get(task_id).place, bench.now_us + 1_000_000, 0, None)
+        early = Due(bench.get(task_id).task_key, bench.now_us + 1_000_000, 0, None)
         assert lease_outcome(bench.carry_out(bench.life.lease("w", bench.now_us, [early]))) == [0]
         bench.log.now_us += 1_000_000
         (token,) = bench.lease()
@@ -120,10 +120,10 @@ class TestLeases:
 
     def test_duplicate_ack_is_reported_as_repeated_and_changes_nothing(self, bench: Bench) -> None:
         task_id = bench.create()
-        (former,) = bench.lease()
-        bench.settle(task_id, former, SettleKind.NACK, at_us=bench.now_us)
+        (previous,) = bench.lease()
+        bench.settle(task_id, previous, SettleKind.NACK, at_us=bench.now_us)
         (token,) = bench.lease()
-        item = Settlement(bench.get(task_id).place, token, SettleKind.ACK)
+        item = Settlement(bench.get(task_id).task_key, token, SettleKind.ACK)
         outcomes = settle_outcome(bench.carry_out(bench.life.settle([item, item])))
         assert outcomes == [SettleOutcome.DONE, SettleOutcome.REPEATED], "within one command too"
         done = bench.get(task_id)
@@ -133,7 +133,7 @@ class TestLeases:
             assert bench.settle(task_id, token, SettleKind.ACK, error="words") == SettleOutcome.REPEATED
         for kind in set(SettleKind) - {SettleKind.ACK}:
             assert bench.settle(task_id, token, kind, at_us=bench.now_us) == SettleOutcome.STALE
-        for other in (0, former, token + 1):
+        for other in (0, previous, token + 1):
             assert bench.settle(task_id, other, SettleKind.ACK) == SettleOutcome.STALE
         assert bench.get(task_id) == done and done.lease_token == token
         bench.change(task_id, ChangeKind.REMOVE)
@@ -155,10 +155,10 @@ class TestLeases:
     def test_task_is_expired_instead_of_leased_after_its_expiry_time(self, bench: Bench) -> None:
         task_id = bench.create(deliver_at_us=START_US + 1, expire_at_us=START_US + 2)
         bench.log.now_us = START_US + 1
-        assert bench.due() == [Due(bench.get(task_id).place, START_US + 1, 0, START_US + 2, 0)]
+        assert bench.due() == [Due(bench.get(task_id).task_key, START_US + 1, 0, START_US + 2, 0)]
         bench.log.now_us = START_US + 2
         assert bench.lease() == [0]
-        retired = retire_outcome(bench.carry_out(bench.life.retire([], [bench.get(task_id).place])))
+        retired = retire_outcome(bench.carry_out(bench.life.retire([], [bench.get(task_id).task_key])))
         assert (retired.expired, bench.get(task_id).state) == (1, State.EXPIRED)
         assert bench.due() == []
         bench.change(task_id, ChangeKind.REDRIVE)
@@ -183,15 +183,15 @@ class TestRequestIds:
     def test_retried_change_is_applied_once_within_the_window(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=9)
         first = bench.change(task_id, ChangeKind.REMOVE, "r")
-        assert first.problem is None and first.place == id_place("n", task_id)
+        assert first.problem is None and first.task_key == id_key("n", task_id)
         bench.log.now_us += WINDOW_US - 1
         assert bench.change(task_id, ChangeKind.REMOVE, "r") == first
         bench.log.now_us += 1
-        assert bench.change(task_id, ChangeKind.REMOVE, "r") == Changed(None, ChangeProblem.NOT_FOUND)
+        assert bench.change(task_id, ChangeKind.REMOVE, "r") == ChangeResult(None, ChangeProblem.NOT_FOUND)
 
     def test_request_id_conflicts_when_reused_for_different_request(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=9)
-        conflict = Changed(None, ChangeProblem.CONFLICT)
+        conflict = ChangeResult(None, ChangeProblem.CONFLICT)
         bench.log.create(bench.machine, [NewTask("n", tts_seconds=9)], "batch")
         assert bench.change(task_id, ChangeKind.RUN_NOW, "batch") == conflict
         assert bench.change(task_id, ChangeKind.RUN_NOW, "r").problem is None
@@ -210,21 +210,21 @@ class TestChanges:
             changed = bench.change(task_id, ChangeKind.RESCHEDULE, deliver_at_us=at_us)
             task = bench.get(task_id)
             assert (task.deliver_at_us, task.next_attempt_at_us) == (at_us, at_us)
-            assert (task.payload, task.place) == (payload, changed.place)
+            assert (task.payload, task.task_key) == (payload, changed.task_key)
             assert audit(bench.machine.store) == []
         # Once the task is back at its original time, its key matches its ID again.
-        assert bench.get(task_id).place == id_place("n", task_id)
+        assert bench.get(task_id).task_key == id_key("n", task_id)
         assert [event.kind for event in bench.get(task_id).events][1:] == [EventKind.RESCHEDULED] * 3
 
     def test_task_is_found_by_id_when_rescheduled_and_restored_in_one_entry(self, bench: Bench) -> None:
         task_id = bench.create(deliver_at_us=START_US + 10)
         commands = [
             bench.life.change_task(
-                TaskChange(id_place("n", task_id), ChangeKind.RESCHEDULE, deliver_at_us=at_us)
+                TaskChange(id_key("n", task_id), ChangeKind.RESCHEDULE, deliver_at_us=at_us)
             )
             for at_us in (START_US + 30, START_US + 10)
         ]
-        commands.append(bench.life.change_task(TaskChange(id_place("n", task_id), ChangeKind.CANCEL)))
+        commands.append(bench.life.change_task(TaskChange(id_key("n", task_id), ChangeKind.CANCEL)))
         (results,) = bench.machine.apply([bench.log.add(*commands)])
         assert [change_outcome(result).problem for result in results] == [None] * 3
         assert bench.get(task_id).state is State.CANCELED
@@ -261,24 +261,24 @@ class TestChanges:
         ],
     )
     def test_invalid_change_is_rejected_before_it_is_logged(self, field: str, change: dict[str, Any]) -> None:
-        with pytest.raises(InvalidTask) as refused:
-            LifeCommands(CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST)).change_task(
+        with pytest.raises(InvalidTask) as rejected:
+            LifecycleCommands(CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST)).change_task(
                 TaskChange(b"\1n" + bytes(16), **change)
             )
-        assert refused.value.field == field
+        assert rejected.value.field == field
 
     def test_a_range_is_changed_in_bounded_steps(self, bench: Bench) -> None:
         for offset in range(10):
             bench.create(deliver_at_us=START_US + offset)
-        from_place, to_place = range_places("n", START_US + 2, START_US + 9)
-        steps: list[RangeChanged] = []
-        while from_place:
-            step = RangeChange(from_place, to_place, RangeKind.PURGE, limit=3)
+        from_key, to_key = task_key_range("n", START_US + 2, START_US + 9)
+        steps: list[RangeChangeResult] = []
+        while from_key:
+            step = RangeChange(from_key, to_key, RangeKind.PURGE, limit=3)
             steps.append(range_outcome(bench.carry_out(bench.life.change_tasks(step))))
-            from_place = steps[-1].next_place or b""
+            from_key = steps[-1].next_key or b""
         assert [(step.changed, step.examined) for step in steps] == [(3, 3), (3, 3), (1, 1)]
-        kept = TaskReader(bench.machine.store).page("n", 0, 1 << 62, limit=100).tasks
-        assert [task.deliver_at_us - START_US for task in kept] == [0, 1, 9]
+        retained = TaskReader(bench.machine.store).page("n", 0, 1 << 62, limit=100).tasks
+        assert [task.deliver_at_us - START_US for task in retained] == [0, 1, 9]
         assert bench.machine.counts("n")[State.SCHEDULED] == 3
 
 
@@ -286,25 +286,25 @@ class TestEvents:
     def test_only_newest_events_are_retained(self) -> None:
         events = b""
         for number in range(40):
-            events = appended(events, EventKind.NACKED, number, number, b"x" * number * 10)
-        kept = decode_events(events)
-        assert [event.at_us for event in kept] == list(range(40 - EVENTS_MAX, 40))
-        assert kept[-1].detail == "x" * 255
+            events = append_event(events, EventKind.NACKED, number, number, b"x" * number * 10)
+        retained = decode_events(events)
+        assert [event.at_us for event in retained] == list(range(40 - MAX_EVENTS, 40))
+        assert retained[-1].detail == "x" * 255
 
     @pytest.mark.parametrize("detail", [b"", b"d"])
     def test_oldest_event_is_evicted_when_history_is_full(self, detail: bytes) -> None:
         events = b""
-        for number in range(EVENTS_MAX):
-            events = appended(events, EventKind.RUN_NOW, number, 0, detail)
-        assert len(decode_events(events)) == EVENTS_MAX
-        kept = decode_events(appended(events, EventKind.EXTENDED, 99, 0))
-        assert [event.at_us for event in kept] == [*range(1, EVENTS_MAX), 99]
+        for number in range(MAX_EVENTS):
+            events = append_event(events, EventKind.RUN_NOW, number, 0, detail)
+        assert len(decode_events(events)) == MAX_EVENTS
+        retained = decode_events(append_event(events, EventKind.EXTENDED, 99, 0))
+        assert [event.at_us for event in retained] == [*range(1, MAX_EVENTS), 99]
 
     def test_extensions_of_one_attempt_are_merged_into_one_event(self) -> None:
-        events = appended(b"", EventKind.LEASED, 1, 1)
+        events = append_event(b"", EventKind.LEASED, 1, 1)
         for at_us in range(2, 30):
-            events = appended(events, EventKind.EXTENDED, at_us, 1)
-        events = appended(appended(events, EventKind.LEASED, 30, 2), EventKind.EXTENDED, 31, 2)
+            events = append_event(events, EventKind.EXTENDED, at_us, 1)
+        events = append_event(append_event(events, EventKind.LEASED, 30, 2), EventKind.EXTENDED, 31, 2)
         assert [(event.kind, event.at_us) for event in decode_events(events)] == [
             (EventKind.LEASED, 1),
             (EventKind.EXTENDED, 29),
@@ -316,7 +316,7 @@ class TestEvents:
     def test_strings_are_truncated_at_character_boundary(self, text: str) -> None:
         data = text.encode()
         for length in range(len(data) + 2):
-            cut = clipped(data, length)
+            cut = truncate_utf8(data, length)
             assert text.startswith(cut.decode()) and len(data[:length]) - len(cut) < 4
 
 
@@ -335,13 +335,13 @@ def test_cursor_precedes_tasks_due_at_its_time(bench: Bench) -> None:
 def test_tasks_finished_at_same_timestamp_are_found_despite_earlier_reads(bench: Bench) -> None:
     reader = DueReader(bench.machine.store)
     earlier, later = bench.create(deliver_at_us=START_US + 1), bench.create(deliver_at_us=START_US + 2)
-    places = [bench.get(task_id).place for task_id in (earlier, later)]
+    task_keys = [bench.get(task_id).task_key for task_id in (earlier, later)]
     bench.change(later, ChangeKind.CANCEL)
-    assert reader.finished_before(b"n", START_US + 1, 9) == places[1:]
+    assert reader.finished_before(b"n", START_US + 1, 9) == task_keys[1:]
     bench.change(earlier, ChangeKind.CANCEL)
-    assert reader.finished_before(b"n", START_US + 1, 9) == places
+    assert reader.finished_before(b"n", START_US + 1, 9) == task_keys
     assert reader.finished_before(b"n", START_US, 9) == []
-    bench.carry_out(bench.life.retire(places, []))
+    bench.carry_out(bench.life.retire(task_keys, []))
     assert reader.finished_before(b"n", START_US + 1, 9) == []
 
 
@@ -349,10 +349,10 @@ def test_counters_are_unchanged_when_store_rejects_write(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task_id = bench.create()
-    purge = bench.life.change_tasks(RangeChange(*range_places("n", 0, 1 << 63), RangeKind.CANCEL))
+    purge = bench.life.change_tasks(RangeChange(*task_key_range("n", 0, 1 << 63), RangeKind.CANCEL))
     entry = bench.log.add(purge)
     with monkeypatch.context() as patched:
-        patched.setattr(Store, "write", _refuse)
+        patched.setattr(Store, "write", _fail)
         with pytest.raises(Stalled):
             bench.machine.apply([entry])
     assert bench.machine.counts("n")[State.SCHEDULED] == 1
@@ -362,7 +362,7 @@ def test_counters_are_unchanged_when_store_rejects_write(
     assert bench.machine.counts("unknown") == dict.fromkeys(State, 0)
 
 
-def _refuse(store: Store, batch: Batch) -> None:
+def _fail(store: Store, batch: Batch) -> None:
     raise Stalled("Write stall")
 
 
@@ -370,15 +370,15 @@ def _refuse(store: Store, batch: Batch) -> None:
 def test_unknown_operation_kind_halts_the_machine(bench: Bench, kind: str) -> None:
     task_id = bench.create()
     (token,) = bench.lease()
-    place = bench.get(task_id).place
+    task_key = bench.get(task_id).task_key
     command = pb.Command(version=NEWEST, stamp_us=bench.now_us)
     if kind == "settle":
-        command.settle.CopyFrom(pb.Settle(places=[place], tokens=[token], kinds=b"\x63", at_us=[0]))
+        command.settle.CopyFrom(pb.Settle(task_keys=[task_key], tokens=[token], kinds=b"\x63", at_us=[0]))
     elif kind == "change_task":
-        command.change_task.CopyFrom(pb.ChangeTask(id_place=place, kind=99))  # type: ignore[arg-type]  # newer
+        command.change_task.CopyFrom(pb.ChangeTask(id_key=task_key, kind=99))  # type: ignore[arg-type]  # newer
     else:
         command.change_tasks.CopyFrom(pb.ChangeTasks(kind=99))  # type: ignore[arg-type]  # newer
-    with pytest.raises(NewerCommand):
+    with pytest.raises(UnsupportedCommand):
         bench.machine.apply([bench.log.add(command.SerializeToString())])
 
 
@@ -419,9 +419,9 @@ class TestPauses:
 
     def test_invalid_paused_until_is_rejected(self, bench: Bench) -> None:
         for given in ({"paused_until_us": -1}, {"paused_until_us": 5, "paused": False}):
-            with pytest.raises(InvalidTask) as refused:
+            with pytest.raises(InvalidTask) as rejected:
                 self.change(bench, **given)
-            assert refused.value.field == "paused_until"
+            assert rejected.value.field == "paused_until"
 
 
 @pytest.mark.parametrize("expire_at_us", [START_US, START_US - 1, -5, 1 << 62])

@@ -13,18 +13,18 @@ import pytest
 
 from tests.samples import sampled
 from tests.tasks.audit import audit
-from tests.tasks.life_history import NAMESPACES, History, place_of
+from tests.tasks.life_history import NAMESPACES, History, task_key_of
 from tests.tasks.life_model import LifeModel, ModelTask
 from tests.tasks.task_log import opened
 from z4sql.tasks.due import Due, DueReader
 from z4sql.tasks.events import EventKind
 from z4sql.tasks.keys import format_id
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import DELIVER_AT_MAX_US, Task
+from z4sql.tasks.model import MAX_DELIVER_AT_US, Task
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, State
 
-LATE_US = DELIVER_AT_MAX_US + 1
+LATE_US = MAX_DELIVER_AT_US + 1
 
 
 @pytest.mark.parametrize("seed", sampled(range(40), 15))
@@ -48,7 +48,7 @@ def check_history(directory: Path, seed: int, entries: int) -> None:
         machine = opened(directory / name, with_due_index=indexed)
         with pytest.MonkeyPatch.context() as patched:
             if unwritten_max is not None:
-                patched.setattr("z4sql.tasks.machine._UNWRITTEN_BYTES_MAX", unwritten_max)
+                patched.setattr("z4sql.tasks.machine._MAX_UNWRITTEN_BYTES", unwritten_max)
             replay(history, machine, random.Random(seed))
         found = TaskReader(machine.store)
         assert found.state_hash(with_due_index=indexed) == expected.state_hash(with_due_index=indexed)
@@ -82,24 +82,24 @@ def check_state(machine: TaskMachine, model: LifeModel, now_us: int) -> None:
         assert stored(reader, name) == [described(task) for task in tasks]
         for task in tasks:
             found = reader.get(name, format_id(task.origin_us, task.sequence))
-            assert found is not None and found.place == place_of(task)
+            assert found is not None and found.task_key == task_key_of(task)
         counted = Counter(task.state for task in tasks)
         assert machine.counts(name) == reader.counts(name) == {state: counted[state] for state in State}
-        tasks.sort(key=lambda task: (task.stands_at_us, *task.order))
+        tasks.sort(key=lambda task: (task.index_time_us, *task.order))
         unfinished = [task for task in tasks if task.state not in FINISHED]
         ready = [
-            Due(place_of(task), task.stands_at_us, task.lease_token, task.expire_at_us)
+            Due(task_key_of(task), task.index_time_us, task.lease_token, task.expire_at_us)
             for task in unfinished
-            if task.stands_at_us <= now_us
+            if task.index_time_us <= now_us
         ]
         # The clock never steps here, so wall-clock due times equal monotonic cluster times.
         found_due = [one._replace(offset_us=None) for one in page_of_due(due, name.encode(), now_us)]
         assert found_due == ready
-        first = unfinished[0].stands_at_us if unfinished else None
+        first = unfinished[0].index_time_us if unfinished else None
         assert due.next_due_us(name.encode()) == first
         finished = [task for task in tasks if task.state in FINISHED]
         assert due.finished_before(name.encode(), now_us, 10_000) == [
-            place_of(task) for task in finished if task.stands_at_us < now_us
+            task_key_of(task) for task in finished if task.index_time_us < now_us
         ]
 
 

@@ -15,7 +15,7 @@ from tests.system.disks import SmallDisk
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import Conflict
-from z4sql.tasks.errors import InvalidTask, NewerCommand
+from z4sql.tasks.errors import InvalidTask, UnsupportedCommand
 from z4sql.tasks.keys import (
     DUE,
     EXPIRY,
@@ -23,10 +23,10 @@ from z4sql.tasks.keys import (
     PAYLOAD,
     REQUEST,
     TASK,
+    encode_suffix,
     format_id,
-    namespace_part,
+    namespace_prefix,
     parse_id,
-    place,
     time_bytes,
 )
 from z4sql.tasks.machine import TaskMachine
@@ -209,7 +209,7 @@ class TestHalting:
         good = log.builder.create_tasks([NewTask("n", request_id="r")], "batch").data
         assert good is not None
         entries = [log.add(good), log.add(good, data)]
-        with pytest.raises(NewerCommand):
+        with pytest.raises(UnsupportedCommand):
             machine.apply(entries)
         assert TaskReader(machine.store).state_hash() == before
         assert machine.applied_index == 0 and machine.clock_us == 0
@@ -226,7 +226,7 @@ def test_entry_can_be_reapplied_after_store_rejects_write(
     assert command.data is not None
     entry = log.add(command.data)
     with monkeypatch.context() as patched:
-        patched.setattr(Store, "write", _refuse)
+        patched.setattr(Store, "write", _fail)
         with pytest.raises(Stalled):
             machine.apply([entry])
     assert machine.applied_index == 0
@@ -236,7 +236,7 @@ def test_entry_can_be_reapplied_after_store_rejects_write(
     assert set(TaskReader(machine.store).namespaces()) == {"n"}
 
 
-def _refuse(store: Store, batch: Batch) -> None:
+def _fail(store: Store, batch: Batch) -> None:
     raise Stalled("Write stall")
 
 
@@ -334,14 +334,18 @@ class TestPages:
 def test_moved_task_is_found_by_original_id_and_not_by_new_key(machine: TaskMachine, log: TaskLog) -> None:
     (task_id,) = log.create(machine, [NewTask("n", deliver_at_us=100)]).ids
     deliver_at_us, sequence = parse_id(task_id)
-    part, old, new = namespace_part(b"n"), place(deliver_at_us, sequence), place(500, sequence)
-    record = bytearray(machine.store.get(TASK + part + old) or b"")
+    ns_prefix, old, new = (
+        namespace_prefix(b"n"),
+        encode_suffix(deliver_at_us, sequence),
+        encode_suffix(500, sequence),
+    )
+    record = bytearray(machine.store.get(TASK + ns_prefix + old) or b"")
     record[2] |= 2
     record += deliver_at_us.to_bytes(8, "little", signed=True)
     batch = Batch()
-    batch.delete(TASK + part + old)
-    batch.put(TASK + part + new, bytes(record))
-    batch.put(MOVED + part + old, time_bytes(500))
+    batch.delete(TASK + ns_prefix + old)
+    batch.put(TASK + ns_prefix + new, bytes(record))
+    batch.put(MOVED + ns_prefix + old, time_bytes(500))
     machine.store.write(batch)
     reader = TaskReader(machine.store)
     task = reader.get("n", task_id)

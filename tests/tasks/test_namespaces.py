@@ -9,13 +9,13 @@ import pytest
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import LifeCommands, settings_outcome
+from z4sql.tasks.commands import LifecycleCommands, settings_outcome
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.lifecycle import RangeChange, RangeKind
-from z4sql.tasks.model import NewTask, range_places
+from z4sql.tasks.model import NewTask, task_key_range
 from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.schedules import ScheduleCommands, checked_plan
+from z4sql.tasks.schedules import ScheduleCommands, validate_plan
 
 pytestmark = pytest.mark.fast
 
@@ -60,31 +60,31 @@ def test_pattern_settings_apply_to_all_matching_namespaces(tmp_path: Path) -> No
 
 def test_pattern_is_rejected_for_tasks_limits_and_schedules() -> None:
     build = TaskLog().builder
-    (refused,) = build.create_tasks([NewTask("mail.*"), NewTask("mail.a")]).invalid.values()
-    assert str(refused) == "namespace: 'mail.*' is a pattern; specify a single namespace"
+    (rejected,) = build.create_tasks([NewTask("mail.*"), NewTask("mail.a")]).invalid.values()
+    assert str(rejected) == "namespace: 'mail.*' is a pattern; specify a single namespace"
     with pytest.raises(InvalidTask, match="is a pattern"):
         build.set_limit("mail.*", "key", max_concurrency=1)
     with pytest.raises(InvalidTask, match="is a pattern"):
-        ScheduleCommands(build).set("mail.*", "s", checked_plan(pb.Schedule(every_ms=5_000), None, 0))
+        ScheduleCommands(build).set("mail.*", "s", validate_plan(pb.Schedule(every_ms=5_000), None, 0))
 
 
 def test_deleting_namespace_removes_all_its_keys(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
-    build, life = log.builder, LifeCommands(log.builder)
+    build, life = log.builder, LifecycleCommands(log.builder)
     log.create(machine, [NewTask("other", unique_key="k")])
     before = dict(machine.store.scan(b"", b"\xff"))
-    kept = [NewTask("n", unique_key=f"k{at}", unique_for_ms=10**9, limit_key="l") for at in range(1_500)]
-    log.create(machine, kept)
+    retained = [NewTask("n", unique_key=f"k{at}", unique_for_ms=10**9, limit_key="l") for at in range(1_500)]
+    log.create(machine, retained)
     log.carry_out(machine, build.set_limit("n", "other key", max_concurrency=4))
-    plan = checked_plan(pb.Schedule(every_ms=5_000), None, log.now_us)
+    plan = validate_plan(pb.Schedule(every_ms=5_000), None, log.now_us)
     log.carry_out(machine, ScheduleCommands(build).set("n", "s", plan))
     assert log.carry_out(machine, build.delete_namespace("n")) == b"\0", "it has tasks"
-    lo, hi = range_places("n", 0, 1 << 62)
+    lo, hi = task_key_range("n", 0, 1 << 62)
     for _ in range(2):
         # Delete the tasks as retention does, so that their uniqueness periods remain in effect.
         log.carry_out(machine, life.change_tasks(RangeChange(lo, hi, RangeKind.CANCEL)))
         lo_page = TaskReader(machine.store).page("n", 0, 1 << 62, limit=1_000).tasks
-        log.carry_out(machine, life.retire([task.place for task in lo_page], ()))
+        log.carry_out(machine, life.retire([task.task_key for task in lo_page], ()))
     while log.carry_out(machine, build.delete_namespace("n")) == b"\0":
         assert len(log.entries) < 20
     after = dict(machine.store.scan(b"", b"\xff"))

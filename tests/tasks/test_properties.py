@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 from raftcore.core.types import EntryKind
 from tests.samples import examples
 from tests.tasks.task_log import START_US, TaskLog, opened
-from z4sql.tasks.commands import Conflict, CreateCommand, Created, settings_outcome
+from z4sql.tasks.commands import Conflict, CreateCommand, CreateResult, settings_outcome
 from z4sql.tasks.errors import InvalidTask, RequestIdReused, TaskError
 from z4sql.tasks.keys import AT_TIME, DUE, PAYLOAD, format_id, format_ids, parse_id, sequence_of
-from z4sql.tasks.model import DELIVER_AT_MAX_US, NewTask
-from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange, merged
+from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask
+from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange, merge_settings
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.requests import WINDOW_US
 
@@ -28,7 +28,7 @@ tasks = st.builds(
     namespace=st.sampled_from(["a", "aa", "é", "a "]),
     metadata=st.dictionaries(text, text, max_size=3),
     payload=st.sampled_from([b"", b"p", b"q" * 4096, b"r" * 4097]),
-    deliver_at_us=st.none() | st.integers(0, 3) | st.just(DELIVER_AT_MAX_US),
+    deliver_at_us=st.none() | st.integers(0, 3) | st.just(MAX_DELIVER_AT_US),
     tts_seconds=st.sampled_from([0, 0, 1, 3600]),
     request_id=st.sampled_from(["", "", "r", "s"]),
 )
@@ -57,16 +57,16 @@ class Model:
     settings: dict[str, NamespaceSettings] = field(default_factory=dict)
     requests: dict[tuple[Hashable, str], tuple[int, object, object]] = field(default_factory=dict)
 
-    def create(self, asked: list[NewTask], request_id: str, now_us: int, first: int) -> Created:
+    def create(self, asked: list[NewTask], request_id: str, now_us: int, first: int) -> CreateResult:
         content = [self.content(task) for task in asked]
         scope = frozenset(task.namespace for task in asked)
         known = self.find(scope, request_id, now_us)
         if known is not None:
             if known[0] == content:
-                assert isinstance(known[1], Created)
+                assert isinstance(known[1], CreateResult)
                 return known[1]
-            return Created([""] * len(asked), dict.fromkeys(range(len(asked)), Conflict("")))
-        created = Created([""] * len(asked), {})
+            return CreateResult([""] * len(asked), dict.fromkeys(range(len(asked)), Conflict("")))
+        created = CreateResult([""] * len(asked), {})
         for position, task in enumerate(asked):
             self.settings.setdefault(task.namespace, NamespaceSettings(created_at_us=now_us))
             before = self.find(task.namespace, task.request_id, now_us)
@@ -91,14 +91,14 @@ class Model:
                 return RequestIdReused()
             assert isinstance(known[1], NamespaceSettings | InvalidTask)
             return known[1]
-        answer = self.changed(name, change, now_us)
-        self.remember(frozenset({name}), request_id, now_us, (name, change), answer)
-        return answer
+        response = self.changed(name, change, now_us)
+        self.remember(frozenset({name}), request_id, now_us, (name, change), response)
+        return response
 
     def changed(self, name: str, change: SettingsChange, now_us: int) -> NamespaceSettings | InvalidTask:
         try:
             before = self.settings.get(name, NamespaceSettings(created_at_us=now_us))
-            after = merged(before, change.given(), now_us)
+            after = merge_settings(before, change.given(), now_us)
         except InvalidTask as problem:
             return problem
         self.settings[name] = after
@@ -173,8 +173,8 @@ def _check(
     one_by_one, sliced = opened(directory / "a"), opened(directory / "b")
     for entry, commands, answers in zip(log.entries, made, expected, strict=True):
         (results,) = one_by_one.apply([entry])
-        assert [_meaning(*pair) for pair in zip(commands, results, strict=True)] == [
-            _comparable(answer) for answer in answers
+        assert [_decode_result(*pair) for pair in zip(commands, results, strict=True)] == [
+            _comparable(response) for response in answers
         ]
     sizes = iter(slices)
     at, restarted = 0, False
@@ -190,7 +190,7 @@ def _check(
     assert reader.state_hash() == TaskReader(sliced.store).state_hash()
     stored = {}
     for name in model.settings:
-        page = reader.page(name, 0, DELIVER_AT_MAX_US + 1, limit=1000)
+        page = reader.page(name, 0, MAX_DELIVER_AT_US + 1, limit=1000)
         assert page.after is None
         assert [task.id for task in page.tasks] == sorted(task.id for task in page.tasks)
         stored |= {(name, task.id): (task.metadata, task.payload, task.request_id) for task in page.tasks}
@@ -206,7 +206,7 @@ def _check(
     sliced.close()
 
 
-def _meaning(command: object, result: bytes) -> object:
+def _decode_result(command: object, result: bytes) -> object:
     if isinstance(command, CreateCommand):
         return command.outcome(result)
     try:
@@ -215,10 +215,10 @@ def _meaning(command: object, result: bytes) -> object:
         return _comparable(problem)
 
 
-def _comparable(answer: object) -> object:
-    if isinstance(answer, RequestIdReused):
+def _comparable(response: object) -> object:
+    if isinstance(response, RequestIdReused):
         return RequestIdReused
-    return str(answer) if isinstance(answer, InvalidTask) else answer
+    return str(response) if isinstance(response, InvalidTask) else response
 
 
 @given(st.integers(-(1 << 63), (1 << 63) - 1), st.integers(0, (1 << 64) - 1))

@@ -12,16 +12,16 @@ from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks import table
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.errors import QuotaExceeded
 from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, TaskChange, change_outcome
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, Task, id_place, range_places
+from z4sql.tasks.model import NewTask, Task, id_key, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.quotas import NO_LIMIT
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import metadata_json
-from z4sql.tasks.schedules import ScheduleCommands, checked_plan
+from z4sql.tasks.schedules import ScheduleCommands, validate_plan
 
 NAMESPACES = ("a", "a.x", "a.long", "aé", "b", "a" * 255)
 QUOTAS = ("*", "a*", "a.*", "a", "a.x", "b")
@@ -67,7 +67,7 @@ def build_random_task(chance: random.Random) -> NewTask:
 def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task]) -> bytes:
     """Return any command that a tenant can cause."""
     life, namespace = (
-        LifeCommands(log.builder),
+        LifecycleCommands(log.builder),
         chance.choice(NAMESPACES),
     )
     kind = chance.choices(
@@ -76,7 +76,7 @@ def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task])
     if kind == "change" and tasks:
         task = chance.choice(tasks)
         change = TaskChange(
-            id_place(task.namespace, task.id),
+            id_key(task.namespace, task.id),
             chance.choice((*ChangeKind, ChangeKind.UPDATE, ChangeKind.RESCHEDULE)),
             deliver_at_us=log.now_us + chance.randrange(-9_000_000, 9_000_000),
             metadata=chance.choice((None, {"n": "x" * 200})),
@@ -86,9 +86,9 @@ def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task])
     if kind == "plain":
         return log.builder.create_tasks([NewTask(namespace, payload=bytes(900))] * 3).data or b""
     if kind == "retire":
-        return life.retire([task.place for task in tasks], ())
+        return life.retire([task.task_key for task in tasks], ())
     if kind == "purge":
-        return life.change_tasks(RangeChange(*range_places(namespace, 0, 1 << 62), RangeKind.PURGE))
+        return life.change_tasks(RangeChange(*task_key_range(namespace, 0, 1 << 62), RangeKind.PURGE))
     if kind == "delete":
         return log.builder.delete_namespace(namespace)
     if kind == "set":
@@ -122,13 +122,16 @@ def test_usage_is_exact_and_never_grows_above_a_limit(
             used_tasks, used_bytes = compute_usage(tasks, quota.name.decode())
             assert quota.used_tasks == used_tasks
             assert quota.used_bytes <= used_bytes if quota.cursor else quota.used_bytes == used_bytes
-            former = before.get(quota.name)
-            if former is None or (former.max_tasks, former.max_bytes) != (quota.max_tasks, quota.max_bytes):
+            previous = before.get(quota.name)
+            if previous is None or (previous.max_tasks, previous.max_bytes) != (
+                quota.max_tasks,
+                quota.max_bytes,
+            ):
                 continue
-            assert quota.max_tasks == NO_LIMIT or used_tasks <= max(quota.max_tasks, former.used_tasks)
-            if not former.cursor and quota.max_bytes != NO_LIMIT:
+            assert quota.max_tasks == NO_LIMIT or used_tasks <= max(quota.max_tasks, previous.used_tasks)
+            if not previous.cursor and quota.max_bytes != NO_LIMIT:
                 measured += 1
-                assert used_bytes <= max(quota.max_bytes, former.used_bytes)
+                assert used_bytes <= max(quota.max_bytes, previous.used_bytes)
     assert measured and audit(machine.store) == []
 
     replica, replayed = opened(tmp_path / "replica", with_due_index=False), []
@@ -158,7 +161,7 @@ def test_batch_reports_the_figures_for_each_task_that_does_not_fit(machine: Task
 
 def test_retries_succeed_at_the_quota_and_rejections_are_not_remembered(machine: TaskMachine) -> None:
     log = TaskLog()
-    life = LifeCommands(log.builder)
+    life = LifecycleCommands(log.builder)
     applied = [
         ([NewTask("a", request_id="1")], ""),
         ([NewTask("a")], "2"),
@@ -174,7 +177,7 @@ def test_retries_succeed_at_the_quota_and_rejections_are_not_remembered(machine:
         ([NewTask("a")], "4"),
         ([NewTask("a", unique_key="l")], ""),
     ]
-    update = life.change_task(TaskChange(id_place("a", ids[0][0]), ChangeKind.UPDATE, payload=b"x"), "5")
+    update = life.change_task(TaskChange(id_key("a", ids[0][0]), ChangeKind.UPDATE, payload=b"x"), "5")
     for request in rejected:
         assert isinstance(log.create(machine, *request).problems[0], QuotaExceeded)
     with pytest.raises(QuotaExceeded):
@@ -188,11 +191,11 @@ def test_retries_succeed_at_the_quota_and_rejections_are_not_remembered(machine:
 def test_occurrence_stays_due_when_the_quota_fills_after_its_command_was_built(machine: TaskMachine) -> None:
     log, reader = TaskLog(), TaskReader(machine.store)
     commands = ScheduleCommands(log.builder)
-    plan = checked_plan(pb.Schedule(every_ms=1_000, overlap="all"), None, log.now_us)
+    plan = validate_plan(pb.Schedule(every_ms=1_000, overlap="all"), None, log.now_us)
     log.carry_out(machine, commands.set("a", "s", plan))
     log.now_us += 3_000_000
     (schedule,) = reader.schedules()
-    command = commands.make_owed(schedule)
+    command = commands.create_due_tasks(schedule)
     log.carry_out(machine, log.builder.set_quota("a", max_tasks=2))
     log.carry_out(machine, command)
     assert [*reader.schedules()] == [schedule] and not reader.count("a")

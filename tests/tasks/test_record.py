@@ -13,8 +13,8 @@ import pytest
 from raftcore.core.errors import InvariantViolation
 from raftcore.storage.kv import Batch, Store
 from z4sql.tasks import record as record_module
-from z4sql.tasks.events import EventKind, TaskEvent, appended
-from z4sql.tasks.keys import PAYLOAD, TASK, format_id, place
+from z4sql.tasks.events import EventKind, TaskEvent, append_event
+from z4sql.tasks.keys import PAYLOAD, TASK, encode_suffix, format_id
 from z4sql.tasks.model import Task
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import (
@@ -23,14 +23,14 @@ from z4sql.tasks.record import (
     Header,
     Record,
     State,
+    inline_payload,
     metadata_json,
     new_record,
-    payload_within,
     read_header,
     task_id_of,
 )
 
-PLACE = b"\1n" + place(7, 9)
+PLACE = b"\1n" + encode_suffix(7, 9)
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_record_round_trips_for_any_payload_size(size: int) -> None:
     record = new_record(
         created_at_us=5, due_us=7, metadata_text=b'{"a": "\xc3\xa9"}', payload=payload, request_id=b"r1"
     )
-    assert payload_within(record, read_header(record)) == (None if size > 4096 else payload)
+    assert inline_payload(record, read_header(record)) == (None if size > 4096 else payload)
     assert len(record) < 4096 + 200
     task = Task.from_record(PLACE, record, payload)
     assert (task.namespace, task.deliver_at_us, task.created_at_us) == ("n", 7, 5)
@@ -84,7 +84,7 @@ def test_record_round_trips_for_any_payload_size(size: int) -> None:
 
 
 def test_every_part_of_an_attempted_and_moved_task_is_read() -> None:
-    events = appended(appended(b"", EventKind.LEASED, 20, 3, b"owner"), EventKind.EXTENDED, 25, 3)
+    events = append_event(append_event(b"", EventKind.LEASED, 20, 3, b"owner"), EventKind.EXTENDED, 25, 3)
     header = struct.pack(
         "<BBHIqqqqqIIHHHHQq", 2, State.LEASED, 2, 3, 1, NONE, 30, NONE, 20, 2, 4, 5, 6, 3, len(events), 77, 90
     )
@@ -93,7 +93,7 @@ def test_every_part_of_an_attempted_and_moved_task_is_read() -> None:
     record += (-8).to_bytes(8, "little", signed=True) + events + b"load"
     task = Task.from_record(PLACE, record, b"load")
     assert (task.lease_owner, task.last_error) == ("owner", "error!")
-    assert (task.request_id, payload_within(record, read_header(record))) == ("req", b"load")
+    assert (task.request_id, inline_payload(record, read_header(record))) == ("req", b"load")
     assert (task.attempts, task.lease_until_us, task.last_attempt_at_us) == (3, 30, 20)
     assert task.next_attempt_at_us is None
     assert (task.lease_token, task.expire_at_us) == (77, 90)
@@ -124,9 +124,9 @@ def test_missing_or_truncated_payload_raises_error(tmp_path: Path) -> None:
 def test_documented_record_layout_matches_header() -> None:
     manual = (Path(__file__).parents[2] / "docs" / "concepts" / "storage.md").read_text()
     rows = re.findall(r"^\| (\d+) \| (\w[\w ]*) \| ([ui])(\d+) \|", manual, re.MULTILINE)
-    told = [(int(at), name.replace(" ", "_"), kind, int(bits) // 8) for at, name, kind, bits in rows]
+    reported = [(int(at), name.replace(" ", "_"), kind, int(bits) // 8) for at, name, kind, bits in rows]
     header = np.dtype(Header)
-    assert told == [
+    assert reported == [
         (header.fields[name][1], name.removesuffix("_us"), header[name].kind, header[name].itemsize)
         for name in header.names
     ]

@@ -11,17 +11,17 @@ from z4sql.tasks.events import EventKind
 from z4sql.tasks.lifecycle import finish
 from z4sql.tasks.record import (
     FLAG_BY_CLOCK,
-    LEASE_OWNER_BYTES_MAX,
+    MAX_LEASE_OWNER_BYTES,
     NONE,
     Record,
     State,
-    acknowledged,
-    leased,
+    apply_ack,
+    apply_lease,
 )
 
 pytestmark = pytest.mark.fast
 
-OWNERS = st.binary(max_size=LEASE_OWNER_BYTES_MAX) | st.text(max_size=85).map(str.encode)
+OWNERS = st.binary(max_size=MAX_LEASE_OWNER_BYTES) | st.text(max_size=85).map(str.encode)
 
 
 @given(records(State.SCHEDULED), OWNERS, INSTANTS, INSTANTS, TOKENS, INSTANTS)
@@ -30,7 +30,7 @@ def test_fast_lease_matches_lease_through_record(
 ) -> None:
     record = Record(stored[0])
     due_us = record.next_attempt_at_us
-    found = leased(
+    found = apply_lease(
         stored[0], due_us, token, owner=owner, until_us=until_us, stamp_us=stamp_us, clock_us=clock_us
     )
     expired = record.expire_at_us != NONE and record.expire_at_us <= clock_us
@@ -48,7 +48,7 @@ def test_fast_lease_matches_lease_through_record(
 def test_fast_ack_matches_ack_through_record(stored: tuple[bytes, bytes], stamp_us: int) -> None:
     record = Record(stored[0])
     token, until_us = record.lease_token, record.lease_until_us
-    found = acknowledged(stored[0], token, stamp_us)
+    found = apply_ack(stored[0], token, stamp_us)
     record.add_event(EventKind.ACKED, stamp_us)
     finish(record, State.DONE, stamp_us)
     record.lease_token = token
@@ -60,7 +60,9 @@ def test_fast_transitions_require_matching_state_time_and_token(
     stored: tuple[bytes, bytes], at_us: int, token: int
 ) -> None:
     record = Record(stored[0])
-    lease = leased(stored[0], at_us, token, owner=b"owner", until_us=at_us, stamp_us=at_us, clock_us=at_us)
+    lease = apply_lease(
+        stored[0], at_us, token, owner=b"owner", until_us=at_us, stamp_us=at_us, clock_us=at_us
+    )
     assert lease is None or (record.state, record.next_attempt_at_us) == (State.SCHEDULED, at_us)
-    done = acknowledged(stored[0], token, at_us)
+    done = apply_ack(stored[0], token, at_us)
     assert done is None or (record.state, record.lease_token) == (State.LEASED, token)

@@ -31,7 +31,7 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import MemberAddresses, NewTask
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.schedules import ScheduleCommands, checked_plan
+from z4sql.tasks.schedules import ScheduleCommands, validate_plan
 from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
 
 pytestmark = pytest.mark.fast
@@ -116,7 +116,7 @@ def others(history: History, number: int) -> list[Entry]:
         )
         for at in range(5)
     ]
-    plan = checked_plan(pb.Schedule(every_ms=60_000, overlap="all"), None, log.now_us)
+    plan = validate_plan(pb.Schedule(every_ms=60_000, overlap="all"), None, log.now_us)
     due_us = log.now_us + 60_000_000
     occurrence = pb.Occurrence(
         namespace="s", name="s", due_us=due_us + number % 2, next_us=due_us + 7, last_us=due_us
@@ -153,13 +153,13 @@ def others(history: History, number: int) -> list[Entry]:
 @pytest.mark.parametrize("release", [release.name for release in RELEASES])
 def test_recorded_commands_produce_same_results_and_state(tmp_path: Path, release: str) -> None:
     machine = opened(tmp_path / "state")
-    parts = [Part(**part) for part in json.loads((RECORDED / f"{release}.json").read_text())]
+    parts = [Part(**ns_prefix) for ns_prefix in json.loads((RECORDED / f"{release}.json").read_text())]
     assert len(parts) == PARTS
-    for number, part in enumerate(parts, start=1):
-        data = zlib.decompress(b85decode("".join(part.entries)))
-        entries, end = decode_entries(memoryview(data), 0, part.count)
+    for number, ns_prefix in enumerate(parts, start=1):
+        data = zlib.decompress(b85decode("".join(ns_prefix.entries)))
+        entries, end = decode_entries(memoryview(data), 0, ns_prefix.count)
         assert end == len(data)
-        assert play(machine, entries) == (part.results, part.state), (
+        assert play(machine, entries) == (ns_prefix.results, ns_prefix.state), (
             f"part {number}: a replica of {release} would have another result or state. {__doc__}"
         )
     machine.close()
@@ -167,5 +167,5 @@ def test_recorded_commands_produce_same_results_and_state(tmp_path: Path, releas
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        made = [asdict(part) for part in recorded(Path(temporary))]
+        made = [asdict(ns_prefix) for ns_prefix in recorded(Path(temporary))]
     (RECORDED / f"{RELEASE}.json").write_text(json.dumps(made, indent=0) + "\n")

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from tests.samples import examples
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import Created
+from z4sql.tasks.commands import CreateResult
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import TTS_SECONDS_MAX, NewTask
+from z4sql.tasks.model import MAX_TTS_SECONDS, NewTask
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.requests import WINDOW_US
 
@@ -30,7 +30,7 @@ tasks = st.builds(
     metadata=st.dictionaries(st.sampled_from("xyz"), st.sampled_from("12"), max_size=3),
     payload=st.sampled_from([b"", b"p", b"q" * 5000]),
     deliver_at_us=st.none() | _times,
-    tts_seconds=st.sampled_from([0, 0, -1, 1, 30, TTS_SECONDS_MAX, TTS_SECONDS_MAX + 1]),
+    tts_seconds=st.sampled_from([0, 0, -1, 1, 30, MAX_TTS_SECONDS, MAX_TTS_SECONDS + 1]),
     tts_ms=st.sampled_from([0, 0, 1, 1500]),
     expire_at_us=st.none() | _times,
 )
@@ -42,7 +42,7 @@ def again(task: NewTask) -> NewTask:
     return replace(task, metadata=dict(reversed(list(task.metadata.items()))))
 
 
-def create(machine: TaskMachine, log: TaskLog, asked: list[NewTask], request_id: str) -> Created:
+def create(machine: TaskMachine, log: TaskLog, asked: list[NewTask], request_id: str) -> CreateResult:
     command = log.builder.create_tasks(asked, request_id)
     return command.outcome(None if command.data is None else log.apply(machine, command))
 

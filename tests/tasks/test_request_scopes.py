@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.lifecycle import ChangeKind, TaskChange
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, id_place
+from z4sql.tasks.model import NewTask, id_key
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 
@@ -27,9 +27,9 @@ def send(log: TaskLog, machine: TaskMachine, kind: str, namespace: str, content:
     if kind == "settings":
         command = log.builder.set_namespace(namespace, SettingsChange(max_attempts=content), "nightly")
     elif kind == "change":
-        place = id_place(namespace, reader.page(namespace, 0, 1 << 62, limit=1).tasks[0].id)
-        life = LifeCommands(log.builder)
-        command = life.change_task(TaskChange(place, ChangeKind.UPDATE, payload=bytes(content)), "nightly")
+        task_key = id_key(namespace, reader.page(namespace, 0, 1 << 62, limit=1).tasks[0].id)
+        life = LifecycleCommands(log.builder)
+        command = life.change_task(TaskChange(task_key, ChangeKind.UPDATE, payload=bytes(content)), "nightly")
     else:
         names = [namespace] if kind == "batch" else ["shared", namespace]
         tasks = [NewTask(name, payload=bytes(content)) for name in names]

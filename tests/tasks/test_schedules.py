@@ -19,12 +19,12 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.schedules import (
-    MADE_AT_ONCE_MAX,
+    MAX_TASKS_PER_COMMAND,
     Calendar,
     Schedule,
     ScheduleCommands,
-    checked_plan,
-    owed,
+    find_due_occurrences,
+    validate_plan,
 )
 
 pytestmark = pytest.mark.fast
@@ -166,7 +166,7 @@ def schedule(plan: pb.Schedule, next_us: int) -> Schedule:
         (
             "all",
             10 * DAY_US,
-            [10 * 24 - hours for hours in range(7 * 24 - 1, 7 * 24 - 1 - MADE_AT_ONCE_MAX, -1)],
+            [10 * 24 - hours for hours in range(7 * 24 - 1, 7 * 24 - 1 - MAX_TASKS_PER_COMMAND, -1)],
         ),
         ("last", 400 * DAY_US + MINUTE_US, [400 * 24]),
     ],
@@ -178,9 +178,9 @@ def test_missed_occurrences_follow_catch_up_policy(catch_up: str, late_us: int, 
         pb.Schedule(cron="0 * * * *", catch_up=catch_up),
         pb.Schedule(every_ms=3_600_000, anchor_us=due_us - HOUR_US, catch_up=catch_up),
     ):
-        times, next_us = owed(schedule(plan, due_us), due_us + late_us)
+        times, next_us = find_due_occurrences(schedule(plan, due_us), due_us + late_us)
         assert [(at_us - due_us) // HOUR_US for at_us in times] == expected
-        behind_us = times[-1] if len(times) == MADE_AT_ONCE_MAX else due_us + late_us
+        behind_us = times[-1] if len(times) == MAX_TASKS_PER_COMMAND else due_us + late_us
         assert next_us == behind_us - (behind_us - due_us) % HOUR_US + HOUR_US
 
 
@@ -189,18 +189,18 @@ def test_missed_occurrences_follow_catch_up_policy(catch_up: str, late_us: int, 
 def test_catch_up_stops_at_last_day(kind: dict[str, str | int], catch_up: str, expected: list[int]) -> None:
     plan = pb.Schedule(first_day="2026-06-01", last_day="2026-06-01", catch_up=catch_up, **kind)  # type: ignore[arg-type]  # by name
     begin_us = us("2026-06-01T00:00")
-    times, next_us = owed(schedule(plan, begin_us + 22 * HOUR_US), begin_us + 5 * DAY_US)
+    times, next_us = find_due_occurrences(schedule(plan, begin_us + 22 * HOUR_US), begin_us + 5 * DAY_US)
     assert ([(at_us - begin_us) // HOUR_US for at_us in times], next_us) == (expected, None)
 
 
 def test_ended_schedule_can_be_set_again_only_with_same_timing() -> None:
     plan = pb.Schedule(cron="0 9 * * *", last_day="2026-12-24")
-    former = checked_plan(plan, None, us("2026-12-24T00:00"))
+    previous = validate_plan(plan, None, us("2026-12-24T00:00"))
     over_us = us("2026-12-25T00:00")
     again = pb.Schedule(cron="0 9 * * *", last_day="2026-12-24", payload=b"of a new release")
-    assert checked_plan(again, former, over_us).payload == again.payload
+    assert validate_plan(again, previous, over_us).payload == again.payload
     with pytest.raises(InvalidTask, match="no future occurrences"):
-        checked_plan(pb.Schedule(cron="0 10 * * *", last_day="2026-12-24"), former, over_us)
+        validate_plan(pb.Schedule(cron="0 10 * * *", last_day="2026-12-24"), previous, over_us)
 
 
 @pytest.mark.parametrize(
@@ -231,7 +231,7 @@ def test_ended_schedule_can_be_set_again_only_with_same_timing() -> None:
 )
 def test_invalid_schedule_reports_field_and_reason(plan: pb.Schedule, field: str, says: str) -> None:
     with pytest.raises(InvalidTask) as caught:
-        checked_plan(plan, None, us("2026-12-24T00:00"))
+        validate_plan(plan, None, us("2026-12-24T00:00"))
     assert caught.value.field == field and says in caught.value.problem
 
 
@@ -246,7 +246,7 @@ def test_invalid_schedule_reports_field_and_reason(plan: pb.Schedule, field: str
     ],
 )
 def test_default_overlap_does_not_skip_when_catch_up_is_all(plan: pb.Schedule, overlap: str) -> None:
-    assert checked_plan(plan, None, us("2026-12-24T00:00")).overlap == overlap
+    assert validate_plan(plan, None, us("2026-12-24T00:00")).overlap == overlap
 
 
 def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path) -> None:
@@ -259,12 +259,12 @@ def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path)
         assert found is not None
         return found
 
-    plan = checked_plan(pb.Schedule(every_ms=60_000, payload=b"p", overlap="all"), None, log.now_us)
+    plan = validate_plan(pb.Schedule(every_ms=60_000, payload=b"p", overlap="all"), None, log.now_us)
     log.carry_out(machine, commands.set("n", "s", plan))
     assert stored().next_us == log.now_us + MINUTE_US
     log.now_us += MINUTE_US + 5
     # Two leaders build a command for the same occurrence.
-    first, second = commands.make_owed(stored()), commands.make_owed(stored())
+    first, second = commands.create_due_tasks(stored()), commands.create_due_tasks(stored())
     for command in (first, second, first):
         log.carry_out(machine, command)
     (task,) = TaskReader(machine.store).page("n", 0, 1 << 62, limit=9).tasks
@@ -283,7 +283,7 @@ def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path)
     paused.paused = True
     log.carry_out(machine, commands.set("n", "s", paused))
     assert stored().next_us is None
-    again = checked_plan(pb.Schedule(every_ms=60_000), stored().plan, log.now_us)
+    again = validate_plan(pb.Schedule(every_ms=60_000), stored().plan, log.now_us)
     assert again.paused and again.anchor_us == plan.anchor_us
     log.carry_out(machine, commands.set("n", "s", None))
     assert TaskReader(machine.store).schedule("n", "s") is None
@@ -339,7 +339,7 @@ def test_last_occurrence_of_a_long_outage_takes_few_evaluations(monkeypatch: pyt
 
 def test_deleting_a_namespace_deletes_its_schedules_in_bounded_steps(tmp_path: Path) -> None:
     log, machine, replica = TaskLog(), opened(tmp_path / "state"), opened(tmp_path / "replica")
-    plan = checked_plan(pb.Schedule(every_ms=60_000), None, log.now_us)
+    plan = validate_plan(pb.Schedule(every_ms=60_000), None, log.now_us)
     sets = [ScheduleCommands(log.builder).set("n", str(number), plan) for number in range(1_500)]
     for commands in (sets[::2], sets[1::2], [log.builder.delete_namespace("n")]):
         (results,) = machine.apply([log.add(*commands)])

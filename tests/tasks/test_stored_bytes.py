@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.lifecycle import (
     ChangeKind,
@@ -24,7 +24,7 @@ from z4sql.tasks.lifecycle import (
     TaskChange,
     lease_outcome,
 )
-from z4sql.tasks.model import MemberAddresses, NewTask, id_place, range_places
+from z4sql.tasks.model import MemberAddresses, NewTask, id_key, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 
@@ -37,14 +37,14 @@ MINUTE_US = 60_000_000
 def stored(path: Path) -> Iterator[str]:
     """Yield the entries of a log with every kind of command, and then the resulting keys and values."""
     log, machine = TaskLog(cluster_version=3), opened(path)
-    life = LifeCommands(log.builder)
+    life = LifecycleCommands(log.builder)
 
     def lease_all() -> list[tuple[bytes, int]]:
         """Lease all due tasks and return their keys and tokens."""
         due = DueReader(machine.store).due(b"n", after=None, until_us=log.now_us, limit=100)
         command = life.lease("worker é", log.now_us + 5 * MINUTE_US, due)
         return list(
-            zip([task.place for task in due], lease_outcome(log.carry_out(machine, command)), strict=True)
+            zip([task.task_key for task in due], lease_outcome(log.carry_out(machine, command)), strict=True)
         )
 
     hour_us = log.now_us + 3600 * 1_000_000
@@ -73,7 +73,7 @@ def stored(path: Path) -> Iterator[str]:
     log.now_us += 10 * MINUTE_US
     for lease, kind in zip(leases[5:7], kinds[5:7], strict=True):
         log.carry_out(machine, life.settle([Settlement(*lease, kind, log.now_us + MINUTE_US)]))
-    moved, large, expired, early = (id_place("later", task_id) for task_id in created[8:])
+    moved, large, expired, early = (id_key("later", task_id) for task_id in created[8:])
     update = {"metadata": {"new": "1"}, "payload": b"z" * 4100}
     for change in (
         TaskChange(moved, ChangeKind.RESCHEDULE, deliver_at_us=hour_us + 1),
@@ -85,17 +85,17 @@ def stored(path: Path) -> Iterator[str]:
         log.carry_out(machine, life.change_task(change, f"change {change.kind}"))
     log.carry_out(machine, life.retire([leases[7][0]], [expired]))
     log.carry_out(
-        machine, life.change_tasks(RangeChange(*range_places("batch", 0, hour_us), RangeKind.CANCEL))
+        machine, life.change_tasks(RangeChange(*task_key_range("batch", 0, hour_us), RangeKind.CANCEL))
     )
     for entry in log.entries:
-        yield f"{entry.index} {_printed(entry.data)}"
+        yield f"{entry.index} {_format(entry.data)}"
     for key, value in machine.store.scan(b"", b"\xff"):
-        yield f"{key.hex()} {_printed(value)}"
+        yield f"{key.hex()} {_format(value)}"
     assert len(TaskReader(machine.store).page("n", 0, 1 << 62, limit=100).tasks) == 7
     machine.close()
 
 
-def _printed(data: bytes) -> str:
+def _format(data: bytes) -> str:
     return (
         data.hex() if len(data) < 1024 else f"{len(data)} bytes {blake2b(data, digest_size=16).hexdigest()}"
     )

@@ -13,7 +13,7 @@ import pytest
 
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.commands import Created, KeyHeld, LifeCommands
+from z4sql.tasks.commands import CreateResult, LifecycleCommands, UniqueKeyHeld
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.keys import UNIQUE
 from z4sql.tasks.lifecycle import (
@@ -26,7 +26,7 @@ from z4sql.tasks.lifecycle import (
     lease_outcome,
 )
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, Task, id_place
+from z4sql.tasks.model import NewTask, Task, id_key
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, State
 from z4sql.tasks.requests import WINDOW_US
@@ -38,7 +38,7 @@ KEYS = ("k", "kk", "é")
 
 
 @dataclass
-class One:
+class ModelTask:
     """The model's view of one task."""
 
     key: str
@@ -59,7 +59,7 @@ class Model:
     ``held`` maps each key to the task that last acquired it and the end of its uniqueness period.
     """
 
-    tasks: dict[str, One] = field(default_factory=dict)
+    tasks: dict[str, ModelTask] = field(default_factory=dict)
     held: dict[str, tuple[str, int]] = field(default_factory=dict)
 
     def holder(self, key: str, now_us: int) -> str | None:
@@ -78,15 +78,15 @@ class World:
         self.random = random.Random(seed)
         self.machine: TaskMachine = opened(path)
         self.log = TaskLog()
-        self.life = LifeCommands(self.log.builder)
+        self.life = LifecycleCommands(self.log.builder)
         self.model = Model()
         self.leases: dict[str, Settlement] = {}
 
-    def create(self, *tasks: NewTask) -> Created:
+    def create(self, *tasks: NewTask) -> CreateResult:
         return self.log.create(self.machine, tasks)
 
     def change(self, task_id: str, kind: ChangeKind) -> ChangeProblem | None:
-        command = self.life.change_task(TaskChange(id_place("n", task_id), kind))
+        command = self.life.change_task(TaskChange(id_key("n", task_id), kind))
         return change_outcome(self.log.carry_out(self.machine, command)).problem
 
     def task(self, task_id: str) -> Task:
@@ -102,18 +102,18 @@ class World:
         tokens = lease_outcome(self.log.carry_out(self.machine, self.life.lease("w", now_us + 10**13, due)))
         leased = []
         for one, token in zip(due, tokens, strict=True):
-            task = reader.task_at(one.place)
+            task = reader.task_at(one.task_key)
             assert task is not None
             if not token:
                 assert task.expire_at_us is not None and task.expire_at_us <= now_us
                 continue
-            self.leases[task.id] = Settlement(one.place, token, SettleKind.ACK)
+            self.leases[task.id] = Settlement(one.task_key, token, SettleKind.ACK)
             leased.append(task.id)
         return leased
 
     def settle(self, task_id: str, kind: SettleKind) -> None:
-        said = self.leases.pop(task_id)._replace(kind=kind, at_us=self.log.now_us + MINUTE_US)
-        assert not any(self.log.carry_out(self.machine, self.life.settle([said])))
+        reported = self.leases.pop(task_id)._replace(kind=kind, at_us=self.log.now_us + MINUTE_US)
+        assert not any(self.log.carry_out(self.machine, self.life.settle([reported])))
 
     def ask(self) -> None:
         """Create random tasks and compare the results with the model."""
@@ -136,7 +136,7 @@ class World:
             holder = model.holder(key, now_us)
             state = model.tasks[holder].state if holder in model.tasks else None
             expected.append((key, on_existing, period_us, payload, holder, state))
-            new = One(key, payload=payload, expire_us=expire_us)
+            new = ModelTask(key, payload=payload, expire_us=expire_us)
             if holder is None or (on_existing == "replace" and state is not State.SCHEDULED):
                 # Later tasks in the batch can collide with this one, whose ID is not yet known.
                 model.held[key] = (f"new {len(asked) - 1}", now_us + period_us if period_us else 0)
@@ -154,7 +154,7 @@ class World:
                 assert created.ids[at] in model.tasks and model.tasks[created.ids[at]].key == key
                 assert created.ids[at] != holder
             elif on_existing == "refuse":
-                assert created.problems[at] == KeyHeld(holder) and not created.ids[at]
+                assert created.problems[at] == UniqueKeyHeld(holder) and not created.ids[at]
             else:
                 assert created.ids[at] == holder
 
@@ -222,8 +222,8 @@ class World:
             for task_id, task in stored.items()
             if task.state is State.SCHEDULED and task.expire_at_us is not None and task.expire_at_us <= now_us
         }
-        places = [[stored[task_id].place for task_id in sorted(some)] for some in (over, late)]
-        self.log.carry_out(self.machine, self.life.retire(*places))
+        task_keys = [[stored[task_id].task_key for task_id in sorted(some)] for some in (over, late)]
+        self.log.carry_out(self.machine, self.life.retire(*task_keys))
         assert not any(reader.get("n", task_id) for task_id in over)
         for task_id in late:
             self.model.tasks[task_id].state = State.EXPIRED
@@ -262,8 +262,8 @@ def test_unique_key_is_held_by_one_task_at_a_time(tmp_path: Path, seed: int) -> 
         world.settle(next(iter(world.leases)), SettleKind.ACK)
     for task_id in world.model.tasks:
         world.change(task_id, ChangeKind.CANCEL)
-    places = [world.task(task_id).place for task_id in world.model.tasks]
-    world.log.carry_out(world.machine, world.life.retire(places, ()))
+    task_keys = [world.task(task_id).task_key for task_id in world.model.tasks]
+    world.log.carry_out(world.machine, world.life.retire(task_keys, ()))
     assert audit(world.machine.store) == []
     for _ in range(3):
         world.log.now_us += 60 * MINUTE_US

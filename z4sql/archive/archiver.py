@@ -36,16 +36,16 @@ import pyarrow.fs
 import pyarrow.parquet
 
 from z4sql.archive.parquet import SCHEMA, ParquetWriter
-from z4sql.archive.paths import DAY_PREFIX, PART_SUFFIX, folder_of, is_part_of, name_of
+from z4sql.archive.paths import DAY_PREFIX, PART_SUFFIX, folder_of, is_partial_file, name_of
 from z4sql.client import Task
 from z4sql.client.connection import ClusterConnection
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.urls import Redactor, is_ambiguous, strip_credentials
 
-ROWS_MAX: Final = 1_000_000
+MAX_ROWS: Final = 1_000_000
 """Number of rows after which the archiver starts a new file."""
-TURN_S: Final = 60.0
+TIME_SLICE_S: Final = 60.0
 """Time spent on one namespace before the archiver moves to the next, in seconds."""
 _TIMEOUT_S: Final = 30.0
 _CLUSTER: Final = b"z4.cluster"
@@ -55,7 +55,7 @@ _FILE_SCHEMA: Final = pa.schema([field for field in SCHEMA if field.name != "nam
 """The file schema. It omits the namespace, which Hive, Spark, Trino and DuckDB read from the path."""
 
 
-class ArchiveProblem(Exception):
+class ArchiveError(Exception):
     """Archiving failed. No data is lost, because unarchived tasks remain in the cluster."""
 
 
@@ -66,21 +66,21 @@ class Destination:
         """Open a path, or a URL such as ``s3://bucket/prefix``.
 
         Raises:
-            ArchiveProblem: The location is invalid.
+            ArchiveError: The location is invalid.
         """
         if "://" not in location:
             location = f"file://{quote(os.path.abspath(location))}"
         self.location = strip_credentials(location)
         """The location without credentials, which may be stored and printed."""
         if is_ambiguous(location):
-            raise ArchiveProblem(
+            raise ArchiveError(
                 "invalid URL: percent-encode /, ?, # and @ in the credentials, and @ in the path and query"
             )
         try:
             self._files, root = pyarrow.fs.FileSystem.from_uri(location)
-        except (pa.ArrowException, OSError, ValueError) as problem:
-            raise ArchiveProblem(
-                f"cannot open archive {self.location}: {Redactor([location]).redact(str(problem))}"
+        except (pa.ArrowException, OSError, ValueError) as error:
+            raise ArchiveError(
+                f"cannot open archive {self.location}: {Redactor([location]).redact(str(error))}"
             ) from None
         self._root = PurePosixPath(root)
         self._is_local = isinstance(self._files, pyarrow.fs.LocalFileSystem)
@@ -97,17 +97,17 @@ class Destination:
 
     def write(self, path: str) -> Any:
         """Create a file at `path`, relative to the archive's root, and return its output stream."""
-        where = self._resolve(path)
+        full_path = self._resolve(path)
         if self._is_local:
-            self._files.create_dir(str(where.parent), recursive=True)
-        return self._files.open_output_stream(str(where))
+            self._files.create_dir(str(full_path.parent), recursive=True)
+        return self._files.open_output_stream(str(full_path))
 
     def sync(self, path: str) -> None:
         """Sync a closed local file and its parent directories. Object stores need no sync."""
         if not self._is_local:
             return
-        where = self._root / path
-        for name in (where, *where.parents):
+        full_path = self._root / path
+        for name in (full_path, *full_path.parents):
             descriptor = os.open(name, os.O_RDONLY)
             try:
                 os.fsync(descriptor)
@@ -116,22 +116,22 @@ class Destination:
             if name == self._root:
                 break
 
-    def give_name(self, part: str) -> None:
+    def publish(self, part: str) -> None:
         """Rename the temporary file `part` to its final name, which readers see. This is idempotent.
 
         Raises:
-            ArchiveProblem: If the file exists under neither name or is not a regular file.
+            ArchiveError: If the file exists under neither name or is not a regular file.
         """
         source, target = str(self._resolve(part)), str(self._resolve(name_of(part)))
-        found, named = self._files.get_file_info([source, target])
+        found, published = self._files.get_file_info([source, target])
         if found.type is pyarrow.fs.FileType.NotFound:
-            if named.type is pyarrow.fs.FileType.NotFound:
-                raise ArchiveProblem(
+            if published.type is pyarrow.fs.FileType.NotFound:
+                raise ArchiveError(
                     f"{target} not found, but the cluster records it as archived; restore the file"
                 )
             return
         if not found.is_file:
-            raise ArchiveProblem(f"cannot rename {source}: it is not a regular file")
+            raise ArchiveError(f"cannot rename {source}: it is not a regular file")
         self._files.move(source, target)
         self.sync(name_of(part))
 
@@ -140,15 +140,15 @@ class Destination:
         selector = pyarrow.fs.FileSelector(str(self._resolve(folder)), allow_not_found=True, recursive=True)
         for found in self._files.get_file_info(selector):
             if found.is_file and found.base_name.startswith("_") and found.base_name.endswith(PART_SUFFIX):
-                with suppress(ArchiveProblem):  # The path contains a symbolic link.
+                with suppress(ArchiveError):  # The path contains a symbolic link.
                     self._files.delete_file(str(self._resolve(os.path.relpath(found.path, self._root))))
 
     def _resolve(self, path: str) -> PurePosixPath:
-        """Return the full path. Raise `ArchiveProblem` if it follows a symbolic link below the root."""
-        where = self._root / path
-        if self._is_local and os.path.realpath(where) != os.path.join(os.path.realpath(self._root), path):
-            raise ArchiveProblem(f"cannot use {where}: symbolic links inside an archive are not followed")
-        return where
+        """Return the full path. Raise `ArchiveError` if it follows a symbolic link below the root."""
+        full_path = self._root / path
+        if self._is_local and os.path.realpath(full_path) != os.path.join(os.path.realpath(self._root), path):
+            raise ArchiveError(f"cannot use {full_path}: symbolic links inside an archive are not followed")
+        return full_path
 
     def archived(self, folder: str, cluster: str, since: date) -> bytes | None:
         """Return the highest archive position that the files below `folder` record for `cluster`.
@@ -159,15 +159,15 @@ class Destination:
             The position, b"" if no file records one for this cluster, or None if there are no files.
 
         Raises:
-            ArchiveProblem: If a file is not valid Parquet.
+            ArchiveError: If a file is not valid Parquet.
         """
         after = None
-        for path, day in self._named(folder):
+        for path, day in self._list_files(folder):
             if not day or day >= str(since):
                 after = after or b""
-                facts = self._opened(path).metadata.metadata or {}
-                if facts.get(_CLUSTER) == cluster.encode():
-                    after = max(after, bytes.fromhex(facts[_AFTER].decode()))
+                metadata = self._open(path).metadata.metadata or {}
+                if metadata.get(_CLUSTER) == cluster.encode():
+                    after = max(after, bytes.fromhex(metadata[_AFTER].decode()))
         return after
 
     def finishes(self, folder: str, day: date) -> set[tuple[str, int]]:
@@ -176,29 +176,29 @@ class Destination:
         Files outside the day folders are included, because they may hold tasks of any day.
 
         Raises:
-            ArchiveProblem: If a file is not valid Parquet.
+            ArchiveError: If a file is not valid Parquet.
         """
         found: set[tuple[str, int]] = set()
-        for path, its_day in self._named(folder):
-            if its_day in ("", str(day)):
-                rows = self._opened(path).read(["id", "finished_at"])
+        for path, file_day in self._list_files(folder):
+            if file_day in ("", str(day)):
+                rows = self._open(path).read(["id", "finished_at"])
                 finished = rows["finished_at"].cast(pa.timestamp("us"), safe=False).cast(pa.int64())
                 found.update(zip(rows["id"].to_pylist(), finished.to_pylist(), strict=True))
         return found
 
-    def _named(self, folder: str) -> Iterator[tuple[str, str]]:
+    def _list_files(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield the path and day of each Parquet file below `folder`. The day is "" outside a day folder."""
         selector = pyarrow.fs.FileSelector(str(self._root / folder), allow_not_found=True, recursive=True)
-        for one in self._files.get_file_info(selector):
-            if one.is_file and one.extension == "parquet":
-                parent = PurePosixPath(one.path).parent.name
-                yield one.path, parent.removeprefix(DAY_PREFIX) if parent.startswith(DAY_PREFIX) else ""
+        for entry in self._files.get_file_info(selector):
+            if entry.is_file and entry.extension == "parquet":
+                parent = PurePosixPath(entry.path).parent.name
+                yield entry.path, parent.removeprefix(DAY_PREFIX) if parent.startswith(DAY_PREFIX) else ""
 
-    def _opened(self, path: str) -> pyarrow.parquet.ParquetFile:
+    def _open(self, path: str) -> pyarrow.parquet.ParquetFile:
         try:
             return pyarrow.parquet.ParquetFile(path, filesystem=self._files)
-        except pa.ArrowInvalid as problem:
-            raise ArchiveProblem(f"cannot read Parquet file {path}: {problem}") from None
+        except pa.ArrowInvalid as error:
+            raise ArchiveError(f"cannot read Parquet file {path}: {error}") from None
 
 
 def _schema_of(namespace: str) -> pa.Schema:
@@ -217,7 +217,7 @@ class Archiver:
         self._run = uuid.uuid4().hex[:8]
 
     async def archive(self, namespace: str, on_file: Callable[[str, int], None]) -> bool:
-        """Archive the finished tasks of a namespace for about `TURN_S` seconds at most.
+        """Archive the finished tasks of a namespace for about `TIME_SLICE_S` seconds at most.
 
         Args:
             namespace: The namespace to archive.
@@ -227,19 +227,19 @@ class Archiver:
             True if all finished tasks are archived, False if the namespace needs another turn.
 
         Raises:
-            ArchiveProblem: The namespace is archived elsewhere, or the archive cannot be used.
+            ArchiveError: The namespace is archived elsewhere, or the archive cannot be used.
             Z4Error: A call to the cluster failed.
             OSError: A file cannot be written.
         """
         archive = await self._begin(namespace)
-        deadline_s = time.monotonic() + TURN_S
+        deadline_s = time.monotonic() + TIME_SLICE_S
         while True:
             part, rows, after, is_end = await self._write(archive, deadline_s)
             if not rows:
                 break
             archive.after, archive.file = after, part
             archive = await self._set(archive)
-            await asyncio.to_thread(self._destination.give_name, part)
+            await asyncio.to_thread(self._destination.publish, part)
             on_file(name_of(part), rows)
             if is_end or time.monotonic() >= deadline_s:
                 break
@@ -257,7 +257,7 @@ class Archiver:
             page = await self._connection.call(
                 Rpc.LIST_NAMESPACES, request, pb.ListNamespacesResponse, _TIMEOUT_S
             )
-            found += (one.id for one in page.namespaces)
+            found += (entry.id for entry in page.namespaces)
             if not page.next_page_token:
                 return found
             request.page_token = page.next_page_token
@@ -272,8 +272,8 @@ class Archiver:
             return False
         if archive.file and archive.location == self._destination.location:
             # The directory may no longer exist, which may be the reason for stopping.
-            with suppress(ArchiveProblem, OSError):
-                await asyncio.to_thread(self._destination.give_name, archive.file)
+            with suppress(ArchiveError, OSError):
+                await asyncio.to_thread(self._destination.publish, archive.file)
         archive.location = ""
         await self._set(archive)
         return True
@@ -281,7 +281,7 @@ class Archiver:
     async def _begin(self, namespace: str) -> pb.Archive:
         archive = await self._get(namespace)
         if archive.revision and archive.location != self._destination.location:
-            raise ArchiveProblem(
+            raise ArchiveError(
                 f"namespace {namespace!r} is already archived to {archive.location!r}; use that location, "
                 "or stop that archive first with --disable"
             )
@@ -289,14 +289,14 @@ class Archiver:
             # Check before registering the archive, because retention then waits until tasks are written.
             await asyncio.to_thread(self._destination.check)
         cluster_id = await self._cluster_id()
-        is_begun = archive.cluster_id == cluster_id
+        is_same_cluster = archive.cluster_id == cluster_id
         if archive.file:
             # After a restore, the file named in the backup may since have been merged with others.
-            with nullcontext() if is_begun else suppress(ArchiveProblem):
-                await asyncio.to_thread(self._destination.give_name, archive.file)
-        if not is_begun:
+            with nullcontext() if is_same_cluster else suppress(ArchiveError):
+                await asyncio.to_thread(self._destination.publish, archive.file)
+        if not is_same_cluster:
             archive.after = max(
-                archive.after, await self._archived(archive, archive.cluster_id or cluster_id)
+                archive.after, await self._find_archived_position(archive, archive.cluster_id or cluster_id)
             )
         archive.location, archive.file, archive.cluster_id = self._destination.location, "", cluster_id
         # This update prevents other archivers from committing a file. It also ensures that tasks that finish
@@ -305,7 +305,7 @@ class Archiver:
         await asyncio.to_thread(self._destination.delete_parts, folder_of(namespace))
         return archive
 
-    async def _archived(self, archive: pb.Archive, cluster_id: str) -> bytes:
+    async def _find_archived_position(self, archive: pb.Archive, cluster_id: str) -> bytes:
         """Return the position up to which existing files already hold tasks that `archive` has not recorded.
 
         Return b"" if there are no such tasks or files.
@@ -313,28 +313,28 @@ class Archiver:
         page = await self._read(archive.namespace, archive.after)
         if not page.tasks:
             return b""
-        there, folder = self._destination, folder_of(archive.namespace)
-        told = await asyncio.to_thread(there.archived, folder, cluster_id, _day(page))
-        if told is None:
+        destination, folder = self._destination, folder_of(archive.namespace)
+        recorded = await asyncio.to_thread(destination.archived, folder, cluster_id, _day(page))
+        if recorded is None:
             return b""
         # Files merged by other tools record no position, so compare the tasks that they contain.
-        after = behind = max(told, archive.after)
+        after = cursor = max(recorded, archive.after)
         day, known = None, set[tuple[str, int]]()
         while True:
-            page = await self._read(archive.namespace, behind)
+            page = await self._read(archive.namespace, cursor)
             if page.tasks and _day(page) != day:
                 day = _day(page)
-                known = await asyncio.to_thread(there.finishes, folder, day)
+                known = await asyncio.to_thread(destination.finishes, folder, day)
             finishes = [(task.id, task.finished_at.ToMicroseconds()) for task in page.tasks]
             count = max((at for at, finish in enumerate(finishes, 1) if finish in known), default=0)
             if count:
-                to_there = await self._read(archive.namespace, behind, count)
-                if len(to_there.tasks) != count or to_there.tasks[-1].id != page.tasks[count - 1].id:
+                matched_page = await self._read(archive.namespace, cursor, count)
+                if len(matched_page.tasks) != count or matched_page.tasks[-1].id != page.tasks[count - 1].id:
                     continue  # A task was removed between the two reads.
-                after = to_there.after
+                after = matched_page.after
             if page.is_end:
                 return after
-            behind = page.after
+            cursor = page.after
 
     async def _cluster_id(self) -> str:
         request = pb.GetClusterInfoRequest()
@@ -355,7 +355,7 @@ class Archiver:
         rows, after, is_end = 0, archive.after, False
         with closing(self._destination.write(part)) as file:
             writer = ParquetWriter(file, _schema_of(archive.namespace))
-            while rows < ROWS_MAX and (not page.tasks or _day(page) == day):
+            while rows < MAX_ROWS and (not page.tasks or _day(page) == day):
                 await asyncio.to_thread(writer.write, [Task.from_message(task) for task in page.tasks])
                 rows, after, is_end = rows + len(page.tasks), page.after, page.is_end
                 if is_end or time.monotonic() >= deadline_s:
@@ -382,7 +382,7 @@ class Archiver:
         archive = await self._connection.call(Rpc.GET_ARCHIVE, request, pb.Archive, _TIMEOUT_S)
         # Peers of 0.2.0 stored both fields unchecked.
         archive.location = strip_credentials(archive.location)
-        if not is_part_of(namespace, archive.file):
+        if not is_partial_file(namespace, archive.file):
             archive.file = ""
         return archive
 
@@ -392,7 +392,7 @@ class Archiver:
         # The response shows the current record, which another caller may already have replaced.
         archive.revision = stored.revision
         if archive.location and archive != stored:
-            raise ArchiveProblem(f"another caller changed the archive of {archive.namespace!r}; retry later")
+            raise ArchiveError(f"another caller changed the archive of {archive.namespace!r}; retry later")
         return archive
 
     async def _read(self, namespace: str, after: bytes, count: int = 0) -> pb.ReadFinishedResponse:

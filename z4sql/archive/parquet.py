@@ -11,22 +11,22 @@ import pyarrow.parquet
 
 from z4sql.client import Task
 
-_INSTANT: Final = pa.timestamp("us", "UTC")
+_TIMESTAMP: Final = pa.timestamp("us", "UTC")
 _COLUMNS: Final = (
     pa.field("namespace", pa.string(), nullable=False),
     pa.field("id", pa.string(), nullable=False),
-    pa.field("deliver_at", _INSTANT, nullable=False),
+    pa.field("deliver_at", _TIMESTAMP, nullable=False),
     pa.field("metadata", pa.string()),
     pa.field("payload", pa.binary()),
     pa.field("state", pa.string(), nullable=False),
-    pa.field("created_at", _INSTANT, nullable=False),
+    pa.field("created_at", _TIMESTAMP, nullable=False),
     pa.field("attempts", pa.uint32(), nullable=False),
-    pa.field("next_attempt_at", _INSTANT),
+    pa.field("next_attempt_at", _TIMESTAMP),
     pa.field("last_error", pa.string()),
-    pa.field("finished_at", _INSTANT),
-    pa.field("last_attempt_at", _INSTANT),
+    pa.field("finished_at", _TIMESTAMP),
+    pa.field("last_attempt_at", _TIMESTAMP),
     pa.field("request_id", pa.string()),
-    pa.field("expire_at", _INSTANT),
+    pa.field("expire_at", _TIMESTAMP),
     pa.field("priority", pa.uint32()),
     pa.field("group_name", pa.string()),
     pa.field("limit_key", pa.string()),
@@ -34,9 +34,9 @@ _COLUMNS: Final = (
     pa.field("result", pa.binary()),
 )
 SCHEMA: Final = pa.schema(_COLUMNS)
-ROWS_TOGETHER: Final = 20_000
+ROW_GROUP_ROWS: Final = 20_000
 """Target number of rows per row group. Readers can skip only whole row groups."""
-BYTES_TOGETHER: Final = 64 << 20
+ROW_GROUP_BYTES: Final = 64 << 20
 
 
 def rows_of(tasks: Sequence[Task], schema: pa.Schema = SCHEMA) -> pa.RecordBatch:
@@ -72,14 +72,14 @@ class ParquetWriter:
             return
         self._waiting.append(rows_of(tasks, self._schema))
         if (
-            sum(batch.num_rows for batch in self._waiting) >= ROWS_TOGETHER
-            or sum(batch.nbytes for batch in self._waiting) >= BYTES_TOGETHER
+            sum(batch.num_rows for batch in self._waiting) >= ROW_GROUP_ROWS
+            or sum(batch.nbytes for batch in self._waiting) >= ROW_GROUP_BYTES
         ):
             self._flush()
 
-    def describe(self, facts: Mapping[bytes, bytes]) -> None:
+    def describe(self, metadata: Mapping[bytes, bytes]) -> None:
         """Add key-value pairs to the file's Parquet metadata."""
-        self._writer.add_key_value_metadata(dict(facts))
+        self._writer.add_key_value_metadata(dict(metadata))
 
     def close(self) -> None:
         """Write the buffered rows and the Parquet footer. The underlying file stays open."""

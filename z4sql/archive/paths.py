@@ -28,7 +28,7 @@ def folder_of(namespace: str) -> str:
     return folder.decode()
 
 
-def is_part_of(namespace: str, path: str) -> bool:
+def is_partial_file(namespace: str, path: str) -> bool:
     """Return True if ``path``, relative to the archive, can name an unfinished file of ``namespace``."""
     folder, _, rest = path.partition("/")
     return folder == folder_of(namespace) and _PART_IN_FOLDER.fullmatch(rest) is not None

@@ -22,7 +22,7 @@ else:
 
 _INFO: Final = "backup.json"
 _SUMS: Final = "SHA256SUMS"
-_SMALL_BYTES_MAX: Final = 16 << 20
+_MAX_SMALL_BYTES: Final = 16 << 20
 """Maximum bytes read from ``backup.json`` and ``SHA256SUMS``, which are loaded into memory whole."""
 _RECORD_BYTES: Final = 1 << 20
 """Size of each read from the archive, in bytes.
@@ -35,7 +35,7 @@ _COMPRESSION: Final[dict[int, int]] = {
 }
 
 
-class BrokenBackup(Exception):
+class InvalidBackup(Exception):
     """The file is not a backup, or is truncated or corrupt. Nothing was restored from it."""
 
 
@@ -69,8 +69,8 @@ class BackupInfo:
             ValueError: If `data` is not valid JSON.
             TypeError: If a required field is missing.
         """
-        said = json.loads(data)
-        return cls(**{field.name: said[field.name] for field in fields(cls) if field.name in said})
+        decoded = json.loads(data)
+        return cls(**{field.name: decoded[field.name] for field in fields(cls) if field.name in decoded})
 
 
 @dataclass(slots=True, frozen=True)
@@ -88,7 +88,7 @@ def write_backup(target: BinaryIO, info: BackupInfo, files: Iterable[StateFile])
     Exceptions raised while iterating over `files` propagate to the caller.
 
     Raises:
-        BrokenBackup: If a file's content does not match its declared size.
+        InvalidBackup: If a file's content does not match its declared size.
         OSError: If `target` cannot be written.
     """
     total_bytes = 0
@@ -104,7 +104,9 @@ def write_backup(target: BinaryIO, info: BackupInfo, files: Iterable[StateFile])
                 digest.update(chunk)
                 written_bytes += archive.write(chunk)
             if written_bytes != size_bytes:
-                raise BrokenBackup(f"cannot back up {name}: expected {size_bytes} bytes, got {written_bytes}")
+                raise InvalidBackup(
+                    f"cannot back up {name}: expected {size_bytes} bytes, got {written_bytes}"
+                )
             archive.write(bytes(-size_bytes % tarfile.BLOCKSIZE))
             sums.append(f"{digest.hexdigest()}  {name}\n")
 
@@ -128,7 +130,7 @@ def read_backup(source: BinaryIO, into: Path | None = None) -> BackupInfo:
         into: A directory to create for the state files, or None to only verify.
 
     Raises:
-        BrokenBackup: If the backup is invalid. Any files already extracted must be discarded.
+        InvalidBackup: If the backup is invalid. Any files already extracted must be discarded.
         OSError: If `into` cannot be created or written.
     """
     if into is not None:
@@ -146,38 +148,38 @@ def read_backup(source: BinaryIO, into: Path | None = None) -> BackupInfo:
                 if checked is not None:
                     break
                 if content is None or "/" in member.name or member.name.startswith("."):
-                    raise BrokenBackup(f"is not a valid backup: unexpected entry {member.name!r}")
+                    raise InvalidBackup(f"is not a valid backup: unexpected entry {member.name!r}")
                 if member.name == _SUMS:
-                    checked = _checked(info, sums, content.read(_SMALL_BYTES_MAX).decode())
+                    checked = _verify_checksums(info, sums, content.read(_MAX_SMALL_BYTES).decode())
                 elif info is None:
-                    data = content.read(_SMALL_BYTES_MAX)
+                    data = content.read(_MAX_SMALL_BYTES)
                     sums[member.name] = sha256(data).hexdigest()
                     info = BackupInfo.decode(data)
                 else:
-                    sums[member.name] = _copied(content, None if into is None else into / member.name)
+                    sums[member.name] = _copy_and_hash(content, None if into is None else into / member.name)
             else:
                 if checked is not None and not plain.read(1):
                     return checked
     except (zstd.ZstdError, tarfile.TarError, EOFError, ValueError, TypeError) as problem:
-        raise BrokenBackup(f"cannot be read as a backup: {problem}") from problem
-    raise BrokenBackup(
+        raise InvalidBackup(f"cannot be read as a backup: {problem}") from problem
+    raise InvalidBackup(
         "is truncated: the checksum file is missing"
         if checked is None
         else "has unexpected data after the end of the backup"
     )
 
 
-def _checked(info: BackupInfo | None, sums: dict[str, str], text: str) -> BackupInfo:
-    told = {name: digest for digest, _, name in (line.partition("  ") for line in text.splitlines())}
-    if info is None or told.keys() != sums.keys():
-        raise BrokenBackup("is damaged: its files do not match the checksum list")
+def _verify_checksums(info: BackupInfo | None, sums: dict[str, str], text: str) -> BackupInfo:
+    expected = {name: digest for digest, _, name in (line.partition("  ") for line in text.splitlines())}
+    if info is None or expected.keys() != sums.keys():
+        raise InvalidBackup("is damaged: its files do not match the checksum list")
     for name, digest in sums.items():
-        if told[name] != digest:
-            raise BrokenBackup(f"is damaged: {name} fails its checksum")
+        if expected[name] != digest:
+            raise InvalidBackup(f"is damaged: {name} fails its checksum")
     return info
 
 
-def _copied(content: IO[bytes], target: Path | None) -> str:
+def _copy_and_hash(content: IO[bytes], target: Path | None) -> str:
     """Return the hexadecimal SHA-256 digest of `content`, and copy it to `target` unless that is None."""
     digest = sha256()
     written = None if target is None else target.open("xb")

@@ -1,7 +1,7 @@
 """Offline restore and disaster recovery on the data directories of a stopped peer.
 
-`restore` fills empty directories from a backup. `make_cluster_of_one` turns a surviving peer into a new
-cluster after its own cluster has lost quorum.
+`restore` fills empty directories from a backup. `create_single_peer_cluster` turns a surviving peer into a
+new cluster after its own cluster has lost quorum.
 """
 
 from __future__ import annotations
@@ -49,43 +49,43 @@ from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.verification import verify_checkpoint
 from raftcore.storage.watermark_file import WatermarkFile, open_log_store
 from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig
-from z4sql.backup.format import BackupInfo, BrokenBackup, read_backup
-from z4sql.cluster.shards import REGISTRY, TASKS, shard_of, store_of_keys
+from z4sql.backup.format import BackupInfo, InvalidBackup, read_backup
+from z4sql.cluster.shards import REGISTRY, TASKS, create_kv_machine, shard_of
 from z4sql.tasks._pb import command_pb2 as command_pb
-from z4sql.tasks.commands import CommandBuilder, LifeCommands
+from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.due import DueReader
-from z4sql.tasks.errors import NewerCommand
+from z4sql.tasks.errors import UnsupportedCommand
 from z4sql.tasks.lifecycle import SettleKind, Settlement
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.namespaces import SettingsChange, namespaces_in
-from z4sql.versions import NEWEST, who_reads
+from z4sql.versions import NEWEST, describe_required_release
 
-_EXAMINED_MAX: Final = 10_000
+_MAX_EXAMINED: Final = 10_000
 _NEVER_US: Final = (1 << 63) - 1
-_TAIL_BYTES_MAX: Final = 1 << 20
-_LATER_MAX: Final = 1 << 32
+_MAX_TAIL_BYTES: Final = 1 << 20
+_MAX_LATER_ENTRIES: Final = 1 << 32
 """Upper bound on the log entries that the original cluster wrote after the backup.
 
 Task IDs are derived from log indexes, so the restored cluster skips this many to keep IDs unique.
 """
-UNFINISHED: Final = "restored"
+STAGING_DIRECTORY: Final = "restored"
 """Name of the staging directory inside the state directory. A killed restore leaves it behind."""
 WATERMARK_FILE: Final = "log-watermark"
 """The file in the state directory that records how much of the log is synced."""
-_OF_THE_DISK: Final = "lost+found"
+_LOST_AND_FOUND: Final = "lost+found"
 """The directory in which a file system stores recovered files. It is ignored."""
 
 
-class CannotRecover(Exception):
+class RecoveryError(Exception):
     """The data directories are unsuitable or in use by a running peer. The message gives the remedy."""
 
 
-def remedy(problem: BaseException | None) -> str:
+def describe_remedy(problem: BaseException | None) -> str:
     """Return advice for a storage error that a restart cannot fix, or "" if there is none.
 
     The text starts with punctuation, so that it can be appended to the error message.
     """
-    if isinstance(problem, OtherFormat | NewerCommand):
+    if isinstance(problem, OtherFormat | UnsupportedCommand):
         return "; this peer's data is intact and was not modified"
     if isinstance(problem, DiskFull):
         return "; no data was lost. Free up space on the disk or enlarge it, then restart the peer"
@@ -104,33 +104,33 @@ def remedy(problem: BaseException | None) -> str:
         )
     if not isinstance(problem, Corrupt | DataLost):
         return ""
-    wrong = "is damaged" if isinstance(problem, Corrupt) else "is incomplete or inconsistent"
+    condition = "is damaged" if isinstance(problem, Corrupt) else "is incomplete or inconsistent"
     return (
-        f"; this peer's data {wrong} and was not modified. If the other peers have a majority, "
+        f"; this peer's data {condition} and was not modified. If the other peers have a majority, "
         "run `z4t remove-peer`, move both data directories aside, start the peer, and run `z4t "
         "add-peer`. Otherwise, keep the directories and restore a backup (`z4 restore`)"
     )
 
 
 @contextmanager
-def owners_kept(*directories: Path) -> Iterator[None]:
+def preserve_ownership(*directories: Path) -> Iterator[None]:
     """Give files that root creates under `directories` to the original owner when the block exits.
 
     A peer does not run as root and could not use them otherwise. For a directory that does not exist yet, the
     owner of its nearest existing parent is used. Nothing happens unless this process runs as root.
     """
-    places = []
+    installed_paths = []
     for directory in directories if os.geteuid() == 0 else ():
-        made = there = directory.absolute()
-        while not there.exists():
-            made, there = there, there.parent
-        places.append((made, there.stat()))
+        new_directory = existing = directory.absolute()
+        while not existing.exists():
+            new_directory, existing = existing, existing.parent
+        installed_paths.append((new_directory, existing.stat()))
     try:
         yield
     finally:
-        for made, owner in places:
-            for path in (made, *made.rglob("*")) if made.exists() else ():
-                if path.name != _OF_THE_DISK and path.lstat().st_uid == 0:
+        for new_directory, owner in installed_paths:
+            for path in (new_directory, *new_directory.rglob("*")) if new_directory.exists() else ():
+                if path.name != _LOST_AND_FOUND and path.lstat().st_uid == 0:
                     # In a container, root may not be allowed to chown, and some file systems have no owners.
                     with suppress(OSError):
                         os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
@@ -140,21 +140,21 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _told(work: Callable[P, T]) -> Callable[P, T]:
-    """Wrap `work` so that a `StorageError` is raised as `CannotRecover`, with a remedy appended."""
+def _with_remedy(work: Callable[P, T]) -> Callable[P, T]:
+    """Wrap `work` so that a `StorageError` is raised as `RecoveryError`, with a remedy appended."""
 
     @wraps(work)
-    def working(*args: P.args, **kwargs: P.kwargs) -> T:
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
         try:
             return work(*args, **kwargs)
         except StorageError as problem:
-            raise CannotRecover(f"{problem}{remedy(problem)}") from problem
+            raise RecoveryError(f"{problem}{describe_remedy(problem)}") from problem
 
-    return working
+    return wrapper
 
 
 @dataclass(slots=True, frozen=True)
-class Restored:
+class RestoreResult:
     """The result of a restore. `due` is the number of due tasks, including those of paused namespaces."""
 
     info: BackupInfo
@@ -183,7 +183,7 @@ class Survivor:
     """True if the peer's log has lost synced entries."""
 
 
-def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: bool) -> Restored:
+def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: bool) -> RestoreResult:
     """Restore a backup into the empty data directories of one peer.
 
     A peer started on these directories, under any name, forms a new cluster. Leased tasks are released. A
@@ -198,8 +198,8 @@ def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: 
         paused: Whether to pause every namespace.
 
     Raises:
-        BrokenBackup: If the backup is incomplete or damaged.
-        CannotRecover: If a directory is not empty, the backup needs a newer release, or storage fails.
+        InvalidBackup: If the backup is incomplete or damaged.
+        RecoveryError: If a directory is not empty, the backup needs a newer release, or storage fails.
         OSError: If a file cannot be read or written.
     """
     for directory in (state_dir, log_dir):
@@ -207,18 +207,18 @@ def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: 
     if file.is_file():
         with file.open("rb") as source:
             _check_version(read_backup(source))
-    made = [directory for directory in (state_dir, log_dir) if not directory.exists()]
+    new_directory = [directory for directory in (state_dir, log_dir) if not directory.exists()]
     try:
         for directory in (state_dir, log_dir):
             directory.mkdir(mode=PRIVATE, parents=True, exist_ok=True)
         with file.open("rb") as source, _new_log(log_dir) as log:
-            return _put(source, state_dir, log, now_us, paused=paused)
+            return _install_backup(source, state_dir, log, now_us, paused=paused)
     except BaseException as problem:
-        for directory in made:
+        for directory in new_directory:
             with suppress(OSError):
                 directory.rmdir()
         if isinstance(problem, StorageError):
-            raise CannotRecover(f"{problem}; nothing was restored") from problem
+            raise RecoveryError(f"{problem}; nothing was restored") from problem
         raise
 
 
@@ -234,30 +234,30 @@ def verify_backup(source: BinaryIO) -> BackupInfo:
         The description of the backup.
 
     Raises:
-        BrokenBackup: If the backup is incomplete or damaged, or was taken from a damaged state.
+        InvalidBackup: If the backup is incomplete or damaged, or was taken from a damaged state.
         OSError: If the backup cannot be read or unpacked.
     """
     with TemporaryDirectory(prefix="z4-verify-") as temporary:
-        copies = Path(temporary, "state")
-        info = read_backup(source, copies)
-        _verify_stores(copies, _taken_apart(copies))
+        staging = Path(temporary, "state")
+        info = read_backup(source, staging)
+        _verify_stores(staging, _split_by_shard(staging))
     return info
 
 
-def _verify_stores(copies: Path, shards: list[ShardId]) -> None:
-    """Raise `BrokenBackup` if the state was already damaged when the backup was taken."""
+def _verify_stores(staging: Path, shards: list[ShardId]) -> None:
+    """Raise `InvalidBackup` if the state was already damaged when the backup was taken."""
     for shard in shards:
         try:
-            verify_checkpoint(copies / str(shard))
+            verify_checkpoint(staging / str(shard))
         except Corrupt as error:
-            cause = str(error).replace(f"{copies}/", "shard-")
-            raise BrokenBackup(f"contains a damaged state: {cause}") from error
+            cause = str(error).replace(f"{staging}/", "shard-")
+            raise InvalidBackup(f"contains a damaged state: {cause}") from error
 
 
 def _check_empty(directory: Path) -> None:
-    """Raise `CannotRecover` if `directory` contains anything other than ``lost+found``."""
-    if directory.exists() and any(entry.name != _OF_THE_DISK for entry in directory.iterdir()):
-        raise CannotRecover(
+    """Raise `RecoveryError` if `directory` contains anything other than ``lost+found``."""
+    if directory.exists() and any(entry.name != _LOST_AND_FOUND for entry in directory.iterdir()):
+        raise RecoveryError(
             f"{directory} is not empty; restore into a new directory, or move its contents elsewhere"
         )
 
@@ -282,24 +282,26 @@ def _new_log(directory: Path) -> Iterator[RocksLogStore]:
         raise
 
 
-def _put(source: BinaryIO, state_dir: Path, log: RocksLogStore, now_us: int, *, paused: bool) -> Restored:
+def _install_backup(
+    source: BinaryIO, state_dir: Path, log: RocksLogStore, now_us: int, *, paused: bool
+) -> RestoreResult:
     """Install a backup's shards in `state_dir`, and record the seed of the new cluster in `log`."""
-    copies = state_dir / UNFINISHED
-    places: list[Path] = []
+    staging = state_dir / STAGING_DIRECTORY
+    installed_paths: list[Path] = []
     try:
-        info = read_backup(source, copies)
+        info = read_backup(source, staging)
         _check_version(info)
-        shards = _taken_apart(copies)
-        _verify_stores(copies, shards)
-        seed, due = _prepared(copies / str(TASKS), info, now_us, paused=paused)
-        sync_tree(copies)
+        shards = _split_by_shard(staging)
+        _verify_stores(staging, shards)
+        seed, due = _prepare_state(staging / str(TASKS), info, now_us, paused=paused)
+        sync_tree(staging)
         for shard in shards:
-            copy = copies / str(shard)
-            places.append(state_directory(state_dir, shard, FIRST_NODE))
+            copy = staging / str(shard)
+            installed_paths.append(state_directory(state_dir, shard, FIRST_NODE))
             if shard == TASKS:
-                copy.rename(places[-1])
+                copy.rename(installed_paths[-1])
                 continue
-            keys = store_of_keys(state_dir, shard, FIRST_NODE)
+            keys = create_kv_machine(state_dir, shard, FIRST_NODE)
             keys.open()
             keys.install(copy)
             if shard == REGISTRY:
@@ -312,37 +314,38 @@ def _put(source: BinaryIO, state_dir: Path, log: RocksLogStore, now_us: int, *, 
         log.set_seed(seed)
     except BaseException:
         # Leftover files would block the next attempt.
-        for place in places:
-            shutil.rmtree(place, ignore_errors=True)
+        for path in installed_paths:
+            shutil.rmtree(path, ignore_errors=True)
         raise
     finally:
-        shutil.rmtree(copies, ignore_errors=True)
-    return Restored(info, due)
+        shutil.rmtree(staging, ignore_errors=True)
+    return RestoreResult(info, due)
 
 
 def _check_version(info: BackupInfo) -> None:
-    """Raise `CannotRecover` if the backup's cluster version is too new for this release."""
+    """Raise `RecoveryError` if the backup's cluster version is too new for this release."""
     if info.cluster_version > NEWEST:
-        raise CannotRecover(
-            f"the backup has cluster version {info.cluster_version}; {who_reads(info.cluster_version)}"
+        raise RecoveryError(
+            f"the backup has cluster version {info.cluster_version}; "
+            f"{describe_required_release(info.cluster_version)}"
         )
 
 
-def _taken_apart(copies: Path) -> list[ShardId]:
+def _split_by_shard(staging: Path) -> list[ShardId]:
     """Move each shard's files into a subdirectory named after its ID.
 
     Return the shard IDs, with the task shard last.
     """
     found = set()
-    for path in [path for path in copies.iterdir() if path.is_file()]:
+    for path in [path for path in staging.iterdir() if path.is_file()]:
         shard, name = shard_of(path.name)
         found.add(shard)
-        (copies / str(shard)).mkdir(exist_ok=True)
-        path.rename(copies / str(shard) / name)
+        (staging / str(shard)).mkdir(exist_ok=True)
+        path.rename(staging / str(shard) / name)
     return sorted(found, reverse=True)
 
 
-def _prepared(state: Path, info: BackupInfo, now_us: int, *, paused: bool) -> tuple[Seed, int]:
+def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) -> tuple[Seed, int]:
     """Prepare a backup's task state for a new cluster, and return its seed and the number of due tasks."""
     machine = TaskMachine(state)
     machine.open()
@@ -353,8 +356,8 @@ def _prepared(state: Path, info: BackupInfo, now_us: int, *, paused: bool) -> tu
                 f"{info.applied_index}"
             )
         count_us = now_us - machine.clock.offset_us
-        _begin_anew(machine, count_us, paused=paused)
-        machine.let_found(FIRST_NODE, Index(machine.applied_index + _LATER_MAX))
+        _release_all_leases(machine, count_us, paused=paused)
+        machine.prepare_bootstrap(FIRST_NODE, Index(machine.applied_index + _MAX_LATER_ENTRIES))
         due = sum(DueReader(machine.store).count_due(name, count_us) for name in _namespaces(machine))
         machine.sync()
         clusters = (info.cluster_id, *info.former_cluster_ids)
@@ -363,32 +366,32 @@ def _prepared(state: Path, info: BackupInfo, now_us: int, *, paused: bool) -> tu
         machine.close()
 
 
-def _begin_anew(machine: TaskMachine, count_us: int, *, paused: bool) -> None:
+def _release_all_leases(machine: TaskMachine, count_us: int, *, paused: bool) -> None:
     """Release all leases of the old cluster by applying ordinary commands.
 
     If `paused` is set, also pause every namespace.
     """
     builder = CommandBuilder(lambda: count_us, lambda: machine.clock_us, lambda: machine.cluster_version)
-    life = LifeCommands(builder)
+    lifecycle = LifecycleCommands(builder)
     if paused:
         # This also makes timed pauses indefinite.
         pause = SettingsChange(paused=True, paused_until_us=0)
         _apply(machine, [builder.set_namespace(name.decode(), pause) for name in _namespaces(machine)])
     for name in _namespaces(machine):
-        for leased in _leased(machine, name):
-            _apply(machine, [life.settle(leased)])
+        for leased in _release_batches(machine, name):
+            _apply(machine, [lifecycle.settle(leased)])
 
 
-def _leased(machine: TaskMachine, namespace: bytes) -> Iterator[list[Settlement]]:
+def _release_batches(machine: TaskMachine, namespace: bytes) -> Iterator[list[Settlement]]:
     """Yield batches of settlements that together release every lease in a namespace."""
     reader = DueReader(machine.store)
     after: bytes | None = None
     while True:
-        found, _, after = reader.held_up(
-            namespace, after=after, until_us=_NEVER_US, examined_max=_EXAMINED_MAX
+        found, _, after = reader.find_expirable(
+            namespace, after=after, until_us=_NEVER_US, max_examined=_MAX_EXAMINED
         )
         leased = [
-            Settlement(due.place, due.lease_token, SettleKind.RELEASE) for due in found if due.lease_token
+            Settlement(due.task_key, due.lease_token, SettleKind.RELEASE) for due in found if due.lease_token
         ]
         if leased:
             yield leased
@@ -405,19 +408,19 @@ def _namespaces(machine: TaskMachine) -> list[bytes]:
     return [name[1:] for name in namespaces_in(machine.store)]
 
 
-@_told
-def survivor(state_dir: Path, log_dir: Path) -> Survivor:
+@_with_remedy
+def inspect_survivor(state_dir: Path, log_dir: Path) -> Survivor:
     """Inspect a stopped peer's directories, and summarize the data that a recovery would preserve.
 
     Raises:
-        CannotRecover: If the peer is running or has no usable data.
+        RecoveryError: If the peer is running or has no usable data.
     """
-    store, machine = _opened(state_dir, log_dir)
+    store, machine = _open_stores(state_dir, log_dir)
     try:
         identity = store.identity()
         assert identity is not None
         node = dict(identity.replicas)[TASKS]
-        log = store.recover(TASKS, node, machine.applied_index, _TAIL_BYTES_MAX)
+        log = store.recover(TASKS, node, machine.applied_index, _MAX_TAIL_BYTES)
         members = log.configs[-1][1].members if log.configs else ()
         created = _created_shards(store, state_dir, identity)
         return Survivor(
@@ -428,8 +431,10 @@ def survivor(state_dir: Path, log_dir: Path) -> Survivor:
             addresses=tuple(member.address for member in members if member.id != node),
             lacking=tuple(name for shard, name in created.items() if shard not in dict(identity.replicas)),
             last_index=max(log.last_index, log.applied),
-            has_lost_entries=any(each.repair_target != NO_LOG for each in store.watermarks().logs.values()),
-            clock_us=machine.clock.shown(max([machine.clock_us, *map(_stamp_us, log.tail)])),
+            has_lost_entries=any(
+                log_state.repair_target != NO_LOG for log_state in store.watermarks().logs.values()
+            ),
+            clock_us=machine.clock.to_wall_clock(max([machine.clock_us, *map(_stamp_us, log.tail)])),
         )
     finally:
         machine.close()
@@ -444,46 +449,50 @@ def _created_shards(store: RocksLogStore, state_dir: Path, identity: HostIdentit
     registry = KvShard.machine(state_dir, REGISTRY, node, MemoryTable)
     try:
         applied = registry.open() or begun(registry, identity, REGISTRY)
-        log = store.recover(REGISTRY, node, applied, _TAIL_BYTES_MAX)
+        log = store.recover(REGISTRY, node, applied, _MAX_TAIL_BYTES)
         registry.apply([entry for entry in log.tail if entry.index > applied])
         return {shard: wanted.name for shard, wanted in shards_in(registry).items()}
     finally:
         registry.close()
 
 
-async def who_goes_on(
+async def find_live_members(
     found: Survivor, addresses: Iterable[str], tls: Tls | None, peer_tokens: Sequence[str] = ()
 ) -> list[str]:
     """Return the members of the survivor's cluster that respond and have a leader.
 
     Raises:
-        CannotRecover: A peer may be running, but cannot be queried without certificates or the peer token.
+        RecoveryError: A peer may be running, but cannot be queried without certificates or the peer token.
     """
     transport = GrpcTransport(
         GrpcTransportConfig(found.name, address="", listen="", client_tls=tls, secrets=lambda: peer_tokens)
     )
     # A response can only prevent the recovery, so one from a 0.2.0 peer counts too.
     transport.authenticator.allows_unauthenticated = True
-    answers = await ask_who_is_there(transport, dict.fromkeys((*found.addresses, *addresses)))
-    if rejecting := [answer.address for answer in answers if answer.is_rejected]:
-        raise CannotRecover(
+    responses = await ask_who_is_there(transport, dict.fromkeys((*found.addresses, *addresses)))
+    if rejecting := [response.address for response in responses if response.is_rejected]:
+        raise RecoveryError(
             f"cannot authenticate to the running peer at {' and '.join(rejecting)}. Run this command with "
             "all settings of `z4 server`, including the access file with the peer_token"
         )
-    silent = [answer.address for answer in answers if answer.host is None]
+    unreachable = [response.address for response in responses if response.host is None]
     if tls is None:
-        shown = await asyncio.gather(*(asyncio.to_thread(certificate_at, address) for address in silent))
-        if guarded := [address for address, certificate in zip(silent, shown, strict=True) if certificate]:
-            raise CannotRecover(
-                f"a peer that uses TLS may still be running at {' and '.join(guarded)}. Run this command "
-                "with all settings of `z4 server`, including the certificates"
+        certificates = await asyncio.gather(
+            *(asyncio.to_thread(certificate_at, address) for address in unreachable)
+        )
+        if tls_addresses := [
+            address for address, certificate in zip(unreachable, certificates, strict=True) if certificate
+        ]:
+            raise RecoveryError(
+                f"a peer that uses TLS may still be running at {' and '.join(tls_addresses)}. "
+                "Run this command with all settings of `z4 server`, including the certificates"
             )
-    hosts = [answer.host for answer in answers if answer.host is not None]
+    hosts = [response.host for response in responses if response.host is not None]
     return sorted({host.name for host in hosts if host.cluster_id == found.cluster_id and host.leader})
 
 
-@_told
-def make_cluster_of_one(state_dir: Path, log_dir: Path, address: str) -> None:
+@_with_remedy
+def create_single_peer_cluster(state_dir: Path, log_dir: Path, address: str) -> None:
     """Turn a stopped peer into the only member of a new cluster, which the former members cannot rejoin.
 
     Args:
@@ -492,16 +501,16 @@ def make_cluster_of_one(state_dir: Path, log_dir: Path, address: str) -> None:
         address: The address that the peer advertises to other peers.
 
     Raises:
-        CannotRecover: If the peer is running or its data is unusable. Nothing was changed.
+        RecoveryError: If the peer is running or its data is unusable. Nothing was changed.
     """
-    store, machine = _opened(state_dir, log_dir)
+    store, machine = _open_stores(state_dir, log_dir)
     identity = store.identity()
     assert identity is not None
 
     def applied(shard: ShardId, node: NodeId) -> Index:
         if shard == TASKS:
             return machine.applied_index
-        other = store_of_keys(state_dir, shard, node)
+        other = create_kv_machine(state_dir, shard, node)
         try:
             return other.open() or begun(other, identity, shard)
         finally:
@@ -514,7 +523,7 @@ def make_cluster_of_one(state_dir: Path, log_dir: Path, address: str) -> None:
         store.close()
 
 
-def _opened(state_dir: Path, log_dir: Path) -> tuple[RocksLogStore, TaskMachine]:
+def _open_stores(state_dir: Path, log_dir: Path) -> tuple[RocksLogStore, TaskMachine]:
     recorded = WatermarkFile(state_dir / WATERMARK_FILE).read()
     if not (log_dir / "CURRENT").exists() and not (recorded and any(map(Path.is_file, log_dir.glob("*")))):
         raise StorageError(

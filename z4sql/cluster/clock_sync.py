@@ -22,7 +22,7 @@ from z4sql.tasks.machine import TaskMachine
 
 _POLL_S: Final = 0.5
 COMPARE_US: Final = 10_000_000
-_ANSWER_S: Final = 1.0
+_RESPONSE_TIMEOUT_S: Final = 1.0
 _MAJORITY_US: Final = 10_000_000
 """How long a leader that has not received the cluster time waits for a majority to report their clocks.
 
@@ -33,7 +33,7 @@ _APPLY_S: Final = 5.0
 _log = structlog.get_logger()
 
 
-class ClockWatch:
+class ClockSynchronizer:
     """Compares the voters' clocks while this peer is the leader, and corrects the cluster's clock.
 
     A new leader accepts writes only once it knows the cluster time. At that point, this class calls
@@ -55,7 +55,7 @@ class ClockWatch:
         self._on_begin = on_begin
         self._wake = asyncio.Event()
         self._compare_at_us = 0
-        self._heard: frozenset[int] = frozenset()
+        self._compared_voters: frozenset[int] = frozenset()
         """The voters at the time of the last complete comparison."""
 
     def look(self) -> None:
@@ -76,7 +76,7 @@ class ClockWatch:
         if not time.is_in_doubt:
             self._begin()
         elif len(self._voters()) == 1 and not agree([time.own()], 0, machine.clock.offset_us).offset_us:
-            self._take({}, machine)
+            self._apply_consensus({}, machine)
             time.confirm()
             self._begin()
         self._wake.set()
@@ -110,42 +110,42 @@ class ClockWatch:
         if machine is not None and self._leadership.is_caught_up:
             time = self._host.time
             is_due = time.clocks.passed_us() >= self._compare_at_us
-            if is_due or time.is_in_doubt or self._voters() != self._heard:
+            if is_due or time.is_in_doubt or self._voters() != self._compared_voters:
                 await self._compare(machine)
 
     async def _compare(self, machine: TaskMachine) -> None:
         host = self._host
-        was_told, is_awaited = host.time.is_told, not self._leadership.leads
-        answers = await host.ask_clocks(_ANSWER_S, telling=was_told, urgent=is_awaited)
+        was_synchronized, is_awaited = host.time.is_told, not self._leadership.leads
+        responses = await host.ask_clocks(_RESPONSE_TIMEOUT_S, telling=was_synchronized, urgent=is_awaited)
         until_us = host.time.clocks.passed_us() + _MAJORITY_US
-        while not was_told and 2 * (len(answers) + 1) <= len(self._voters()):
+        while not was_synchronized and 2 * (len(responses) + 1) <= len(self._voters()):
             if not self._leadership.is_caught_up:
                 return
             if host.time.clocks.passed_us() >= until_us:
-                _log.warning("clock_quorum_timed_out", responses=len(answers))
+                _log.warning("clock_quorum_timed_out", responses=len(responses))
                 break
-            answers = await host.ask_clocks(_ANSWER_S, telling=False, urgent=is_awaited)
+            responses = await host.ask_clocks(_RESPONSE_TIMEOUT_S, telling=False, urgent=is_awaited)
         if not self._leadership.is_caught_up:
             return
         behind_us = -host.time.ahead_us()
-        former_us, by_us = machine.clock.offset_us, self._take(answers, machine)
+        previous_us, by_us = machine.clock.offset_us, self._apply_consensus(responses, machine)
         behind_us += host.time.ahead_us()
         if by_us:
             try:
-                await host.apply(self._builder.set_clock(former_us + by_us), _APPLY_S)
+                await host.apply(self._builder.set_clock(previous_us + by_us), _APPLY_S)
             except RaftError:
                 self._compare_at_us = 0
                 raise
-            _log.warning("clock_set", by=_signed(by_us), by_s=by_us / 1e6)
+            _log.warning("clock_set", by=_format_signed(by_us), by_s=by_us / 1e6)
         host.time.confirm()
         if not self._leadership.leads and self._leadership.is_caught_up:
             self._begin()
-        if not was_told or behind_us > STEP_US:
+        if not was_synchronized or behind_us > STEP_US:
             # Send the time to the followers, because the next leader continues from the time it last
             # received.
-            await host.ask_clocks(_ANSWER_S, telling=True)
+            await host.ask_clocks(_RESPONSE_TIMEOUT_S, telling=True)
 
-    def _take(self, answers: dict[str, ClockAnswer], machine: TaskMachine) -> int:
+    def _apply_consensus(self, responses: dict[str, ClockAnswer], machine: TaskMachine) -> int:
         """Advance cluster time to the value that the voters agree on, and record which clocks deviate.
 
         Returns:
@@ -153,26 +153,26 @@ class ClockWatch:
         """
         time, offset_us, voters = self._host.time, machine.clock.offset_us, self._voters()
         own = time.own()
-        every = {self._host.config.name: own, **answers}
-        agreed = agree(every.values(), max(len(voters) - len(every), 0), offset_us)
+        clocks = {self._host.config.name: own, **responses}
+        agreed = agree(clocks.values(), max(len(voters) - len(clocks), 0), offset_us)
         if agreed.count_us > STEP_US and machine.clock_us:
-            _log.info("clock_caught_up", by=_signed(agreed.count_us), by_s=agreed.count_us / 1e6)
+            _log.info("clock_caught_up", by=_format_signed(agreed.count_us), by_s=agreed.count_us / 1e6)
         if self._leadership.leads and agreed.count_us <= STEP_US:
             time.make_up(agreed.count_us)
         else:
             time.at_least(time.count_us() + agreed.count_us)
-        shown_us = agreed.count_us + offset_us + agreed.offset_us
-        differing = {name: answer.differs_us(shown_us) for name, answer in every.items()}
+        wall_clock_us = agreed.count_us + offset_us + agreed.offset_us
+        differing = {name: reply.differs_us(wall_clock_us) for name, reply in clocks.items()}
         differing = {name: ahead_us for name, ahead_us in differing.items() if abs(ahead_us) > STEP_US}
         for name in sorted(differing.keys() - time.differing.keys()):
-            _log.warning("peer_clock_differs", peer=name, ahead=_signed(differing[name]))
+            _log.warning("peer_clock_differs", peer=name, ahead=_format_signed(differing[name]))
         for name in sorted(time.differing.keys() - differing.keys()):
             _log.info("peer_clock_agrees", peer=name)
         time.differing = differing
         passed_us = time.clocks.passed_us()
-        if len(every) >= len(voters) or passed_us >= self._compare_at_us:
+        if len(clocks) >= len(voters) or passed_us >= self._compare_at_us:
             # Retry soon if a new voter has not responded yet, but stop waiting for it after one interval.
-            self._heard, self._compare_at_us = voters, passed_us + COMPARE_US
+            self._compared_voters, self._compare_at_us = voters, passed_us + COMPARE_US
         return agreed.offset_us
 
     def _begin(self) -> None:
@@ -184,6 +184,6 @@ class ClockWatch:
         return frozenset() if status is None else status.membership.voters
 
 
-def _signed(duration_us: int) -> str:
+def _format_signed(duration_us: int) -> str:
     """Format a duration with its sign, such as ``-2:00:00``."""
     return ("-" if duration_us < 0 else "+") + str(timedelta(milliseconds=round(abs(duration_us) / 1000)))

@@ -16,23 +16,23 @@ from typing import Final
 
 import structlog
 
-_RESERVED: Final = 20
+_RESERVE_DIVISOR: Final = 20
 """The default reserve is the size of the disk divided by this number, within the limits below."""
-_RESERVE_BYTES_MIN: Final = 32 << 20
-_RESERVED_MAX: Final = 4
+_MIN_RESERVE_BYTES: Final = 32 << 20
+_MAX_RESERVE_DIVISOR: Final = 4
 """The default reserve is at most the size of the disk divided by this number, which matters on small
 disks.
 """
-_RESERVE_BYTES_MAX: Final = 1 << 30
-_INODES_MAX: Final = 1_000
-"""Upper limit on the inode reserve, which is otherwise the number of inodes divided by `_RESERVED`."""
+_MAX_RESERVE_BYTES: Final = 1 << 30
+_MAX_INODES: Final = 1_000
+"""Upper limit on the inode reserve, which is otherwise the number of inodes divided by `_RESERVE_DIVISOR`."""
 _FILLING_S: Final = 1.0
-_REFUSED_S: Final = 60.0
+_ALLOCATION_RETRY_S: Final = 60.0
 """Delay before retrying a failed ballast allocation (for example, over quota), in seconds."""
 _NAME: Final = "ballast"
-_BALLAST: Final = 4
+_BALLAST_DIVISOR: Final = 4
 """The size of the ballast is the reserve divided by this number."""
-_BALLAST_BYTES_MAX: Final = 32 << 20
+_MAX_BALLAST_BYTES: Final = 32 << 20
 """Maximum size of the ballast. It equals the most data that a log buffers in memory and writes on
 recovery.
 """
@@ -41,7 +41,7 @@ _log = structlog.get_logger()
 
 
 @dataclass(slots=True, frozen=True)
-class Room:
+class DiskSpace:
     """The free space on the disk of a directory."""
 
     directory: Path
@@ -66,8 +66,8 @@ def default_reserve(total_bytes: int) -> int:
 
     For example, it is 15 MB for a 60 MB disk, 50 MB for 1 GB, and 1 GiB for 20 GiB or more.
     """
-    wanted_bytes = max(_RESERVE_BYTES_MIN, total_bytes // _RESERVED)
-    return min(wanted_bytes, total_bytes // _RESERVED_MAX, _RESERVE_BYTES_MAX)
+    wanted_bytes = max(_MIN_RESERVE_BYTES, total_bytes // _RESERVE_DIVISOR)
+    return min(wanted_bytes, total_bytes // _MAX_RESERVE_DIVISOR, _MAX_RESERVE_BYTES)
 
 
 def disk_bytes(directory: Path) -> int:
@@ -88,43 +88,43 @@ class Disks:
         self._ballast_at_s = 0.0
         """The `time.monotonic` time before which no ballast is allocated."""
 
-    def rooms(self) -> Mapping[str, Room]:
+    def rooms(self) -> Mapping[str, DiskSpace]:
         """Return the current free space of the ``state`` and ``log`` directories, under those keys.
 
         Raises:
             OSError: If a directory does not exist.
         """
-        return {name: self._room(directory) for name, directory in self._directories.items()}
+        return {name: self._measure(directory) for name, directory in self._directories.items()}
 
-    def tightest(self) -> Room:
+    def tightest(self) -> DiskSpace:
         """Return the free space of the disk that has the least space above its reserve.
 
         Raises:
             OSError: If a directory does not exist.
         """
-        return min(self.rooms().values(), key=lambda room: room.spare_bytes)
+        return min(self.rooms().values(), key=lambda space: space.spare_bytes)
 
-    def make_way(self) -> None:
+    def release_ballast_if_full(self) -> None:
         """Delete the ballast on each disk that is nearly full. Call this before opening the stores."""
-        for room in self.rooms().values():
-            if room.free_bytes < _ballast_bytes(room):
-                _cut_ballast(room, 0)
+        for space in self.rooms().values():
+            if space.free_bytes < _ballast_bytes(space):
+                _truncate_ballast(space, 0)
 
-    def share_ballast(self, *, needed: bool) -> None:
+    def shrink_ballast(self, *, needed: bool) -> None:
         """Release half of the ballast on each full disk if `needed`, because purging tasks requires space.
 
         The disk must have been full for a second first. Otherwise the process that just filled it would
         consume the released space too.
         """
         now_s = time.monotonic()
-        for name, room in self.rooms().items():
-            left_bytes = _ballast_bytes(room) // 2
-            if room.free_bytes >= left_bytes:
+        for name, space in self.rooms().items():
+            left_bytes = _ballast_bytes(space) // 2
+            if space.free_bytes >= left_bytes:
                 self._full_since_s.pop(name, None)
             elif now_s - self._full_since_s.setdefault(name, now_s) >= _FILLING_S and needed:
-                _cut_ballast(room, left_bytes)
+                _truncate_ballast(space, left_bytes)
 
-    def take_ballast(self) -> None:
+    def allocate_ballast(self) -> None:
         """Allocate one ballast file per disk, to set space aside for the next startup.
 
         Only half the size is allocated if a full ballast would cut into the reserve.
@@ -132,40 +132,40 @@ class Disks:
         now_s, devices = time.monotonic(), set()
         if now_s < self._ballast_at_s:
             return
-        for room in self.rooms().values():
-            device = room.directory.stat().st_dev
+        for space in self.rooms().values():
+            device = space.directory.stat().st_dev
             if device not in devices:
                 devices.add(device)
                 try:
-                    _take_ballast(room)
-                except OSError as problem:
-                    self._ballast_at_s = now_s + _REFUSED_S
+                    _allocate_ballast(space)
+                except OSError as error:
+                    self._ballast_at_s = now_s + _ALLOCATION_RETRY_S
                     _log.warning(
-                        "ballast_allocation_failed", directory=str(room.directory), error=str(problem)
+                        "ballast_allocation_failed", directory=str(space.directory), error=str(error)
                     )
 
-    def _room(self, directory: Path) -> Room:
+    def _measure(self, directory: Path) -> DiskSpace:
         usage, files = shutil.disk_usage(directory), os.statvfs(directory)
         reserve_bytes = default_reserve(usage.total) if self._reserve_bytes is None else self._reserve_bytes
         # File systems that do not count inodes report a total of 0.
-        wanted = min(files.f_files // _RESERVED, _INODES_MAX)
+        wanted = min(files.f_files // _RESERVE_DIVISOR, _MAX_INODES)
         if files.f_favail >= wanted:
-            return Room(directory, usage.free, reserve_bytes)
+            return DiskSpace(directory, usage.free, reserve_bytes)
         free_bytes = min(usage.free, reserve_bytes * files.f_favail // wanted)
-        return Room(directory, free_bytes, reserve_bytes, lacks_inodes=True)
+        return DiskSpace(directory, free_bytes, reserve_bytes, lacks_inodes=True)
 
 
-def _ballast_bytes(room: Room) -> int:
-    return min(room.reserve_bytes // _BALLAST, _BALLAST_BYTES_MAX)
+def _ballast_bytes(space: DiskSpace) -> int:
+    return min(space.reserve_bytes // _BALLAST_DIVISOR, _MAX_BALLAST_BYTES)
 
 
-def _taken_bytes(ballast: Path) -> int:
+def _allocated_bytes(ballast: Path) -> int:
     return ballast.stat().st_size if ballast.exists() else 0
 
 
-def _cut_ballast(room: Room, left_bytes: int) -> None:
-    ballast = room.directory / _NAME
-    if _taken_bytes(ballast) <= left_bytes:
+def _truncate_ballast(space: DiskSpace, left_bytes: int) -> None:
+    ballast = space.directory / _NAME
+    if _allocated_bytes(ballast) <= left_bytes:
         return
     if left_bytes:
         os.truncate(ballast, left_bytes)
@@ -173,17 +173,17 @@ def _cut_ballast(room: Room, left_bytes: int) -> None:
         ballast.unlink()
     _log.warning(
         "ballast_released",
-        directory=str(room.directory),
-        free_bytes=room.free_bytes,
+        directory=str(space.directory),
+        free_bytes=space.free_bytes,
         remaining_bytes=left_bytes,
     )
 
 
-def _take_ballast(room: Room) -> None:
-    ballast, wanted_bytes = room.directory / _NAME, _ballast_bytes(room)
-    if room.spare_bytes < wanted_bytes:
+def _allocate_ballast(space: DiskSpace) -> None:
+    ballast, wanted_bytes = space.directory / _NAME, _ballast_bytes(space)
+    if space.spare_bytes < wanted_bytes:
         wanted_bytes //= 2
-    if _taken_bytes(ballast) < wanted_bytes and room.free_bytes >= 2 * wanted_bytes:
+    if _allocated_bytes(ballast) < wanted_bytes and space.free_bytes >= 2 * wanted_bytes:
         _allocate(ballast, wanted_bytes)
 
 

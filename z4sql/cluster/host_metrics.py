@@ -12,13 +12,13 @@ from raftcore import Host, HostReport, NotLeader, ReplicaStatus, Shares
 from z4sql.runtime.metrics import BatchHistogram
 
 _SYNC_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5)
-_MADE_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
-_READINGS_KEPT: Final = 60
+_SNAPSHOT_BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
+_WINDOW_SAMPLES: Final = 60
 """Number of readings in the sliding window. A reading is taken about once per second."""
 
 
 @dataclass(slots=True, frozen=True)
-class HostReading:
+class HostSample:
     """One sample of the Raft host's status. `shares` covers the time since the previous sample."""
 
     shares: Shares
@@ -29,11 +29,11 @@ class HostReading:
     """The 99th percentile of the log's fsync time in the last minute, or 0 if there were no fsyncs."""
 
 
-class HostWatch:
+class HostMonitor:
     """Samples a Raft host and exports the results as metrics, whose names are part of the API."""
 
     def __init__(self, host: Host) -> None:
-        self.latest: HostReading | None = None
+        self.latest: HostSample | None = None
         """The most recent sample, or None until the host has joined a cluster."""
         self._host = host
         self._busy = Gauge(
@@ -42,7 +42,7 @@ class HostWatch:
         self._stalls = Counter(
             "z4_host_loop_stalls_total", "Event loop iterations delayed by at least one heartbeat interval."
         )
-        self._refused = Counter(
+        self._rejected = Counter(
             "z4_raft_rejected_commands_total",
             "Commands rejected before they were added to the log.",
             ["reason"],
@@ -50,8 +50,8 @@ class HostWatch:
         self._syncs = BatchHistogram(
             "z4_raft_log_fsync_duration_seconds", "Duration of Raft log fsync calls.", _SYNC_S
         )
-        self._made = BatchHistogram(
-            "z4_raft_snapshot_duration_seconds", "Time taken to create a snapshot.", _MADE_S
+        self._snapshot_durations = BatchHistogram(
+            "z4_raft_snapshot_duration_seconds", "Time taken to create a snapshot.", _SNAPSHOT_BUCKETS_S
         )
         self._silences = Counter(
             "z4_raft_missed_heartbeats_total",
@@ -61,8 +61,8 @@ class HostWatch:
             "z4_raft_leader_max_contact_gap_seconds",
             "Longest time without a message from the leader during the last minute.",
         )
-        self._silences_us: deque[int] = deque(maxlen=_READINGS_KEPT)
-        self._syncs_s: deque[tuple[float, ...]] = deque(maxlen=_READINGS_KEPT)
+        self._silences_us: deque[int] = deque(maxlen=_WINDOW_SAMPLES)
+        self._syncs_s: deque[tuple[float, ...]] = deque(maxlen=_WINDOW_SAMPLES)
         self._queued_max = Gauge(
             "z4_raft_max_queued_commands", "Queue length above which commands are rejected."
         )
@@ -86,7 +86,7 @@ class HostWatch:
         self._lag = Gauge(
             "z4_raft_member_lag_entries", "Replication lag of each member, in log entries.", ["member"]
         )
-        self._unheard = Gauge(
+        self._last_contact = Gauge(
             "z4_raft_member_last_contact_seconds", "Time since the last message from each member.", ["member"]
         )
         self._clocks = Gauge(
@@ -110,10 +110,10 @@ class HostWatch:
         self._damaged.set(len(host.damage()))
         self._restores.inc(shares.restores)
         for reason, count in shares.refused.items():
-            self._refused.labels(reason).inc(count)
+            self._rejected.labels(reason).inc(count)
         self._syncs.add(shares.syncs_s)
         self._syncs_s.append(shares.syncs_s)
-        self._made.add(shares.snapshots_s)
+        self._snapshot_durations.add(shares.snapshots_s)
         self._silences.inc(shares.silences)
         self._silences_us.append(shares.silence_us)
         self._silence.set(max(self._silences_us) / 1e6)
@@ -126,18 +126,18 @@ class HostWatch:
         except NotLeader:
             # The host has just been removed from the cluster.
             return
-        syncs_s = sorted(took_s for some in self._syncs_s for took_s in some)
+        syncs_s = sorted(took_s for samples in self._syncs_s for took_s in samples)
         sync_s = syncs_s[len(syncs_s) * 99 // 100] if syncs_s else 0.0
-        self.latest = HostReading(
+        self.latest = HostSample(
             shares,
             status,
             report,
             host.config.limits.max_queued_commands,
             sync_s,
         )
-        self._show(self.latest)
+        self._export(self.latest)
 
-    def _show(self, reading: HostReading) -> None:
+    def _export(self, reading: HostSample) -> None:
         status, report = reading.status, reading.report
         self._queued_max.set(reading.max_queued_commands)
         self._pending.set(status.pending_commands)
@@ -147,13 +147,13 @@ class HostWatch:
         self._log_bytes.set(report.log_bytes)
         self._snapshot_bytes.set(report.snapshot_bytes)
         names = {member.id: member.name for member in status.membership.members}
-        for gauge in (self._lag, self._unheard, self._transfers, self._clocks):
+        for gauge in (self._lag, self._last_contact, self._transfers, self._clocks):
             gauge.clear()
         for name in names.values():
             self._clocks.labels(name).set(self._host.time.differing.get(name, 0) / 1e6)
         for lag in report.followers:
             self._lag.labels(lag.name).set(lag.entries)
-            self._unheard.labels(lag.name).set(lag.last_contact_ms / 1000)
+            self._last_contact.labels(lag.name).set(lag.last_contact_ms / 1000)
         for transfer in report.snapshots:
             direction = "out" if transfer.outgoing else "in"
             self._transfers.labels(direction, names.get(transfer.node, "")).set(transfer.done_bytes)

@@ -22,7 +22,7 @@ _ELECTION_US: Final = 3_000_000
 """Upper bound on the duration of an election. Until it has passed, other peers know of no leader either."""
 
 
-class KeyStores:
+class KvStores:
     """The `KvShard` of each key-value shard. All methods must be called on the host's event loop."""
 
     def __init__(
@@ -65,7 +65,7 @@ class KeyStores:
         named = f"{self._host.cluster_id} {shard}".encode()
         return int.from_bytes(blake2b(named, digest_size=8).digest())
 
-    def has_copy(self, shard: ShardId) -> bool:
+    def has_replica(self, shard: ShardId) -> bool:
         """Return True if this peer has a replica of `shard`."""
         return self._host.status(shard) is not None
 
@@ -105,8 +105,8 @@ class KeyStores:
     def leader(self, shard: ShardId) -> grpc.aio.Channel | None:
         """Return the channel to the leader of `shard`, or None if it is unknown or is this peer."""
         leader = self._host.leader(shard)
-        ways = [] if leader is None else self._ways([leader.name])
-        return ways[0] if ways else None
+        channels = [] if leader is None else self._channels_to([leader.name])
+        return channels[0] if channels else None
 
     def others(self, shard: ShardId) -> list[grpc.aio.Channel]:
         """Return the channels to the peers that a call for `shard` can be forwarded to.
@@ -116,16 +116,16 @@ class KeyStores:
         """
         leader, status = self._host.leader(shard), self._host.status(shard)
         if leader is not None:
-            return self._ways([leader.name])
+            return self._channels_to([leader.name])
         if status is None:
-            return self._ways(self._registry.holders(shard))
+            return self._channels_to(self._registry.holders(shard))
         silence_us = self._host.silence_us(shard)
         if silence_us is not None and silence_us < _ELECTION_US:
             return []
         # This peer may be partitioned from the leader but able to reach the other members.
-        return self._ways([member.name for member in status.membership.members])
+        return self._channels_to([member.name for member in status.membership.members])
 
-    def _ways(self, names: Iterable[str]) -> list[grpc.aio.Channel]:
+    def _channels_to(self, names: Iterable[str]) -> list[grpc.aio.Channel]:
         own = self._host.config.name
         channels = [self._leadership.channel_to(name) for name in names if name != own]
         return [channel for channel in channels if channel is not None]

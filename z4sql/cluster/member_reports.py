@@ -25,8 +25,8 @@ from grpc import StatusCode
 from raftcore import Host, RaftError, ReplicaStatus, Role, ShardId
 from raftcore.cluster.copies import ShardPlace, place_of
 from raftcore.cluster.registry import Registry
-from z4sql.cluster.disks import Disks, Room
-from z4sql.cluster.host_metrics import HostWatch
+from z4sql.cluster.disks import Disks, DiskSpace
+from z4sql.cluster.host_metrics import HostMonitor
 from z4sql.cluster.shards import NAMES, TASKS
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -42,14 +42,14 @@ _POLL_FAST_S: Final = 0.1
 _TIMEOUT_S: Final = 1.0
 _VALID_S: Final = 5.0
 """How long a report and the leader's response to it remain valid, in seconds."""
-_SILENT_MS: Final = 3_000
+_UNREACHABLE_AFTER_MS: Final = 3_000
 """Time without contact after which a follower is considered down, in milliseconds."""
-_HAND_ON_PAUSE_S: Final = 5.0
-_HAND_ON_TIMEOUT_S: Final = 2.0
-_SAID_AGAIN_S: Final = 60.0
-_FLOOR: Final = 4
+_TRANSFER_INTERVAL_S: Final = 5.0
+_TRANSFER_TIMEOUT_S: Final = 2.0
+_LOG_REPEAT_INTERVAL_S: Final = 60.0
+_FLOOR_DIVISOR: Final = 4
 """The reserve divided by this number is the space that is kept for unavoidable writes."""
-_SLACK: Final = 16
+_HYSTERESIS_DIVISOR: Final = 16
 """Hysteresis: a low disk recovers once its free space exceeds the reserve by the reserve divided by this."""
 _MAX_DAMAGE_BYTES: Final = 250
 _MB: Final = 1_000_000
@@ -91,7 +91,7 @@ class MemberReports:
         registry: Registry,
         *,
         disks: Disks,
-        host_watch: HostWatch,
+        host_monitor: HostMonitor,
         health: Health,
         certificates: Certificates,
         faults: InjectedFaults,
@@ -101,22 +101,22 @@ class MemberReports:
         self._forwarding = forwarding
         self._registry = registry
         self._disks = disks
-        self._host_watch = host_watch
+        self._host_monitor = host_monitor
         self._health = health
         self._certificates = certificates
         self._faults = faults
         self._sql = sql
         self._name = host.config.name
-        self._told: dict[str, tuple[float, pb.MemberReport]] = {}
+        self._reports: dict[str, tuple[float, pb.MemberReport]] = {}
         """The latest report of each member and its `time.monotonic` time. Followers get only the low ones."""
         self._is_low = False
-        self._trouble = ""
+        self._disk_error = ""
         """Why the disk is low, if the number of free bytes does not explain it."""
-        self._low_said_s = 0.0
-        self._handed_on_s = 0.0
-        self._spared_s = -math.inf
+        self._low_logged_s = 0.0
+        self._transferred_at_s = 0.0
+        self._dispensable_at_s = -math.inf
         """When the leader last reported that a majority has disk space without this peer."""
-        self._refusal = ""
+        self._rejection = ""
 
     def register(self, methods: Methods) -> None:
         methods.unary(Rpc.REPORT_MEMBER, self.report_member)
@@ -127,23 +127,25 @@ class MemberReports:
         status = self._host.status()
         if status is None or status.role is not Role.LEADER:
             return b""
-        self._note(report)
+        self._store_report(report)
         return pb.MemberReportResponse(
-            others_have_disk_space=self._is_majority(status, self._with_room(status) - {report.member_id}),
+            others_have_disk_space=self._is_majority(
+                status, self._voters_with_space(status) - {report.member_id}
+            ),
             low_disk_members=self._low(),
         ).SerializeToString()
 
     def of(self, member: str) -> pb.MemberReport | None:
         """Return the latest report of `member`, or None if this peer has no recent one."""
-        said_s, report = self._told.get(member, (0.0, None))
-        return report if time.monotonic() - said_s < _VALID_S else None
+        received_s, report = self._reports.get(member, (0.0, None))
+        return report if time.monotonic() - received_s < _VALID_S else None
 
     @property
-    def has_room(self) -> bool:
-        """True if there is enough disk space for `check_room` to allow creating tasks."""
-        return not self._refusal
+    def has_disk_space(self) -> bool:
+        """True if there is enough disk space for `check_disk_space` to allow creating tasks."""
+        return not self._rejection
 
-    def check_room(self, shard: ShardId = TASKS) -> None:
+    def check_disk_space(self, shard: ShardId = TASKS) -> None:
         """Check that there is enough disk space to add data to `shard`.
 
         For the built-in shards, which every peer replicates, only the leader can detect a shortage.
@@ -151,28 +153,28 @@ class MemberReports:
         Raises:
             CallError: RESOURCE_EXHAUSTED if too many of the shard's voters are low on disk space.
         """
-        refusal = self._refusal if shard in NAMES else self._refusal_of_store(shard)
-        if refusal:
-            raise CallError(StatusCode.RESOURCE_EXHAUSTED, refusal, reason="DISK_LOW")
+        rejection = self._rejection if shard in NAMES else self._describe_store_shortage(shard)
+        if rejection:
+            raise CallError(StatusCode.RESOURCE_EXHAUSTED, rejection, reason="DISK_LOW")
 
-    def _refusal_of_store(self, shard: ShardId) -> str:
+    def _describe_store_shortage(self, shard: ShardId) -> str:
         """Return why writes to `shard` are rejected, or an empty string if most of its voters have space."""
         if not (low := self._low()):
             return ""
         status = self._host.status(shard)
         known = self._registry.places().get(shard, ShardPlace())
         voters = (known if status is None else place_of(status.membership)).voters
-        low = [one for one in low if one.member_id in voters]
+        low = [item for item in low if item.member_id in voters]
         if 2 * (len(voters) - len(low)) > len(voters):
             return ""
         return (
             "cannot write values until a majority of this store's peers have enough disk space: "
-            f"{_figures(low)}. Delete keys or add disk space, then retry"
+            f"{_describe_low_disks(low)}. Delete keys or add disk space, then retry"
         )
 
     def _low(self) -> list[pb.MemberReport]:
         """Return the recent reports of the members that are low on disk space, sorted by name."""
-        reports = (self.of(name) for name in sorted(self._told))
+        reports = (self.of(name) for name in sorted(self._reports))
         return [report for report in reports if report is not None and report.disk_low]
 
     async def run(self) -> None:
@@ -180,101 +182,105 @@ class MemberReports:
         while True:
             pause_s = _POLL_S
             try:
-                room = await asyncio.to_thread(self._look)
-                self._act_on(room)
-                await self._report(room)
-                if room.free_bytes < 2 * room.reserve_bytes:
+                space = await asyncio.to_thread(self._poll)
+                self._handle_disk_space(space)
+                await self._report(space)
+                if space.free_bytes < 2 * space.reserve_bytes:
                     pause_s = _POLL_FAST_S
-            except OSError as problem:
-                _log.error("disk_check_failed", error=str(problem))
+            except OSError as error:
+                _log.error("disk_check_failed", error=str(error))
             except Exception:
                 # Membership and the local state can change at any time. No error may stop the reports.
                 _log.exception("member_report_failed")
             await asyncio.sleep(pause_s)
 
     @property
-    def _is_spared(self) -> bool:
+    def _is_dispensable(self) -> bool:
         """True if the leader recently confirmed that the other peers form a majority with enough space."""
-        return time.monotonic() - self._spared_s < _VALID_S
+        return time.monotonic() - self._dispensable_at_s < _VALID_S
 
-    def _look(self) -> Room:
+    def _poll(self) -> DiskSpace:
         # A purge frees space only after a majority has written it to the log.
-        self._disks.share_ballast(needed=not self._is_spared)
-        self._disks.take_ballast()
+        self._disks.shrink_ballast(needed=not self._is_dispensable)
+        self._disks.allocate_ballast()
         return self._disks.tightest()
 
-    def _act_on(self, room: Room) -> None:
-        slack_bytes = room.reserve_bytes // _SLACK if self._is_low else 0
-        has_little = room.spare_bytes < slack_bytes
+    def _handle_disk_space(self, space: DiskSpace) -> None:
+        slack_bytes = space.reserve_bytes // _HYSTERESIS_DIVISOR if self._is_low else 0
+        has_little = space.spare_bytes < slack_bytes
         # Some file system quotas can only be detected by a failed write.
         was_low, self._is_low = self._is_low, has_little or self._host.lacks_room
-        self._trouble = ""
-        if self._is_low and (room.lacks_inodes or not has_little):
-            self._trouble = "few inodes are left" if room.lacks_inodes else "a disk quota may be exhausted"
+        self._disk_error = ""
+        if self._is_low and (space.lacks_inodes or not has_little):
+            self._disk_error = (
+                "few inodes are left" if space.lacks_inodes else "a disk quota may be exhausted"
+            )
         now_s = time.monotonic()
-        if self._is_low and (not was_low or now_s - self._low_said_s > _SAID_AGAIN_S):
-            self._low_said_s = now_s
+        if self._is_low and (not was_low or now_s - self._low_logged_s > _LOG_REPEAT_INTERVAL_S):
+            self._low_logged_s = now_s
             _log.warning(
                 "disk_low",
-                directory=str(room.directory),
-                free_bytes=room.free_bytes,
-                reserve_bytes=room.reserve_bytes,
-                error=self._trouble or None,
+                directory=str(space.directory),
+                free_bytes=space.free_bytes,
+                reserve_bytes=space.reserve_bytes,
+                error=self._disk_error or None,
             )
         elif was_low and not self._is_low:
-            _log.info("disk_space_recovered", directory=str(room.directory), free_bytes=room.free_bytes)
+            _log.info("disk_space_recovered", directory=str(space.directory), free_bytes=space.free_bytes)
         self._host.save_space(saving=self._is_low)
-        reading = self._host_watch.latest
+        reading = self._host_monitor.latest
         # Give the state priority over the log, because entries must be applied before the log can be
         # truncated.
         is_stuck = self._is_low and reading is not None and reading.report.stalled
-        has_none = room.free_bytes < room.reserve_bytes // _FLOOR
-        self._host.hold_log(held=self._is_spared and (is_stuck or has_none))
+        has_none = space.free_bytes < space.reserve_bytes // _FLOOR_DIVISOR
+        self._host.hold_log(held=self._is_dispensable and (is_stuck or has_none))
 
-    async def _report(self, room: Room) -> None:
+    async def _report(self, space: DiskSpace) -> None:
         report = pb.MemberReport(
             member_id=self._name,
-            disk_free_bytes=room.free_bytes,
-            disk_reserve_bytes=room.reserve_bytes,
+            disk_free_bytes=space.free_bytes,
+            disk_reserve_bytes=space.reserve_bytes,
             disk_low=self._is_low,
-            disk_error=self._trouble,
+            disk_error=self._disk_error,
             state=self._health.state,
             faults=self._faults.told(),
             sql_down=self._sql is not None and not self._sql.running,
             state_damage=self._describe_damage(),
         )
-        if ends_us := self._certificates.certificate_expiry_us():
-            set_timestamp(report.certificate_expires_at, ends_us)
-        self._note(report)
+        if expires_us := self._certificates.certificate_expiry_us():
+            set_timestamp(report.certificate_expires_at, expires_us)
+        self._store_report(report)
         status = self._host.status()
         if status is None:
             return
         if self._is_low:
-            await self._leave_stores()
+            await self._transfer_store_leadership()
         if status.role is Role.LEADER:
-            self._spared_s = -math.inf
+            self._dispensable_at_s = -math.inf
             await self._lead(status)
             return
-        self._refusal = ""
+        self._rejection = ""
         if not status.leader:
             # Without a leader, the others may not form a majority, so this peer accepts entries again.
-            self._spared_s = -math.inf
+            self._dispensable_at_s = -math.inf
             return
         try:
-            answer = await self._forwarding.ask(
+            reply = await self._forwarding.ask(
                 Rpc.REPORT_MEMBER, report.SerializeToString(), _TIMEOUT_S, wait_s=_POLL_S
             )
-        except CallError as problem:
-            _log.debug("member_report_not_delivered", reason=problem.message)
+        except CallError as error:
+            _log.debug("member_report_not_delivered", reason=error.message)
             return
-        said = (
-            pb.MemberReportResponse() if answer is None else pb.MemberReportResponse.FromString(answer.data)
+        response = (
+            pb.MemberReportResponse() if reply is None else pb.MemberReportResponse.FromString(reply.data)
         )
-        self._told.clear()
-        for one in (*said.low_disk_members, report):
-            self._note(one)
-        can_spare = said.others_have_disk_space and all(self._heirs(store) for _, store in self._stores())
-        self._spared_s = time.monotonic() if can_spare else -math.inf
+        self._reports.clear()
+        for item in (*response.low_disk_members, report):
+            self._store_report(item)
+        can_spare = response.others_have_disk_space and all(
+            self._successors(store) for _, store in self._stores()
+        )
+        self._dispensable_at_s = time.monotonic() if can_spare else -math.inf
 
     def _describe_damage(self) -> str:
         if not (damage := self._host.damage()):
@@ -283,8 +289,8 @@ class MemberReports:
         text = f"{names}: {next(iter(damage.values())).error}"
         return text.encode()[:_MAX_DAMAGE_BYTES].decode(errors="ignore")
 
-    def _note(self, report: pb.MemberReport) -> None:
-        self._told[report.member_id] = (time.monotonic(), report)
+    def _store_report(self, report: pb.MemberReport) -> None:
+        self._reports[report.member_id] = (time.monotonic(), report)
 
     def _stores(self) -> Iterator[tuple[ShardId, ReplicaStatus]]:
         """Yield the ID and status of each user-created key-value shard in which this peer is a voter."""
@@ -293,61 +299,65 @@ class MemberReports:
             if created.shard not in NAMES and status is not None and status.node in status.membership.voters:
                 yield created.shard, status
 
-    def _heirs(self, store: ReplicaStatus) -> set[str]:
+    def _successors(self, store: ReplicaStatus) -> set[str]:
         """Return the other voters of `store` that have disk space, or an empty set if they are no
         majority.
         """
         low = {report.member_id for report in self._low()}
-        heirs = set(place_of(store.membership).voters) - low - {self._name}
-        return heirs if self._is_majority(store, heirs) else set()
+        successors = set(place_of(store.membership).voters) - low - {self._name}
+        return successors if self._is_majority(store, successors) else set()
 
-    async def _leave_stores(self) -> None:
+    async def _transfer_store_leadership(self) -> None:
         """Transfer the leadership of each key-value store that has a healthy majority without this peer."""
         for shard, store in self._stores():
-            if store.role is Role.LEADER and (heirs := self._heirs(store)):
-                await self._hand_on(store, heirs, shard)
+            if store.role is Role.LEADER and (successors := self._successors(store)):
+                await self._transfer_leadership(store, successors, shard)
 
     async def _lead(self, status: ReplicaStatus) -> None:
         """Decide whether to reject creates, and transfer leadership if this leader is low on disk space."""
-        with_room = self._with_room(status)
+        with_space = self._voters_with_space(status)
         low = self._low()
-        refusal = ""
-        if low and not self._is_majority(status, with_room):
-            refusal = (
+        rejection = ""
+        if low and not self._is_majority(status, with_space):
+            rejection = (
                 "cannot create or update tasks until a majority of peers have enough disk space: "
-                f"{_figures(low)}. Purge tasks or add disk space, then retry"
+                f"{_describe_low_disks(low)}. Purge tasks or add disk space, then retry"
             )
-        if bool(refusal) != bool(self._refusal):
+        if bool(rejection) != bool(self._rejection):
             _log.warning(
-                "creates_rejected" if refusal else "creates_accepted", low=[one.member_id for one in low]
+                "creates_rejected" if rejection else "creates_accepted", low=[item.member_id for item in low]
             )
-        self._refusal = refusal
+        self._rejection = rejection
         now_s = time.monotonic()
-        heirs = with_room - self._registry.draining()
-        if self._is_low and heirs and now_s - self._handed_on_s > _HAND_ON_PAUSE_S:
-            self._handed_on_s = now_s
-            await self._hand_on(status, heirs)
+        successors = with_space - self._registry.draining()
+        if self._is_low and successors and now_s - self._transferred_at_s > _TRANSFER_INTERVAL_S:
+            self._transferred_at_s = now_s
+            await self._transfer_leadership(status, successors)
 
-    async def _hand_on(self, status: ReplicaStatus, heirs: set[str], shard: ShardId = TASKS) -> None:
+    async def _transfer_leadership(
+        self, status: ReplicaStatus, successors: set[str], shard: ShardId = TASKS
+    ) -> None:
         matches = {member.name: status.match.get(member.id, 0) for member in status.membership.members}
-        furthest = max(heirs, key=lambda name: matches[name])
+        furthest = max(successors, key=lambda name: matches[name])
         try:
-            await self._host.transfer_leadership(furthest, _HAND_ON_TIMEOUT_S, shard)
-        except RaftError as problem:
-            _log.warning("leadership_transfer_failed", to=furthest, reason=str(problem))
+            await self._host.transfer_leadership(furthest, _TRANSFER_TIMEOUT_S, shard)
+        except RaftError as error:
+            _log.warning("leadership_transfer_failed", to=furthest, reason=str(error))
             return
         _log.info("leadership_transferred", to=furthest, reason="disk_low")
 
-    def _with_room(self, status: ReplicaStatus) -> set[str]:
+    def _voters_with_space(self, status: ReplicaStatus) -> set[str]:
         """Return the names of the reachable voters that have not reported low disk space."""
-        reading = self._host_watch.latest
+        reading = self._host_monitor.latest
         followers = () if reading is None else reading.report.followers
-        silent = {each.node for each in followers if each.last_contact_ms > _SILENT_MS}
+        unreachable = {
+            follower.node for follower in followers if follower.last_contact_ms > _UNREACHABLE_AFTER_MS
+        }
         return {
             member.name
             for member in status.membership.members
             if member.id in status.membership.voters
-            and member.id not in silent
+            and member.id not in unreachable
             and not ((report := self.of(member.name)) is not None and report.disk_low)
         }
 
@@ -355,13 +365,13 @@ class MemberReports:
         return 2 * len(names) > len(status.membership.voters)
 
 
-def _figures(low: list[pb.MemberReport]) -> str:
+def _describe_low_disks(low: list[pb.MemberReport]) -> str:
     return ", ".join(
-        f"{one.member_id} is low on disk space ({one.disk_error})"
-        if one.disk_error
+        f"{item.member_id} is low on disk space ({item.disk_error})"
+        if item.disk_error
         else (
-            f"{one.member_id} has {one.disk_free_bytes / _MB:.0f} MB free (reserve: "
-            f"{one.disk_reserve_bytes / _MB:.0f} MB)"
+            f"{item.member_id} has {item.disk_free_bytes / _MB:.0f} MB free (reserve: "
+            f"{item.disk_reserve_bytes / _MB:.0f} MB)"
         )
-        for one in low
+        for item in low
     )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from raftcore import Host, NodeId, ShardId, StateMachine, Store, state_directory
-from z4sql.cluster.shards import TASKS, store_of_keys
+from z4sql.cluster.shards import TASKS, create_kv_machine
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader
@@ -34,7 +34,7 @@ class PeerState:
         """Create the state machine for replica `node` of `shard`. This is the host's machine factory."""
         self.on_replica(shard)
         if shard != TASKS:
-            return store_of_keys(self._directory, shard, node)
+            return create_kv_machine(self._directory, shard, node)
         self.replica = node
         self.machine = TaskMachine(state_directory(self._directory, shard, node))
         return self.machine
@@ -71,9 +71,9 @@ class PeerState:
     def applied_index(self) -> int:
         return 0 if self.machine is None else self.machine.applied_index
 
-    def arrived(self) -> Mapping[bytes, bytes]:
-        """Return and clear the pending lane arrivals. See `z4sql.tasks.lanes.LaneTable.take_arrived`."""
-        return {} if self.machine is None else self.machine.lanes.take_arrived()
+    def take_insertions(self) -> Mapping[bytes, bytes]:
+        """Return and clear the pending lane arrivals. See `z4sql.tasks.lanes.LaneTable.take_insertions`."""
+        return {} if self.machine is None else self.machine.lanes.take_insertions()
 
     def snapshot_at_s(self) -> float:
         """Return when the last snapshot was created or installed, or 0 if there was none."""

@@ -48,7 +48,7 @@ def known_shards(host: Host, registry: Registry) -> Iterator[KnownShard]:
     Raises:
         NotLeader: If this host is not a member of a cluster.
     """
-    created = {one.shard for one in host.created_shards()}
+    created = {item.shard for item in host.created_shards()}
     for shard, name in NAMES.items():
         status = host.status(shard)
         if status is not None or shard in created:
@@ -69,7 +69,7 @@ def _known(name: str, status: ReplicaStatus | None, place: ShardPlace, copies: i
     return KnownShard(name, place, status.applied, copies)
 
 
-def names_of_shards(registry: Registry) -> dict[ShardId, str]:
+def shard_names(registry: Registry) -> dict[ShardId, str]:
     return NAMES | {shard: wanted.name for shard, wanted in registry.desired_state().shards.items()}
 
 
@@ -86,6 +86,6 @@ def shard_of(file: str) -> tuple[ShardId, str]:
     return ShardId(int(shard)), name
 
 
-def store_of_keys(directory: Path, shard: ShardId, node: NodeId) -> KvMachine:
+def create_kv_machine(directory: Path, shard: ShardId, node: NodeId) -> KvMachine:
     """Create the key-value state machine under `directory` for replica `node` of a non-task shard."""
     return KvShard.machine(directory, shard, node)

@@ -27,7 +27,7 @@ _REPLACED_S: Final = 10.0
 
 A member that lost its disk is removed briefly and then rejoins, possibly with the old release.
 """
-_ANSWER_TIMEOUT_S: Final = 1.0
+_RESPONSE_TIMEOUT_S: Final = 1.0
 _COMMIT_TIMEOUT_S: Final = 5.0
 
 _log = structlog.get_logger()
@@ -55,7 +55,7 @@ class Upgrade:
         while True:
             try:
                 if self._builder.cluster_version() < NEWEST and self._forwarding.leads:
-                    await self._look()
+                    await self._poll()
                 else:
                     self.releases, self._members = {}, frozenset()
             except Exception as error:
@@ -63,23 +63,23 @@ class Upgrade:
                 _log.debug("cluster_version_not_raised", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(_POLL_S)
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         status = self._host.status()
         names = [] if status is None else [member.name for member in status.membership.members]
-        answers = await asyncio.gather(*map(self._ask, names))
-        self.releases = {name: answer[0] for name, answer in zip(names, answers, strict=True) if answer}
-        known = min((answer[1] if answer else 0 for answer in answers), default=0)
-        former = self._builder.cluster_version()
+        responses = await asyncio.gather(*map(self._query_member, names))
+        self.releases = {name: reply[0] for name, reply in zip(names, responses, strict=True) if reply}
+        known = min((reply[1] if reply else 0 for reply in responses), default=0)
+        previous = self._builder.cluster_version()
         if not self._members or self._members - set(names):
             # A new leader cannot know whether a member left just before its election.
             self._left_s = time.monotonic()
         self._members = frozenset(names)
-        if known > former and time.monotonic() - self._left_s >= _REPLACED_S:
+        if known > previous and time.monotonic() - self._left_s >= _REPLACED_S:
             command = self._builder.raise_cluster_version
             await self._forwarding.carry_out(lambda: command(known), _COMMIT_TIMEOUT_S)
-            _log.info("cluster_version_raised", previous_version=former, version=known)
+            _log.info("cluster_version_raised", previous_version=previous, version=known)
 
-    async def _ask(self, name: str) -> tuple[str, int] | None:
+    async def _query_member(self, name: str) -> tuple[str, int] | None:
         """Return a member's release and newest supported cluster version, or None if it does not respond."""
         if name == self._name:
             return RELEASE, NEWEST
@@ -88,7 +88,7 @@ class Upgrade:
             return None
         call = channel.unary_unary(Rpc.GET_CLUSTER_INFO)
         try:
-            info = pb.ClusterInfo.FromString(await call(b"", timeout=_ANSWER_TIMEOUT_S))
+            info = pb.ClusterInfo.FromString(await call(b"", timeout=_RESPONSE_TIMEOUT_S))
         except grpc.aio.AioRpcError:
             return None
         if info.server_id != name:

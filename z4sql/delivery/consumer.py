@@ -9,31 +9,31 @@ from enum import IntEnum
 from typing import Final, NamedTuple, Protocol
 
 from z4sql.delivery.context import DeliveryContext, namespace_of
-from z4sql.delivery.leases import LeaseTable, Settled, TaskLease
+from z4sql.delivery.leases import LeaseTable, SettleResult, TaskLease
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
-from z4sql.tasks.record import State, payload_within, read_header, task_id_of
+from z4sql.tasks.record import State, inline_payload, read_header, task_id_of
 
-LEASE_MS_MIN: Final = 100
-LEASE_MS_MAX: Final = 7 * 86_400_000
-CREDIT_MAX: Final = 10_000
+MIN_LEASE_MS: Final = 100
+MAX_LEASE_MS: Final = 7 * 86_400_000
+MAX_CREDIT: Final = 10_000
 """The maximum number of tasks that one consumer may hold. Credit beyond this number is ignored."""
-NAMESPACES_MAX: Final = 100
+MAX_NAMESPACES: Final = 100
 """The maximum number of names and patterns in one subscription. A pattern may match more namespaces."""
-SILENT_S_MAX: Final = 600.0
+MAX_AUTO_RENEWAL_S: Final = 600.0
 """How long the leader renews a lease for a connected consumer that does not renew it, in seconds."""
-_LOOKS_PER_LEASE: Final = 10
+_CHECKS_PER_LEASE: Final = 10
 """The number of checks per lease duration, which are made during the second half of a lease.
 
 A consumer that is not stalled has extended the lease by then.
 """
-_KEEP_S_MIN: Final = 0.02
+_MIN_RENEWAL_DELAY_S: Final = 0.02
 _UNREAD_S: Final = 1.0
 """The time after which a consumer counts as stalled if it has not responded to a task, in seconds."""
 
 
-class Closing(IntEnum):
+class CloseReason(IntEnum):
     """The reason why the leader closed a consumer."""
 
     MOVED = 0
@@ -43,7 +43,7 @@ class Closing(IntEnum):
     """A newer stream of the same session has replaced this one."""
 
 
-class Claim(NamedTuple):
+class SessionClaim(NamedTuple):
     """The session state that a consumer sends when it connects, so that its leases outlive its streams."""
 
     session: bytes = b""
@@ -52,7 +52,7 @@ class Claim(NamedTuple):
     """The sequence number of this stream within the session."""
     held: frozenset[int] = frozenset()
     """The tokens of the leases that the client still holds."""
-    by_calls: bool = False
+    is_unary: bool = False
     """True if the consumer uses unary calls. Its leases then last until they expire, even without a
     session.
     """
@@ -60,14 +60,14 @@ class Claim(NamedTuple):
     """True if the consumer reports when it starts working on each task."""
 
 
-NO_SESSION: Final = Claim()
+NO_SESSION: Final = SessionClaim()
 
 
 class Delivery(NamedTuple):
     """A leased task that is ready to be sent, with its stored key, record and payload."""
 
     task_id: str
-    place: bytes
+    task_key: bytes
     record: bytes
     payload: bytes
     token: int
@@ -75,7 +75,7 @@ class Delivery(NamedTuple):
 
     @property
     def namespace(self) -> str:
-        return namespace_of(self.place)
+        return namespace_of(self.task_key)
 
 
 class Subscription:
@@ -85,21 +85,21 @@ class Subscription:
     matching namespaces that do not exist yet.
     """
 
-    __slots__ = ("_beginnings", "_names", "patterns", "scope")
+    __slots__ = ("_names", "_prefixes", "patterns", "scope")
 
-    def __init__(self, asked: Sequence[str]) -> None:
-        self.scope = frozenset(asked)
+    def __init__(self, names: Sequence[str]) -> None:
+        self.scope = frozenset(names)
         """The names and patterns that the consumer requested."""
-        self._names = dict.fromkeys(one for one in asked if not one.endswith(ANY))
-        self.patterns = tuple(dict.fromkeys(one for one in asked if one.endswith(ANY)))
-        self._beginnings = tuple(one.removesuffix(ANY) for one in self.patterns)
+        self._names = dict.fromkeys(name for name in names if not name.endswith(ANY))
+        self.patterns = tuple(dict.fromkeys(name for name in names if name.endswith(ANY)))
+        self._prefixes = tuple(name.removesuffix(ANY) for name in self.patterns)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._names)
 
     def __contains__(self, namespace: object) -> bool:
         return isinstance(namespace, str) and (
-            namespace in self._names or namespace.startswith(self._beginnings)
+            namespace in self._names or namespace.startswith(self._prefixes)
         )
 
     def select(self, wanted: str) -> Sequence[str]:
@@ -108,14 +108,14 @@ class Subscription:
             return (*self._names, *self.patterns)
         return (wanted,) if wanted in self._names or wanted in self.patterns else ()
 
-    def take_in(self, namespace: str) -> bool:
+    def add_if_matching(self, namespace: str) -> bool:
         """Add a namespace if it matches one of the patterns, and return True if it was newly added."""
-        is_new = namespace not in self._names and namespace.startswith(self._beginnings)
+        is_new = namespace not in self._names and namespace.startswith(self._prefixes)
         if is_new:
             self._names[namespace] = None
         return is_new
 
-    def take_all(self, known: Subscription) -> None:
+    def add_all(self, known: Subscription) -> None:
         """Add all namespaces from ``known``, which must have the same patterns."""
         self._names |= known._names
 
@@ -129,7 +129,7 @@ class ConsumerListener(Protocol):
     def on_lost(self, lease: TaskLease) -> None:
         """Handle a lease that was sent and ended before the client settled it."""
 
-    def on_closed(self, why: Closing) -> None:
+    def on_closed(self, reason: CloseReason) -> None:
         """Handle the end of delivery. The consumer can no longer send or settle tasks."""
 
 
@@ -171,7 +171,7 @@ class Consumer:
         name: str,
         *,
         lease_ms: int,
-        claim: Claim,
+        claim: SessionClaim,
         owner: ConsumerOwner,
         listener: ConsumerListener,
     ) -> None:
@@ -180,17 +180,17 @@ class Consumer:
         self.lease_ms = lease_ms
         self.claim = claim
         self.credit = 0
-        self.credit_most = 0
+        self.peak_credit = 0
         """The highest credit that the consumer has had."""
         self.leasing = 0
         """The number of lease commands for this consumer that are in flight."""
         self.draining = False
         self.closed = False
-        self.is_silent = False
+        self.is_stalled = False
         """True if the consumer missed a deadline and has not responded since. Others are served first."""
-        self._heard_s = asyncio.get_running_loop().time()
+        self._last_contact_s = asyncio.get_running_loop().time()
         """The event loop time of the last message from the consumer."""
-        self._keeping: asyncio.TimerHandle | None = None
+        self._renewal_timer: asyncio.TimerHandle | None = None
         """The timer for the next check of its leases, which may extend them automatically."""
         self.held: dict[int, TaskLease] = {}
         self.turn = 0
@@ -203,13 +203,13 @@ class Consumer:
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._ready: deque[TaskLease] = deque()
-        self._works_on = False
+        self._has_unary_leases = False
         """True if its unary call has returned and it still holds leases."""
 
     def add_credit(self, count: int) -> None:
-        """Allow ``count`` more tasks to be leased to this consumer, subject to `CREDIT_MAX`."""
-        self.credit = min(self.credit + count, CREDIT_MAX - min(len(self.held), CREDIT_MAX))
-        self.credit_most = max(self.credit_most, self.credit)
+        """Allow ``count`` more tasks to be leased to this consumer, subject to `MAX_CREDIT`."""
+        self.credit = min(self.credit + count, MAX_CREDIT - min(len(self.held), MAX_CREDIT))
+        self.peak_credit = max(self.peak_credit, self.credit)
         if self.wants:
             self._owner.on_credit(self)
 
@@ -230,14 +230,14 @@ class Consumer:
         """True if leased tasks are waiting for `take`."""
         return bool(self._ready)
 
-    def take(self, count_max: int, bytes_max: int) -> list[Delivery]:
+    def take(self, max_count: int, max_bytes: int) -> list[Delivery]:
         """Remove and return the next deliveries to send, with their current records.
 
         Leases that have ended in the meantime are skipped, and their credit is restored.
 
         Args:
-            count_max: The maximum number of deliveries.
-            bytes_max: The limit for the total payload size. The task that reaches it is the last one
+            max_count: The maximum number of deliveries.
+            max_bytes: The limit for the total payload size. The task that reaches it is the last one
                 returned.
 
         Returns:
@@ -247,37 +247,37 @@ class Consumer:
         taken: list[Delivery] = []
         size = 0
         returned = 0
-        while ready and len(taken) < count_max and size < bytes_max:
-            some = [ready.popleft() for _ in range(min(len(ready), count_max - len(taken)))]
-            lasting = [lease for lease in some if self.held.get(lease.token) is lease]
-            read = self._read(lasting, bytes_max - size)
-            returned += len(some) - len(lasting)
-            for lease, delivery in zip(lasting, read, strict=False):
+        while ready and len(taken) < max_count and size < max_bytes:
+            batch = [ready.popleft() for _ in range(min(len(ready), max_count - len(taken)))]
+            active = [lease for lease in batch if self.held.get(lease.token) is lease]
+            read = self._read(active, max_bytes - size)
+            returned += len(batch) - len(active)
+            for lease, delivery in zip(active, read, strict=False):
                 if delivery is None:
                     self.forget(lease)
                     returned += 1
                 else:
                     taken.append(delivery)
                     size += len(delivery.payload)
-            ready.extendleft(reversed(lasting[len(read) :]))
+            ready.extendleft(reversed(active[len(read) :]))
         if returned:
-            self.is_silent = False
+            self.is_stalled = False
             self.add_credit(returned)
         return taken
 
-    def _read(self, leases: Sequence[TaskLease], bytes_max: int) -> list[Delivery | None]:
+    def _read(self, leases: Sequence[TaskLease], max_bytes: int) -> list[Delivery | None]:
         """Return a delivery for each lease, or None for a lease that has ended.
 
-        The list ends with the task at which the total payload size reaches ``bytes_max``.
+        The list ends with the task at which the total payload size reaches ``max_bytes``.
         """
         context = self._context
         now_us = context.builder.stamp_us()
         found: list[Delivery | None] = []
         lateness_s: list[float] = []
-        size = again = 0
-        records = context.reader.records_at([lease.place for lease in leases])
+        size = redeliveries = 0
+        records = context.reader.records_at([lease.task_key for lease in leases])
         for lease, record in zip(leases, records, strict=True):
-            if size >= bytes_max:
+            if size >= max_bytes:
                 break
             delivery = None
             if record is not None and now_us < lease.until_us:
@@ -287,34 +287,34 @@ class Consumer:
                 # The lease expired before it was sent, so release it. If it ended because the task was
                 # changed, the release has no effect.
                 if lease in self._leases and not lease.settling:
-                    self._leases.give_back(lease)
+                    self._leases.release(lease)
                 continue
             size += len(delivery.payload)
             lateness_s.append((now_us - lease.due_us) / 1e6)
-            again += lease.attempts > 1
-        context.observer.delivered(lateness_s, again)
+            redeliveries += lease.attempts > 1
+        context.observer.delivered(lateness_s, redeliveries)
         return found
 
     def _delivery(self, lease: TaskLease, record: bytes) -> Delivery | None:
         """Mark a lease as sent and return its delivery, or return None if the record no longer has it."""
-        header, place = read_header(record), lease.place
+        header, task_key = read_header(record), lease.task_key
         if header.state != State.LEASED or header.lease_token != lease.token:
             return None
-        lease.sent, lease.attempts, lease.task_id = True, header.attempts, task_id_of(place, record)
+        lease.sent, lease.attempts, lease.task_id = True, header.attempts, task_id_of(task_key, record)
         lease.sent_s = self._loop.time()
         if self.claim.report_start:
-            lease.begun = False
-            self._keep_before(self._context.builder.stamp_us() + int(_UNREAD_S * 1e6))
-        payload = payload_within(record, header)
+            lease.started = False
+            self._schedule_renewal(self._context.builder.stamp_us() + int(_UNREAD_S * 1e6))
+        payload = inline_payload(record, header)
         if payload is None:
-            payload = self._context.reader.payload_of(place, record)
-        return Delivery(lease.task_id, place, record, payload, lease.token, self._context.state.clock())
+            payload = self._context.reader.payload_of(task_key, record)
+        return Delivery(lease.task_id, task_key, record, payload, lease.token, self._context.state.clock())
 
     def settle(
         self,
         token: int,
         kind: SettleKind,
-        done: Callable[[Settled], None],
+        done: Callable[[SettleResult], None],
         *,
         delay_ms: int | None = None,
         lease_ms: int = 0,
@@ -335,9 +335,9 @@ class Consumer:
             error: The error message to record.
             result: The result to store for an ACK.
         """
-        self._hear()
+        self._record_contact()
         if kind is SettleKind.EXTEND and (lease := self.held.get(token)) is not None:
-            lease.heard_s = self._heard_s
+            lease.last_contact_s = self._last_contact_s
         self._leases.settle(
             self.namespaces,
             token,
@@ -354,87 +354,87 @@ class Consumer:
 
         This is faster than calling `settle` for each token.
         """
-        self._hear()
+        self._record_contact()
         self._leases.acknowledge(self, tokens, done)
 
     def begin(self, tokens: Sequence[int]) -> None:
         """Record that the consumer has started working on the tasks with these lease tokens.
 
-        While the consumer is connected, the leader extends these leases for up to `SILENT_S_MAX` if the
+        While the consumer is connected, the leader extends these leases for up to `MAX_AUTO_RENEWAL_S` if the
         consumer does not. It may be unable to, because code that holds Python's GIL blocks the rest of its
         process. gRPC's own threads still respond to pings, so the connection stays open.
         """
-        self._hear()
+        self._record_contact()
         for token in tokens:
             if (lease := self.held.get(token)) is not None:
-                lease.begun, lease.heard_s = True, self._heard_s
+                lease.started, lease.last_contact_s = True, self._last_contact_s
                 half_us = lease.until_us - lease.length_us // 2
                 if half_us <= self._context.builder.stamp_us() and not lease.settling:
                     # Half of the lease has passed, so the consumer was stalled and may stall again.
                     self._extend(lease)
-                self._keep_before(half_us)
+                self._schedule_renewal(half_us)
 
     def _extend(self, lease: TaskLease) -> None:
-        self._leases.settle(self.namespaces, lease.token, SettleKind.EXTEND, _ignored)
+        self._leases.settle(self.namespaces, lease.token, SettleKind.EXTEND, _ignore_result)
 
-    def _hear(self) -> None:
-        self.is_silent, self._heard_s = False, self._loop.time()
+    def _record_contact(self) -> None:
+        self.is_stalled, self._last_contact_s = False, self._loop.time()
 
-    def _keep_before(self, at_us: int) -> None:
-        """Schedule `_keep` to run at the cluster time ``at_us``, unless it is already scheduled earlier."""
-        wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _KEEP_S_MIN)
-        if self._keeping is not None:
-            if self._keeping.when() <= self._loop.time() + wait_s:
+    def _schedule_renewal(self, at_us: int) -> None:
+        """Schedule `_renew_leases` at the cluster time ``at_us``, unless it is scheduled earlier."""
+        wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _MIN_RENEWAL_DELAY_S)
+        if self._renewal_timer is not None:
+            if self._renewal_timer.when() <= self._loop.time() + wait_s:
                 return
-            self._keeping.cancel()
-        self._keeping = self._loop.call_later(wait_s, self._keep)
+            self._renewal_timer.cancel()
+        self._renewal_timer = self._loop.call_later(wait_s, self._renew_leases)
 
-    def _keep(self) -> None:
+    def _renew_leases(self) -> None:
         """Extend the leases of started tasks that are half expired, if the consumer is unresponsive.
 
         Also mark the consumer as stalled if it has not responded to tasks that it was sent.
         """
-        self._keeping = None
+        self._renewal_timer = None
         now_s = self._loop.time()
-        silent_s = now_s - self._heard_s
+        idle_s = now_s - self._last_contact_s
         now_us = self._context.builder.stamp_us()
-        looks_us = []
+        check_times_us = []
         for lease in self.held.values():
-            if lease.begun and not lease.settling and now_s - lease.heard_s <= SILENT_S_MAX:
-                look_us = lease.until_us - lease.length_us // 2
-                if look_us <= now_us:
-                    pause_us = lease.length_us // _LOOKS_PER_LEASE
-                    if silent_s * 1e6 >= pause_us:
+            if lease.started and not lease.settling and now_s - lease.last_contact_s <= MAX_AUTO_RENEWAL_S:
+                check_at_us = lease.until_us - lease.length_us // 2
+                if check_at_us <= now_us:
+                    pause_us = lease.length_us // _CHECKS_PER_LEASE
+                    if idle_s * 1e6 >= pause_us:
                         self._extend(lease)
                         pause_us = lease.length_us // 2
-                    look_us = now_us + pause_us
-                looks_us.append(look_us)
-            elif lease.begun is False and not self.is_silent:
-                unread_s = min(now_s - lease.sent_s, silent_s)
-                self.is_silent = unread_s >= _UNREAD_S
-                looks_us.append(now_us + int((_UNREAD_S - unread_s) * 1e6))
-        if looks_us:
-            self._keep_before(min(looks_us))
+                    check_at_us = now_us + pause_us
+                check_times_us.append(check_at_us)
+            elif lease.started is False and not self.is_stalled:
+                unread_s = min(now_s - lease.sent_s, idle_s)
+                self.is_stalled = unread_s >= _UNREAD_S
+                check_times_us.append(now_us + int((_UNREAD_S - unread_s) * 1e6))
+        if check_times_us:
+            self._schedule_renewal(min(check_times_us))
 
-    def _keep_no_more(self) -> None:
-        if self._keeping is not None:
-            self._keeping.cancel()
+    def _cancel_renewal(self) -> None:
+        if self._renewal_timer is not None:
+            self._renewal_timer.cancel()
 
     def forget(self, lease: TaskLease) -> None:
         """Remove a lease that has ended from this consumer."""
         self.held.pop(lease.token, None)
         lease.consumer = None
-        if self._works_on and not self.held:
-            self._works_on = False
+        if self._has_unary_leases and not self.held:
+            self._has_unary_leases = False
             self._owner.on_left(self, ())
 
     def missed(self, lease: TaskLease) -> None:
         """Handle a lease that ended without being settled: mark the consumer as stalled and notify it."""
-        self.is_silent = True
+        self.is_stalled = True
         if lease.sent and not self.closed:
             self._listener.on_lost(lease)
 
-    def keep(self, lease: TaskLease) -> None:
+    def adopt(self, lease: TaskLease) -> None:
         """Adopt a lease that the client holds from an earlier stream of its session."""
         lease.consumer, lease.sent_s = self, self._loop.time()
         self.held[lease.token] = lease
@@ -454,44 +454,44 @@ class Consumer:
         """
         if not self.closed:
             self.closed = True
-            self._keep_no_more()
+            self._cancel_renewal()
             self.credit = 0
-            kept = []
+            retained = []
             for lease in list(self.held.values()):
-                if lease.sent and (self.claim.by_calls or (broken and self.claim.session)):
-                    kept.append(lease)
+                if lease.sent and (self.claim.is_unary or (broken and self.claim.session)):
+                    retained.append(lease)
                 elif not lease.settling:
-                    if lease.begun is False and not broken:
+                    if lease.started is False and not broken:
                         # The task was never started, so the attempt does not count.
                         lease.sent = False
-                    self._leases.give_back(lease)
+                    self._leases.release(lease)
             self.held.clear()
-            for lease in kept:
-                if self.claim.by_calls:
+            for lease in retained:
+                if self.claim.is_unary:
                     self.held[lease.token] = lease
                 else:
                     lease.consumer = None
-            self._owner.on_left(self, kept)
-            self._works_on = bool(self.held)
+            self._owner.on_left(self, retained)
+            self._has_unary_leases = bool(self.held)
         self._ready.clear()
 
-    def taken_over(self) -> None:
+    def on_taken_over(self) -> None:
         """Close this consumer because its client has reconnected on a newer stream."""
         self.leave(broken=True)
-        self._listener.on_closed(Closing.TAKEN_OVER)
+        self._listener.on_closed(CloseReason.TAKEN_OVER)
 
-    def close(self, why: Closing) -> None:
+    def close(self, reason: CloseReason) -> None:
         """Close the consumer because the leadership has ended.
 
         Its leases remain valid in the replicated state until they expire.
         """
         if not self.closed:
             self.closed = True
-            self._keep_no_more()
+            self._cancel_renewal()
             self._ready.clear()
             self.held.clear()
-            self._listener.on_closed(why)
+            self._listener.on_closed(reason)
 
 
-def _ignored(_: Settled) -> None:
+def _ignore_result(_: SettleResult) -> None:
     """Ignore the result of an automatic extension. If it fails, `LeaseTable` drops the ended lease."""

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from raftcore import Entry, Index, RaftError, Store
 from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.commands import CommandBuilder, LifeCommands
+from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.keys import SUFFIX_BYTES
 from z4sql.tasks.lifecycle import SettleOutcome
@@ -24,8 +24,8 @@ class ReplicatedLog(Protocol):
     def propose(self, command: bytes, done: Applied) -> None:
         """Replicate ``command`` and call ``done`` once, or raise `NotAccepted` and never call it."""
 
-    def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
-        """Return up to ``bytes_max`` bytes of applied entries from ``lo``, or None if it was compacted."""
+    def entries(self, lo: Index, max_bytes: int) -> list[Entry] | None:
+        """Return up to ``max_bytes`` bytes of applied entries from ``lo``, or None if it was compacted."""
 
 
 class ReplicatedState(Protocol):
@@ -40,7 +40,7 @@ class ReplicatedState(Protocol):
     def clock(self) -> ClockSteps:
         """Return the conversion from cluster time to wall-clock time. Each clock change is a new object."""
 
-    def arrived(self) -> Mapping[bytes, bytes]:
+    def take_insertions(self) -> Mapping[bytes, bytes]:
         """Return, for each level of the due index, a cursor before all insertions since the last call."""
 
 
@@ -56,20 +56,20 @@ class DiskStatus(Protocol):
     """Reports whether the cluster has free disk space."""
 
     @property
-    def has_room(self) -> bool:
+    def has_disk_space(self) -> bool:
         """True if new tasks may be created."""
 
 
 class DeliveryObserver(Protocol):
     """Receives delivery metrics. Namespaces are passed as plain strings, without a length prefix."""
 
-    def delivered(self, lateness_s: Sequence[float], again: int) -> None: ...
+    def delivered(self, lateness_s: Sequence[float], redeliveries: int) -> None: ...
 
     def acknowledged(self, took_s: Sequence[float]) -> None: ...
 
     def settled(self, kind: str, outcome: SettleOutcome, namespace: str, count: int) -> None: ...
 
-    def removed(self, why: str, namespace: str, count: int) -> None: ...
+    def removed(self, reason: str, namespace: str, count: int) -> None: ...
 
     def surveyed(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None: ...
 
@@ -108,7 +108,7 @@ class DeliveryContext:
         self.disks = disks
         self.observer = observer
         self.failed = on_failure
-        self.commands = LifeCommands(builder)
+        self.commands = LifecycleCommands(builder)
         self.due = DueReader(store)
         self.reader = TaskReader(store)
         self.draining = False
@@ -142,6 +142,6 @@ class DeliveryContext:
         return self.reader.settings(namespace) or NamespaceSettings()
 
 
-def namespace_of(place: bytes) -> str:
+def namespace_of(task_key: bytes) -> str:
     """Return the namespace in a task key."""
-    return place[1:-SUFFIX_BYTES].decode()
+    return task_key[1:-SUFFIX_BYTES].decode()

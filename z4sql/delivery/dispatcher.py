@@ -20,7 +20,7 @@ from typing import Final
 import structlog
 
 from raftcore import Entry
-from z4sql.delivery.consumer import NO_SESSION, Claim, Closing, Consumer, ConsumerListener
+from z4sql.delivery.consumer import NO_SESSION, CloseReason, Consumer, ConsumerListener, SessionClaim
 from z4sql.delivery.context import (
     DeliveryContext,
     DeliveryObserver,
@@ -44,7 +44,7 @@ SLICE_S: Final = 0.004
 _log = structlog.get_logger()
 
 
-class NotLeading(Exception):
+class DeliveryNotRunning(Exception):
     """Delivery is not running on this peer, because it is not the leader or is not ready yet."""
 
 
@@ -82,7 +82,7 @@ class Dispatcher:
             builder=builder,
             disks=disks,
             observer=observer,
-            on_failure=self._failed,
+            on_failure=self._on_failure,
         )
         self._leadership: _Leadership | None = None
         self._restart: asyncio.TimerHandle | None = None
@@ -97,24 +97,24 @@ class Dispatcher:
         return [] if leadership is None else [*leadership.queues.consumers, *leadership.between_calls]
 
     @property
-    def consumers_count(self) -> int:
+    def consumer_count(self) -> int:
         return len(self.consumers)
 
     @property
-    def credits_count(self) -> int:
+    def total_credit(self) -> int:
         """The total number of additional tasks that the current consumers can accept."""
         return sum(consumer.wants for consumer in self.consumers)
 
-    def oldest_leases(self, count_max: int) -> list[TaskLease]:
-        """Return up to ``count_max`` of the leases that this leader tracks, oldest first."""
-        return [] if self._leadership is None else self._leadership.leases.oldest(count_max)
+    def oldest_leases(self, max_count: int) -> list[TaskLease]:
+        """Return up to ``max_count`` of the leases that this leader tracks, oldest first."""
+        return [] if self._leadership is None else self._leadership.leases.oldest(max_count)
 
     @property
-    def leases_count(self) -> int:
+    def lease_count(self) -> int:
         """The number of leases that this leader tracks, or 0 on a follower."""
         return 0 if self._leadership is None else len(self._leadership.leases)
 
-    async def sessions_found(self) -> None:
+    async def wait_for_session_recovery(self) -> None:
         """Wait until sessions have been recovered from the log, so that their consumers can register."""
         while self._leadership is not None and not self._leadership.sessions.found.is_set():
             await self._leadership.sessions.found.wait()
@@ -127,17 +127,17 @@ class Dispatcher:
         *,
         lease_ms: int = 0,
         credit: int = 0,
-        claim: Claim = NO_SESSION,
+        claim: SessionClaim = NO_SESSION,
     ) -> Consumer:
         """Register a consumer that accepts ``credit`` tasks. See `Consumer` for the other arguments.
 
         Raises:
-            NotLeading: If delivery is not running on this peer.
+            DeliveryNotRunning: If delivery is not running on this peer.
             SessionTakenOver: If a newer stream of the same session is known.
         """
         leadership = self._leadership
         if leadership is None:
-            raise NotLeading
+            raise DeliveryNotRunning
         consumer = Consumer(
             leadership.context,
             leadership.leases,
@@ -162,17 +162,17 @@ class Dispatcher:
             if self._leadership is not None:
                 self._leadership.applied(entries)
             else:
-                self._start_when_leading()
+                self._start_if_leader()
         except Exception as error:
-            self._failed(error)
+            self._on_failure(error)
 
     def role_changed(self) -> None:
         """Start or stop delivery after a change of the Raft role, term or leader."""
         if self._leadership is not None and not self._leader.leads:
-            self._end(Closing.MOVED)
-        self._start_when_leading()
+            self._stop_leadership(CloseReason.MOVED)
+        self._start_if_leader()
 
-    async def hand_back(self) -> None:
+    async def drain(self) -> None:
         """Prepare for a leadership transfer: stop leasing, and release the tasks that were not sent yet.
 
         Streams stay open until the leadership ends, and acknowledgments still take effect until then.
@@ -182,40 +182,40 @@ class Dispatcher:
             return
         try:
             async with asyncio.timeout(_CLOSE_S):
-                await leadership.hand_back()
+                await leadership.drain()
         except TimeoutError:
             _log.warning("lease_release_timed_out")
 
     async def close(self) -> None:
-        """Prepare for shutdown: release unsent tasks as `hand_back` does, and close all consumers."""
+        """Prepare for shutdown: release unsent tasks as `drain` does, and close all consumers."""
         self._closed = True
-        await self.hand_back()
-        self._end(Closing.STOPPING)
+        await self.drain()
+        self._stop_leadership(CloseReason.STOPPING)
         if self._restart is not None:
             self._restart.cancel()
 
-    def _start_when_leading(self) -> None:
+    def _start_if_leader(self) -> None:
         if self._leadership is not None or self._closed or not self._leader.leads:
             return
         store = self._state.store()
         if store is not None:
             self._leadership = _Leadership(self._context(store))
 
-    def _end(self, why: Closing) -> None:
+    def _stop_leadership(self, reason: CloseReason) -> None:
         leadership, self._leadership = self._leadership, None
         if leadership is not None:
-            leadership.stop(why)
-            _log.info("delivery_stopped", reason=why.name.lower())
+            leadership.stop(reason)
+            _log.info("delivery_stopped", reason=reason.name.lower())
 
-    def _failed(self, error: Exception) -> None:
+    def _on_failure(self, error: Exception) -> None:
         """Log an unexpected exception and restart delivery after a delay.
 
         A bug in delivery must not stop the peer. The replicated state has everything that is needed to
         restart.
         """
         _log.exception("delivery_failed", exc_info=error)
-        self._end(Closing.MOVED)
-        self._restart = asyncio.get_running_loop().call_later(_RESTART_S, self._start_when_leading)
+        self._stop_leadership(CloseReason.MOVED)
+        self._restart = asyncio.get_running_loop().call_later(_RESTART_S, self._start_if_leader)
 
 
 class _Leadership:
@@ -228,7 +228,7 @@ class _Leadership:
         self.context = context
         self.leases = LeaseTable(context)
         self.queues = DueQueues(context, self.leases)
-        self.on_credit = self.queues.look_for
+        self.on_credit = self.queues.on_credit
         self.sessions = Sessions(context, self.leases)
         self.sessions.start()
         self._retention = Retention(context, self.leases, self.queues)
@@ -244,12 +244,12 @@ class _Leadership:
         if steps is not self._clock_steps:
             self._clock_steps = steps
             self.context.due.clock_set()
-            self.queues.start_anew()
-            self._retention.start_anew()
-        self._retention.arrived(self.queues.applied(entries))
-        if levels := self.context.state.arrived():
-            self.queues.levels_arrived(levels)
-            self._retention.levels_arrived(levels)
+            self.queues.reset()
+            self._retention.reset()
+        self._retention.on_insert(self.queues.applied(entries))
+        if levels := self.context.state.take_insertions():
+            self.queues.on_level_insert(levels)
+            self._retention.on_level_insert(levels)
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """Remove a consumer from the queues, and retain ``leases`` in case it reconnects."""
@@ -260,15 +260,15 @@ class _Leadership:
             self.between_calls.discard(consumer)
         self.sessions.left(consumer, leases)
 
-    async def hand_back(self) -> None:
+    async def drain(self) -> None:
         """Stop leasing, release the tasks that were not sent, and wait until the releases are applied."""
         self.context.draining = True
-        self.leases.give_back_unsent()
+        self.leases.release_unsent()
         await self.queues.idle()
         await self.leases.settled()
 
-    def stop(self, why: Closing) -> None:
-        """Stop all components, and close every consumer with the reason ``why``."""
+    def stop(self, reason: CloseReason) -> None:
+        """Stop all components, and close every consumer with the reason ``reason``."""
         if self.context.ended:
             return
         self.context.ended = True
@@ -277,7 +277,7 @@ class _Leadership:
         self.sessions.stop()
         self.queues.stop()
         for consumer in list(self.queues.consumers):
-            consumer.close(why)
+            consumer.close(reason)
         self.leases.stop()
 
 
@@ -292,24 +292,24 @@ class TimeSlice:
     def __init__(self, slice_s: float = SLICE_S) -> None:
         self._slice_s = slice_s
         self._left_s = slice_s
-        self._begun_s = 0.0
+        self._started_s = 0.0
         self._renewing = False
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def __aenter__(self) -> None:
         if self._left_s <= 0 or self._waiting:
-            turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiting.append(turn)
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiting.append(waiter)
             self._renew()
             try:
-                await turn
+                await waiter
             except asyncio.CancelledError:
                 self._wake_next()
                 raise
-        self._begun_s = time.perf_counter()
+        self._started_s = time.perf_counter()
 
     async def __aexit__(self, *_: object) -> None:
-        self._left_s -= time.perf_counter() - self._begun_s
+        self._left_s -= time.perf_counter() - self._started_s
         self._renew()
         if self._left_s > 0:
             self._wake_next()
@@ -327,7 +327,7 @@ class TimeSlice:
 
     def _wake_next(self) -> None:
         while self._waiting:
-            turn = self._waiting.popleft()
-            if not turn.done():
-                turn.set_result(None)
+            waiter = self._waiting.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
                 return

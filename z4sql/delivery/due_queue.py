@@ -27,29 +27,29 @@ from z4sql.tasks.keys import (
     TIME_BYTES,
     index_key,
     namespace_of_level,
-    namespace_part,
+    namespace_prefix,
     time_bytes,
 )
 from z4sql.tasks.lanes import EXPIRING, Lane, Limits
 from z4sql.tasks.lifecycle import SettleKind, lease_outcome
-from z4sql.tasks.namespaces import NamespaceSettings, meant_by, namespaces_in
+from z4sql.tasks.namespaces import NamespaceSettings, match_namespaces, namespaces_in
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FLAG_BY_CLOCK, State, read_header
 
-TAKES_PER_ROUND_MAX: Final = 256
-ROUNDS_IN_FLIGHT_MAX: Final = 3
+MAX_TASKS_PER_ROUND: Final = 256
+MAX_ROUNDS_IN_FLIGHT: Final = 3
 ROUND_SPACING_S: Final = 0.005
 """The delay after a partial round of leases that is still in flight, in seconds.
 
 It lets the next round collect more due tasks, because the cost of the Raft log is mostly per command.
 """
-SLEEP_S_MAX: Final = 60.0
-_SLEEP_S_MIN: Final = 0.0005
+MAX_SLEEP_S: Final = 60.0
+_MIN_SLEEP_S: Final = 0.0005
 _BUSY_PAUSE_S: Final = 0.02
 _SLICE_S: Final = 0.004
 """The time for running queues in one loop iteration, in seconds."""
-MARKS_MAX: Final = 4096
-_PATTERNS_MAX: Final = 8
+MAX_MARKS: Final = 4096
+_MAX_PATTERNS: Final = 8
 """The number of pattern lists whose matching namespaces are cached."""
 JOINS_PER_ITERATION: Final = 1_000
 """The number of times that a consumer is added to a queue in one loop iteration."""
@@ -57,7 +57,7 @@ _LEAVES_PER_JOIN: Final = 8
 """The number of removals from a queue that take as long as one addition."""
 _MAX_COMPARED_QUEUES: Final = 128
 """The number of waiting queues among which a consumer's credit is divided."""
-_BACK = frozenset(SettleKind) - {SettleKind.ACK, SettleKind.DEAD, SettleKind.LEASE_EXPIRED_DEAD}
+_REQUEUING_KINDS = frozenset(SettleKind) - {SettleKind.ACK, SettleKind.DEAD, SettleKind.LEASE_EXPIRED_DEAD}
 _COMMANDS = int(EntryKind.COMMANDS)
 
 
@@ -80,14 +80,14 @@ class DueQueues:
         self._joins = Pacer(JOINS_PER_ITERATION)
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, DueQueue] = {}
-        self._by_part: dict[bytes, DueQueue] = {}
+        self._by_prefix: dict[bytes, DueQueue] = {}
         """The queues by length-prefixed namespace."""
         self._scheduled: deque[DueQueue] = deque()
         self._running = False
-        self._round_over = asyncio.Event()
-        self.rounds_count = 0
+        self._round_finished = asyncio.Event()
+        self.round_count = 0
         """The number of lease commands that all queues together have proposed."""
-        self.held_back: dict[DueQueue, None] = {}
+        self.throttled: dict[DueQueue, None] = {}
         """The queues that are blocked by their namespace's concurrency limit."""
 
     def register(self, consumer: Consumer) -> None:
@@ -95,19 +95,19 @@ class DueQueues:
         self.consumers[consumer] = None
         if patterns := consumer.namespaces.patterns:
             self._by_pattern[consumer] = None
-            consumer.namespaces.take_all(self._meant_by(patterns))
+            consumer.namespaces.add_all(self._matching_namespaces(patterns))
         self._idle[consumer] = None
 
-    def _meant_by(self, patterns: tuple[str, ...]) -> Subscription:
+    def _matching_namespaces(self, patterns: tuple[str, ...]) -> Subscription:
         known = self._known.get(patterns)
         if known is None:
             known = Subscription(patterns)
             parts = list(namespaces_in(self.context.store))
-            for part in parts:
-                known.take_in(part[1:].decode())
+            for ns_prefix in parts:
+                known.add_if_matching(ns_prefix[1:].decode())
             # The new subscription lacks namespaces that do not exist, so they must be offered again.
             self._offered.intersection_update(parts)
-            if len(self._known) == _PATTERNS_MAX:
+            if len(self._known) == _MAX_PATTERNS:
                 del self._known[next(iter(self._known))]
             self._known[patterns] = known
         return known
@@ -115,30 +115,30 @@ class DueQueues:
     def _join_soon(self, consumer: Consumer, namespaces: Sequence[str]) -> None:
         for at in range(0, len(namespaces), JOINS_PER_ITERATION):
             # Many consumers can share one short list.
-            some = (
+            batch = (
                 namespaces
                 if len(namespaces) <= JOINS_PER_ITERATION
                 else namespaces[at : at + JOINS_PER_ITERATION]
             )
-            self._joins.submit(partial(self._join, consumer, some), len(some))
+            self._joins.submit(partial(self._join, consumer, batch), len(batch))
 
     def _join(self, consumer: Consumer, namespaces: Sequence[str]) -> None:
         """Add a consumer to the queues of those ``namespaces`` that it subscribes to."""
         if self.context.ended or consumer not in self.consumers:
             return
         for namespace in namespaces:
-            consumer.namespaces.take_in(namespace)
+            consumer.namespaces.add_if_matching(namespace)
             if consumer in self._idle or namespace not in consumer.namespaces:
                 continue
             queue = self._queues.get(namespace)
             if queue is None:
                 queue = self._queues[namespace] = DueQueue(self, namespace)
-                self._by_part[namespace_part(namespace.encode())] = queue
+                self._by_prefix[namespace_prefix(namespace.encode())] = queue
             if consumer not in queue.consumers:
                 queue.consumers[consumer] = None
                 consumer.served[namespace] = 0
                 if consumer.wants and not queue.asleep:
-                    queue.look()
+                    queue.wake()
 
     def remove(self, consumer: Consumer) -> None:
         """Unregister a consumer and remove it from all queues."""
@@ -161,11 +161,11 @@ class DueQueues:
                 queue.consumers.pop(consumer, None)
 
     def stop(self) -> None:
-        self._round_over.set()
+        self._round_finished.set()
         for queue in self._queues.values():
             queue.stop()
 
-    def look_for(self, consumer: Consumer) -> None:
+    def on_credit(self, consumer: Consumer) -> None:
         """Run the queues of a consumer that has gained credit, and add it to them if necessary."""
         if self.context.ended or consumer.closed:
             return
@@ -173,7 +173,7 @@ class DueQueues:
         if consumer in self._idle:
             del self._idle[consumer]
             namespaces = list(consumer.namespaces)
-            if consumer.claim.by_calls:
+            if consumer.claim.is_unary:
                 # Each call is a new consumer, so the queue that delivered most recently goes last.
                 namespaces.sort(key=lambda name: queues[name].latest_round if name in queues else 0)
             if consumer.namespaces.patterns:
@@ -183,7 +183,7 @@ class DueQueues:
             return
         for namespace in consumer.namespaces:
             if (queue := queues.get(namespace)) is not None and not queue.asleep:
-                queue.look()
+                queue.wake()
 
     def share(self, queue: DueQueue, consumer: Consumer) -> int:
         """Return how much of a consumer's credit ``queue`` may use while other queues are waiting to run.
@@ -196,25 +196,25 @@ class DueQueues:
         others = [served[other.namespace] for other in waiting if other.namespace in served]
         if not wants or not others:
             return wants
-        mine = served[queue.namespace] = max(served[queue.namespace], min(others) - consumer.credit_most)
+        own_count = served[queue.namespace] = max(served[queue.namespace], min(others) - consumer.peak_credit)
         others.sort()
         while True:
-            level = -(-(wants + mine + sum(others)) // (len(others) + 1))
+            level = -(-(wants + own_count + sum(others)) // (len(others) + 1))
             if not others or others[-1] <= level:
-                return min(max(level - mine, 0), wants)
+                return min(max(level - own_count, 0), wants)
             others.pop()
 
-    def look_at_all(self) -> None:
+    def wake_all(self) -> None:
         """Schedule all queues to run, because a jump in cluster time may have made tasks due."""
         for queue in self._queues.values():
-            queue.look()
+            queue.wake()
 
-    def start_anew(self) -> None:
+    def reset(self) -> None:
         """Reset all queues, because a clock change has moved the tasks scheduled in wall-clock time."""
         for queue in self._queues.values():
-            queue.start_anew()
+            queue.reset()
 
-    def applied(self, entries: Iterable[Entry]) -> Arrivals | None:
+    def applied(self, entries: Iterable[Entry]) -> IndexInsertions | None:
         """Wake the queues that newly applied entries affect.
 
         Returns:
@@ -223,25 +223,25 @@ class DueQueues:
         """
         if not self._queues and not self._by_pattern:
             self._known.clear()
-            self.context.due.times_arrived(None, b"")
+            self.context.due.on_wall_clock_insert(None, b"")
             return None
-        held_back, self.held_back = self.held_back, {}
-        for full in held_back:
-            full.look()
-        found = arrivals(entries, self.context.reader, self.context.state.clock())
+        throttled, self.throttled = self.throttled, {}
+        for full in throttled:
+            full.wake()
+        found = find_insertions(entries, self.context.reader, self.context.state.clock())
         if found.settings:
             self._known.clear()  # Namespaces may have been deleted.
         if self._by_pattern or self._known:
-            self._offer([part for part in found.found if part not in self._offered])
-        for part, cursor in found.times.items():
-            self.context.due.times_arrived(part[1:], cursor)
-        for part in found.settings:
-            for meant in meant_by(part, self._by_part):
-                self._by_part[meant].settings_changed()
-        for part, arrival in found.found.items():
-            queue = self._by_part.get(part)
+            self._offer([ns_prefix for ns_prefix in found.found if ns_prefix not in self._offered])
+        for ns_prefix, cursor in found.times.items():
+            self.context.due.on_wall_clock_insert(ns_prefix[1:], cursor)
+        for ns_prefix in found.settings:
+            for match in match_namespaces(ns_prefix, self._by_prefix):
+                self._by_prefix[match].settings_changed()
+        for ns_prefix, arrival in found.found.items():
+            queue = self._by_prefix.get(ns_prefix)
             if queue is not None:
-                queue.arrived(arrival.cursor, arrival.times)
+                queue.on_insert(arrival.cursor, arrival.times)
         return found
 
     def _offer(self, parts: Sequence[bytes]) -> None:
@@ -249,33 +249,33 @@ class DueQueues:
         if not parts:
             return
         self._offered.update(parts)
-        namespaces = [part[1:].decode() for part in parts]
+        namespaces = [ns_prefix[1:].decode() for ns_prefix in parts]
         for known in self._known.values():
             for namespace in namespaces:
-                known.take_in(namespace)
+                known.add_if_matching(namespace)
         for consumer in self._by_pattern:
             self._join_soon(consumer, namespaces)
 
-    def levels_arrived(self, levels: Mapping[bytes, bytes]) -> None:
+    def on_level_insert(self, levels: Mapping[bytes, bytes]) -> None:
         """Handle insertions into priority levels. ``levels`` maps each level to a cursor before them."""
         for level, cursor in levels.items():
-            queue = self._by_part.get(namespace_of_level(level))
+            queue = self._by_prefix.get(namespace_of_level(level))
             if queue is not None and level[-1] != EXPIRING:
-                queue.arrived(cursor, ())
+                queue.on_insert(cursor, ())
 
-    def read_levels_anew(self, namespace: str) -> None:
+    def reload_levels(self, namespace: str) -> None:
         """Rescan the priority levels of a namespace from the start, to find any tasks that were missed."""
         if namespace in self._queues:
-            self._queues[namespace].read_levels_anew()
+            self._queues[namespace].reload_levels()
 
-    def make_up_for_missed(self, namespace: str, dues: Sequence[Due]) -> int:
+    def recover_missed(self, namespace: str, dues: Sequence[Due]) -> int:
         """Rewind a namespace's queue to the tasks in ``dues`` that it skipped, and return their number."""
         queue = self._queues.get(namespace)
         if queue is None:
             return 0
         missed = [due for due in dues if queue.missed(due) and not self.leases.is_ending(due)]
         if missed:
-            queue.arrived(missed[0].cursor[:-1], ())
+            queue.on_insert(missed[0].cursor[:-1], ())
         return len(missed)
 
     def cursor_of(self, namespace: str) -> bytes | None:
@@ -286,12 +286,12 @@ class DueQueues:
     async def idle(self) -> None:
         """Wait until no lease command is in flight."""
         while not self.context.ended and any(queue.leasing for queue in self._queues.values()):
-            self._round_over.clear()
-            await self._round_over.wait()
+            self._round_finished.clear()
+            await self._round_finished.wait()
 
-    def round_over(self) -> None:
+    def on_round_finished(self) -> None:
         """Record that a lease command has been applied or has failed, which wakes `idle`."""
-        self._round_over.set()
+        self._round_finished.set()
 
     def schedule(self, queue: DueQueue) -> None:
         """Schedule ``queue`` to run soon, after the queues that are already waiting."""
@@ -327,7 +327,7 @@ class DueQueue:
 
     The cursor is after the last selected task and advances with every selection. The next batch can therefore
     be selected while the previous one is in flight, and scans never pass over the entries of delivered tasks.
-    The cursor moves back only when an entry is inserted before it (see `arrivals`).
+    The cursor moves back only when an entry is inserted before it (see `find_insertions`).
     """
 
     def __init__(self, queues: DueQueues, namespace: str) -> None:
@@ -338,15 +338,15 @@ class DueQueue:
         self.scheduled = False
         """True if the queue is waiting to be run by `DueQueues`."""
         self.latest_round = 0
-        """The value of `DueQueues.rounds_count` after this queue's most recent lease command."""
+        """The value of `DueQueues.round_count` after this queue's most recent lease command."""
         self._queues = queues
         self._context = queues.context
         self._leases = queues.leases
         self._name = namespace.encode()
-        self._part = namespace_part(self._name)
+        self._ns_prefix = namespace_prefix(self._name)
         self._loop = asyncio.get_running_loop()
         self._settings: NamespaceSettings | None = None
-        self._choosing: dict[bytes, int] = {}
+        self._leasing: dict[bytes, int] = {}
         """The attempt times of the tasks in lease commands that are in flight, by task key."""
         self._next_start_us = 0
         """The time at which the namespace's rate limit allows the next start, counting leases in flight."""
@@ -357,7 +357,7 @@ class DueQueue:
         self._rounds = 0
         self._next_round_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        self._turn = 0
+        self._round_number = 0
         self._next_due = NextDue(queues.context.due, self._name)
         self._levels: Levels | None = None
         """The priority levels, loaded on first use because a pattern may match thousands of namespaces."""
@@ -369,28 +369,28 @@ class DueQueue:
 
     def settings_changed(self) -> None:
         self._settings = None
-        self.look()
+        self.wake()
 
-    def start_anew(self) -> None:
+    def reset(self) -> None:
         """Reset all cursors and rescan the due index from the start."""
         self.cursor = self._asleep_before = None
         self._next_due = NextDue(self._context.due, self._name)
-        self.read_levels_anew()
+        self.reload_levels()
 
-    def read_levels_anew(self) -> None:
+    def reload_levels(self) -> None:
         self._levels = None
-        self.look()
+        self.wake()
 
-    def arrived(self, cursor: bytes, times: Iterable[bytes]) -> None:
+    def on_insert(self, cursor: bytes, times: Iterable[bytes]) -> None:
         """Handle new entries in the due index after ``cursor``, and wake the queue if necessary.
 
         ``times`` holds their due times, in key encoding.
         """
         if not cursor[0]:
             if self._levels is not None:
-                self._levels.arrived(cursor)
+                self._levels.on_insert(cursor)
             # Convert the cursor of a level to a cursor of the namespace itself.
-            cursor = self._part + cursor[2 + len(self._part) :]
+            cursor = self._ns_prefix + cursor[2 + len(self._ns_prefix) :]
         elif self.cursor is not None and cursor < self.cursor:
             self.cursor = cursor
         self._next_due.note(times)
@@ -398,14 +398,14 @@ class DueQueue:
             return
         self._asleep_before = None
         if any(consumer.wants for consumer in self.consumers):
-            self.look()
+            self.wake()
 
     def missed(self, due: Due) -> bool:
         """Return True if the cursor has passed ``due`` although no lease for it is in flight."""
         return (
             self.cursor is not None
             and due.cursor < self.cursor
-            and self._choosing.get(due.place) != due.next_attempt_at_us
+            and self._leasing.get(due.task_key) != due.next_attempt_at_us
         )
 
     @property
@@ -418,7 +418,7 @@ class DueQueue:
         """True if lease commands are in flight."""
         return self._rounds > 0
 
-    def look(self) -> None:
+    def wake(self) -> None:
         """Schedule the queue to check for due tasks soon."""
         self._queues.schedule(self)
 
@@ -435,8 +435,8 @@ class DueQueue:
         context = self._context
         if context.draining:
             return
-        wanting = [consumer for consumer in self.consumers if consumer.wants]
-        if not wanting:
+        eligible = [consumer for consumer in self.consumers if consumer.wants]
+        if not eligible:
             # The queue runs again when a consumer gains credit.
             return
         settings = self.settings()
@@ -448,28 +448,28 @@ class DueQueue:
             return
         if self._rounds and self._defer_round():
             return
-        wanting = [consumer for consumer in wanting if not consumer.is_silent] or wanting
-        shares = {consumer: self._queues.share(self, consumer) for consumer in wanting}
-        limit = min(sum(shares.values()), TAKES_PER_ROUND_MAX)
+        eligible = [consumer for consumer in eligible if not consumer.is_stalled] or eligible
+        shares = {consumer: self._queues.share(self, consumer) for consumer in eligible}
+        limit = min(sum(shares.values()), MAX_TASKS_PER_ROUND)
         if settings.has_limits:
-            room = self._room(settings, now_us)
-            if room <= 0:
+            capacity = self._available_starts(settings, now_us)
+            if capacity <= 0:
                 return
-            limit = min(limit, room)
+            limit = min(limit, capacity)
         if limit:
             self._run_round(shares, limit, now, settings)
         else:
             # The credit is reserved for other queues that are waiting to run.
-            self.look()
+            self.wake()
 
     def _defer_round(self) -> bool:
         """Return True if the rounds in flight delay the next one. The queue then runs again later."""
-        if self._rounds >= ROUNDS_IN_FLIGHT_MAX:
+        if self._rounds >= MAX_ROUNDS_IN_FLIGHT:
             # The queue runs again when one of them completes.
             return True
         wait_s = self._next_round_s - self._loop.time()
         if wait_s > 0:
-            self._timer = self._loop.call_later(wait_s, self.look)
+            self._timer = self._loop.call_later(wait_s, self.wake)
         return wait_s > 0
 
     def _run_round(
@@ -477,20 +477,20 @@ class DueQueue:
     ) -> None:
         """Propose leases for at most ``limit`` due tasks, and schedule the next round."""
         if self._levels is None:
-            self._levels = Levels(self._context.store, self._context.due, self._part)
+            self._levels = Levels(self._context.store, self._context.due, self._ns_prefix)
         levels, before = self._levels, self.cursor
-        takes, cursor, has_more = self._select_tasks(levels, limit, now, settings)
+        selected, cursor, has_more = self._select_tasks(levels, limit, now, settings)
         self.cursor = cursor
-        if takes and not self._propose(shares, takes):
+        if selected and not self._propose(shares, selected):
             self.cursor = before
-            for take in takes:
-                if take.stands:
-                    levels.arrived(take.stands[:-1])
-            self._timer = self._loop.call_later(_BUSY_PAUSE_S, self.look)
+            for due_task in selected:
+                if due_task.index_entry:
+                    levels.on_insert(due_task.index_entry[:-1])
+            self._timer = self._loop.call_later(_BUSY_PAUSE_S, self.wake)
         elif has_more:
-            self.look()
+            self.wake()
         else:
-            if takes:
+            if selected:
                 self._next_round_s = self._loop.time() + ROUND_SPACING_S
             next_us = self._next_due.next_us(now.count_us, self.cursor)
             next_us = min(NEVER_US if next_us is None else next_us, levels.wake_us)
@@ -506,86 +506,87 @@ class DueQueue:
         Returns:
             The tasks to lease, the cursor at which the next round starts, and whether more tasks may be due.
         """
-        now_us, choosing = now.count_us, self._choosing
+        now_us, leasing = now.count_us, self._leasing
         found = self._context.due.due(self._name, after=self.cursor, until_us=now_us, limit=limit)
-        fresh = [due for due in found if choosing.get(due.place) != due.next_attempt_at_us]
+        candidates = [due for due in found if leasing.get(due.task_key) != due.next_attempt_at_us]
         has_more = len(found) == limit
         if has_more:
             cursor = found[-1].cursor
         else:
-            # The scan reached the present. `arrived` moves the cursor back for tasks that are inserted later.
+            # The scan reached the present. `on_insert` moves the cursor back for tasks that are inserted
+            # later.
             cursor = max(self.cursor or b"", cursor_before(self._name, now_us + 1))
-        takes = self._leases.leasable(fresh, settings, now)
+        selected = self._leases.leasable(candidates, settings, now)
         if levels.wake_us <= now_us:
-            plain = takes
-            chosen, used = levels.choose(plain, limit, now, settings, choosing)
-            takes = self._leases.leasable(chosen, settings, now)
+            plain = selected
+            chosen, used = levels.choose(plain, limit, now, settings, leasing)
+            selected = self._leases.leasable(chosen, settings, now)
             if used < len(plain):
                 cursor = plain[used].cursor[:-1]
             has_more |= used < len(plain) or levels.wake_us <= now_us
-        return takes, cursor, has_more
+        return selected, cursor, has_more
 
-    def _room(self, settings: NamespaceSettings, now_us: int) -> int:
+    def _available_starts(self, settings: NamespaceSettings, now_us: int) -> int:
         """Return how many more tasks the namespace's limits allow. If none, arrange to run again later."""
         limits = Limits.of(settings.max_concurrency, settings.rate_limit)
         if limits.interval_us:
-            stored = Lane(self._part, b"", self._context.store.get(LANE + self._part)).next_start_us
-            self._next_start_us = max(stored, self._next_start_us if self._choosing else 0)
+            stored = Lane(self._ns_prefix, b"", self._context.store.get(LANE + self._ns_prefix)).next_start_us
+            self._next_start_us = max(stored, self._next_start_us if self._leasing else 0)
         leased = self._context.reader.counts(self.namespace)[State.LEASED]
-        room = limits.room(leased + len(self._choosing), self._next_start_us, now_us)
-        if room <= 0:
+        capacity = limits.capacity(leased + len(self._leasing), self._next_start_us, now_us)
+        if capacity <= 0:
             from_us = limits.next_start_us(self._next_start_us, now_us) - limits.slack_us
             if from_us > now_us:
                 self._sleep_until(from_us)
             else:
-                self._queues.held_back[self] = None
-        return room
+                self._queues.throttled[self] = None
+        return capacity
 
-    def _look_again(self, takes: Iterable[Due]) -> None:
+    def _rewind(self, selected: Iterable[Due]) -> None:
         """Rewind the cursors to tasks that were selected but not leased, so that they are found again."""
-        for take in takes:
-            self.arrived(take.cursor[:-1], ())
+        for due_task in selected:
+            self.on_insert(due_task.cursor[:-1], ())
 
-    def _sleep_until(self, instant_us: int) -> None:
-        delay_s = (instant_us - self._context.builder.count_us()) / 1e6
-        self._timer = self._loop.call_later(min(max(delay_s, _SLEEP_S_MIN), SLEEP_S_MAX), self.look)
+    def _sleep_until(self, timestamp_us: int) -> None:
+        delay_s = (timestamp_us - self._context.builder.count_us()) / 1e6
+        self._timer = self._loop.call_later(min(max(delay_s, _MIN_SLEEP_S), MAX_SLEEP_S), self.wake)
 
-    def _propose(self, wanting: Mapping[Consumer, int], takes: list[Due]) -> bool:
-        """Divide ``takes`` among the consumers, and propose one lease command for each consumer.
+    def _propose(self, eligible: Mapping[Consumer, int], selected: list[Due]) -> bool:
+        """Divide ``selected`` among the consumers, and propose one lease command for each consumer.
 
-        ``wanting`` holds the maximum number of tasks for each consumer. Return False if the log accepted no
+        ``eligible`` holds the maximum number of tasks for each consumer. Return False if the log accepted no
         command.
         """
         at = 0
-        for consumer, count in self._shares(wanting, len(takes)):
-            share = takes[at : at + count]
+        for consumer, count in self._shares(eligible, len(selected)):
+            share = selected[at : at + count]
             if not self._lease(consumer, share):
                 if at == 0:
                     return False
-                self._look_again(takes[at:])
+                self._rewind(selected[at:])
                 return True
             at += count
         return True
 
-    def _shares(self, wanting: Mapping[Consumer, int], count: int) -> list[tuple[Consumer, int]]:
+    def _shares(self, eligible: Mapping[Consumer, int], count: int) -> list[tuple[Consumer, int]]:
         """Divide ``count`` tasks evenly among consumers, without exceeding any consumer's maximum.
 
         If there are fewer tasks than consumers, the consumers with the fewest leases receive one each.
         """
-        self._turn += 1
-        if count < len(wanting):
-            idlest = nsmallest(count, wanting, key=lambda consumer: (len(consumer.held), consumer.turn))
+        self._round_number += 1
+        if count < len(eligible):
+            idlest = nsmallest(count, eligible, key=lambda consumer: (len(consumer.held), consumer.turn))
             return [(consumer, 1) for consumer in idlest]
-        order = sorted(wanting, key=lambda consumer: (wanting[consumer], consumer.turn))
+        order = sorted(eligible, key=lambda consumer: (eligible[consumer], consumer.turn))
         shares = []
         for left, consumer in zip(range(len(order), 0, -1), order, strict=True):
-            share = min(wanting[consumer], -(-count // left))
+            share = min(eligible[consumer], -(-count // left))
             if share:
                 shares.append((consumer, share))
             count -= share
         return shares
 
-    def _lease(self, consumer: Consumer, takes: list[Due]) -> bool:
+    def _lease(self, consumer: Consumer, selected: list[Due]) -> bool:
         context = self._context
         lease_ms = consumer.lease_ms or self.settings().ack_deadline_seconds * 1000
         lease_until_us = context.builder.stamp_us() + lease_ms * 1000
@@ -596,73 +597,75 @@ class DueQueue:
                 return
             self._rounds -= 1
             consumer.leasing -= 1
-            self._queues.round_over()
-            for take in takes:
-                self._choosing.pop(take.place, None)
+            self._queues.on_round_finished()
+            for due_task in selected:
+                self._leasing.pop(due_task.task_key, None)
             if context.state.clock() is not steps:
                 # The clock has changed, which moved the tasks that are scheduled in wall-clock time.
-                self.start_anew()
+                self.reset()
             until = time_bytes(lease_until_us)
             # If the commit was slow, the leases may already have expired and be indexed before the cursor.
-            self.arrived(namespace_part(self._name) + until, (until,))
-            self.look()
+            self.on_insert(namespace_prefix(self._name) + until, (until,))
+            self.wake()
             if isinstance(result, bytes):
-                self._leased(consumer, takes, lease_outcome(result), lease_until_us, lease_ms * 1000)
+                self._on_leased(consumer, selected, lease_outcome(result), lease_until_us, lease_ms * 1000)
             else:
-                self._look_again(takes)
-                consumer.add_credit(len(takes))
+                self._rewind(selected)
+                consumer.add_credit(len(selected))
 
         try:
             claim = consumer.claim
             command = context.commands.lease(
-                consumer.name, lease_until_us, takes, claim.session, claim.stream, by_calls=claim.by_calls
+                consumer.name, lease_until_us, selected, claim.session, claim.stream, is_unary=claim.is_unary
             )
             context.propose(command, ended)
         except NotAccepted:
             return False
-        self._choosing.update((take.place, take.next_attempt_at_us) for take in takes)
+        self._leasing.update((due_task.task_key, due_task.next_attempt_at_us) for due_task in selected)
         if per_second := self.settings().rate_limit:
             limits, now_us = Limits.of(None, per_second), lease_until_us - lease_ms * 1000
-            for _ in takes:
+            for _ in selected:
                 self._next_start_us = limits.after_start_us(self._next_start_us, now_us)
         self._rounds += 1
-        self._queues.rounds_count += 1
-        self.latest_round = self._queues.rounds_count
+        self._queues.round_count += 1
+        self.latest_round = self._queues.round_count
         consumer.leasing += 1
-        consumer.credit -= len(takes)
-        consumer.turn = self._turn
-        consumer.served[self.namespace] += len(takes)
+        consumer.credit -= len(selected)
+        consumer.turn = self._round_number
+        consumer.served[self.namespace] += len(selected)
         return True
 
-    def _leased(
-        self, consumer: Consumer, takes: list[Due], tokens: list[int], lease_until_us: int, lease_us: int
+    def _on_leased(
+        self, consumer: Consumer, selected: list[Due], tokens: list[int], lease_until_us: int, lease_us: int
     ) -> None:
         leases = [
             TaskLease(
-                take.place,
+                due_task.task_key,
                 token,
-                take.due_us,
+                due_task.due_us,
                 lease_until_us,
                 lease_us,
                 consumer,
-                at_time_us=None if take.offset_us is None else take.next_attempt_at_us,
+                at_time_us=None if due_task.offset_us is None else due_task.next_attempt_at_us,
             )
-            for take, token in zip(takes, tokens, strict=True)
+            for due_task, token in zip(selected, tokens, strict=True)
             if token
         ]
         self._leases.add(leases)
         if consumer.closed or self._context.draining:
             for lease in leases:
-                self._leases.give_back(lease)
+                self._leases.release(lease)
         elif leases:
             consumer.hold(leases)
-        if len(leases) < len(takes):
-            consumer.add_credit(len(takes) - len(leases))
+        if len(leases) < len(selected):
+            consumer.add_credit(len(selected) - len(leases))
             # A task that expired in flight or was rejected by a limit is still indexed, so find it again.
-            stands = self.settings().has_limits
-            refused = (take for take, token in zip(takes, tokens, strict=True) if not token)
-            self._look_again(
-                take for take in refused if stands or take.stands or take.expire_at_us is not None
+            index_entry = self.settings().has_limits
+            rejected = (due_task for due_task, token in zip(selected, tokens, strict=True) if not token)
+            self._rewind(
+                due_task
+                for due_task in rejected
+                if index_entry or due_task.index_entry or due_task.expire_at_us is not None
             )
 
 
@@ -678,7 +681,7 @@ class NextDue:
     def __init__(self, due: DueReader, namespace: bytes) -> None:
         self._due = due
         self._namespace = namespace
-        self._part = namespace_part(namespace)
+        self._ns_prefix = namespace_prefix(namespace)
         self._beyond = b""
         """The cursor at the end of the scanned range. The future due times before it are all in
         ``_marks``.
@@ -689,10 +692,10 @@ class NextDue:
     def note(self, times: Iterable[bytes]) -> None:
         """Record that entries were inserted into the due index at ``times``, which are in key encoding."""
         for at in times:
-            if self._part + at < self._beyond:
+            if self._ns_prefix + at < self._beyond:
                 heappush(self._marks, at)
-        if len(self._marks) > MARKS_MAX:
-            self._beyond = self._part + self._marks[0]
+        if len(self._marks) > MAX_MARKS:
+            self._beyond = self._ns_prefix + self._marks[0]
             self._marks.clear()
 
     def next_us(self, now_us: int, cursor: bytes) -> int | None:
@@ -704,7 +707,7 @@ class NextDue:
         marks, now = self._marks, time_bytes(now_us)
         while marks and marks[0] <= now:
             heappop(marks)
-        if marks and self._part + marks[0] < self._beyond:
+        if marks and self._ns_prefix + marks[0] < self._beyond:
             return int.from_bytes(marks[0], "big") - BIAS
         marks.clear()
         found_us = self._due.next_due_us(self._namespace, after=max(self._beyond, cursor))
@@ -713,7 +716,7 @@ class NextDue:
 
 
 @dataclass(slots=True)
-class Arrival:
+class IndexInsertion:
     """The insertions into one namespace's due index: a cursor before them, and their encoded times."""
 
     cursor: bytes
@@ -721,10 +724,10 @@ class Arrival:
 
 
 @dataclass(slots=True)
-class Arrivals:
+class IndexInsertions:
     """The due index insertions and settings changes of applied entries, by length-prefixed namespace."""
 
-    found: dict[bytes, Arrival] = field(default_factory=dict)
+    found: dict[bytes, IndexInsertion] = field(default_factory=dict)
     settings: dict[bytes, None] = field(default_factory=dict)
     """The namespaces and patterns whose settings were changed or deleted."""
     times: dict[bytes, bytes] = field(default_factory=dict)
@@ -736,13 +739,15 @@ class Arrivals:
             self.times[namespace] = min(self.times.get(namespace, cursor), cursor)
         known = self.found.get(namespace)
         if known is None:
-            self.found[namespace] = Arrival(cursor, times)
+            self.found[namespace] = IndexInsertion(cursor, times)
             return
         known.cursor = min(known.cursor, cursor)
         known.times |= times
 
 
-def arrivals(entries: Iterable[Entry], reader: TaskReader, clock: ClockSteps = NEVER_SET) -> Arrivals:
+def find_insertions(
+    entries: Iterable[Entry], reader: TaskReader, clock: ClockSteps = NEVER_SET
+) -> IndexInsertions:
     """Return the positions, in monotonic time, at which ``entries`` inserted tasks into the due index.
 
     A queue must learn of every insertion before its cursor, such as a task created for a past time or a
@@ -752,90 +757,92 @@ def arrivals(entries: Iterable[Entry], reader: TaskReader, clock: ClockSteps = N
     ``reader`` and ``clock`` reflect the current state. Callers must reset their cursors when the clock
     changes.
     """
-    found = Arrivals()
+    found = IndexInsertions()
     for entry in entries:
         if entry.kind == _COMMANDS:
             for data in decode_group(entry.data):
-                _command(pb.Command.FromString(bytes(data)), entry.index, found, reader, clock)
+                _note_command(pb.Command.FromString(bytes(data)), entry.index, found, reader, clock)
     return found
 
 
-def _command(command: pb.Command, index: int, found: Arrivals, reader: TaskReader, clock: ClockSteps) -> None:
+def _note_command(
+    command: pb.Command, index: int, found: IndexInsertions, reader: TaskReader, clock: ClockSteps
+) -> None:
     match command.WhichOneof("kind"):
         case "create_tasks":
-            _created(command.create_tasks, index, found, clock)
+            _note_created(command.create_tasks, index, found, clock)
         case "settle":
-            _settled(command.settle, found, reader, clock)
+            _note_settled(command.settle, found, reader, clock)
         case "change_task":
             change = command.change_task
             moved = change.kind == pb.ChangeTask.RESCHEDULE
             at_us = change.deliver_at_us - clock.offset_us if moved else command.stamp_us
-            part, time = change.id_place[:-SUFFIX_BYTES], time_bytes(at_us)
-            found.note(part, part + time, {time}, by_clock=moved)
+            ns_prefix, time = change.id_key[:-SUFFIX_BYTES], time_bytes(at_us)
+            found.note(ns_prefix, ns_prefix + time, {time}, by_clock=moved)
         case "change_tasks":
-            place = command.change_tasks.from_place
-            part, time = place[: 1 + place[0]], time_bytes(command.stamp_us)
-            found.note(part, part + time, {time})
+            task_key = command.change_tasks.from_key
+            ns_prefix, time = task_key[: 1 + task_key[0]], time_bytes(command.stamp_us)
+            found.note(ns_prefix, ns_prefix + time, {time})
         case "set_namespace":
             name = command.set_namespace.namespace.encode()
             found.settings[len(name).to_bytes(1, "big") + name] = None
         case "delete_namespace":
-            found.settings[namespace_part(command.delete_namespace.namespace.encode())] = None
+            found.settings[namespace_prefix(command.delete_namespace.namespace.encode())] = None
         case _:
             pass
 
 
-def _created(create: pb.CreateTasks, index: int, found: Arrivals, clock: ClockSteps) -> None:
+def _note_created(create: pb.CreateTasks, index: int, found: IndexInsertions, clock: ClockSteps) -> None:
     """Record the due index insertions of a create command in ``found``.
 
     A new task's index key holds its due time, its deliver_at and its sequence number. The cursor includes the
     entry's first sequence number, so a scan skips earlier tasks with the same time. The exception is a
     command with unique keys, because a replacing task inherits an older sequence number.
     """
-    places = create.places
-    if not places:
+    task_keys = create.task_keys
+    if not task_keys:
         return
     sequence = 0 if create.unique_tasks else (index << SEQUENCE_BITS) - 1
     tail = sequence.to_bytes(8, "big")
     if clock.offset_us or create.clock_us:
-        for place, record in zip(places, create.records, strict=True):
+        for task_key, record in zip(task_keys, create.records, strict=True):
             header = read_header(record)
             by_clock = bool(header.flags & FLAG_BY_CLOCK)
             at_us = header.next_attempt_at_us - by_clock * clock.offset_us
-            cursor = index_key(b"", place + tail, at_us)
-            found.note(place[:-TIME_BYTES], cursor, {time_bytes(at_us)}, by_clock=by_clock)
+            cursor = index_key(b"", task_key + tail, at_us)
+            found.note(task_key[:-TIME_BYTES], cursor, {time_bytes(at_us)}, by_clock=by_clock)
         return
-    first = min(places)
-    part = first[:-TIME_BYTES]
-    if not max(places).startswith(part):
-        for place in places:
-            time = place[-TIME_BYTES:]
-            found.note(place[:-TIME_BYTES], place + time + tail, {time}, by_clock=create.by_clock)
+    first = min(task_keys)
+    ns_prefix = first[:-TIME_BYTES]
+    if not max(task_keys).startswith(ns_prefix):
+        for task_key in task_keys:
+            time = task_key[-TIME_BYTES:]
+            found.note(task_key[:-TIME_BYTES], task_key + time + tail, {time}, by_clock=create.by_clock)
         return
-    times = {place[-TIME_BYTES:] for place in places}
-    found.note(part, first + first[-TIME_BYTES:] + tail, times, by_clock=create.by_clock)
+    times = {task_key[-TIME_BYTES:] for task_key in task_keys}
+    found.note(ns_prefix, first + first[-TIME_BYTES:] + tail, times, by_clock=create.by_clock)
 
 
-def _settled(settle: pb.Settle, found: Arrivals, reader: TaskReader, clock: ClockSteps) -> None:
-    if _BACK.isdisjoint(settle.kinds):
+def _note_settled(settle: pb.Settle, found: IndexInsertions, reader: TaskReader, clock: ClockSteps) -> None:
+    if _REQUEUING_KINDS.isdisjoint(settle.kinds):
         return
     released = []
-    for place, kind, at_us in zip(settle.places, settle.kinds, settle.at_us, strict=True):
+    for task_key, kind, at_us in zip(settle.task_keys, settle.kinds, settle.at_us, strict=True):
         if kind == SettleKind.RELEASE:
-            released.append(place)
-        elif kind in _BACK:
-            _came_back(place, at_us, found)
-    for place, record in zip(released, reader.records_at(released), strict=True):
+            released.append(task_key)
+        elif kind in _REQUEUING_KINDS:
+            _note_requeued(task_key, at_us, found)
+    for task_key, record in zip(released, reader.records_at(released), strict=True):
         if record is not None:
             # Use the record's original due time, because the clock may have changed since the command was
             # built.
             header = read_header(record)
             by_clock = bool(header.flags & FLAG_BY_CLOCK)
             at_us = header.next_attempt_at_us - by_clock * clock.offset_us
-            _came_back(place, at_us, found, by_clock=by_clock)
+            _note_requeued(task_key, at_us, found, by_clock=by_clock)
 
 
-def _came_back(place: bytes, at_us: int, found: Arrivals, *, by_clock: bool = False) -> None:
+def _note_requeued(task_key: bytes, at_us: int, found: IndexInsertions, *, by_clock: bool = False) -> None:
     # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
-    cursor = index_key(b"", place, at_us)[:-1]
-    found.note(place[:-SUFFIX_BYTES], cursor, {time_bytes(at_us)}, by_clock=by_clock)
+    cursor = index_key(b"", task_key, at_us)[:-1]
+    found.note(task_key[:-SUFFIX_BYTES], cursor, {time_bytes(at_us)}, by_clock=by_clock)

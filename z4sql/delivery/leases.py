@@ -27,11 +27,11 @@ from z4sql.delivery.context import (
 )
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.due import Due
 from z4sql.tasks.keys import SEQUENCE_BITS, SUFFIX_BYTES
 from z4sql.tasks.lifecycle import (
-    RETIRED_MAX,
+    MAX_RETIRED,
     SettleKind,
     Settlement,
     SettleOutcome,
@@ -46,24 +46,24 @@ _EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"
 _DISCONNECTED_ERROR: Final = "the consumer disconnected before acknowledging the task"
 _V3_DISCONNECTED_ERROR: Final = "the consumer left without an answer"
 _BUSY_PAUSE_S: Final = 0.1
-_ENDING_S_MAX: Final = 30.0
+_ENDING_TIMEOUT_S: Final = 30.0
 """How long a release or an expiry may be in flight before it is considered lost, in seconds."""
 
-ITEMS_PER_COMMAND_MAX: Final = 500
-COMMANDS_IN_FLIGHT_MAX: Final = 4
+MAX_ITEMS_PER_COMMAND: Final = 500
+MAX_COMMANDS_IN_FLIGHT: Final = 4
 SPACING_S: Final = 0.005
 """The delay after a partial settle command that is still in flight, in seconds.
 
 It lets the next command collect more items, because the cost of the Raft log is mostly per command.
 """
 _RETRY_S: Final = 0.02
-RETURNS_PER_ITERATION: Final = 1_000
+RELEASES_PER_ITERATION: Final = 1_000
 """The number of leases that are released in one loop iteration."""
 
-Done = Callable[[Settlement, SettleOutcome], None]
+SettleCallback = Callable[[Settlement, SettleOutcome], None]
 
-_ENTRIES_KEPT: Final = 256
-_READS_MAX: Final = 500
+_MAX_CACHED_ENTRIES: Final = 256
+_MAX_READS: Final = 500
 _READS_PER_SECOND: Final = 200
 """The rate limit for log reads, because clients can forge tokens and each one may cause a read."""
 
@@ -89,7 +89,7 @@ class LeaseHolder(Protocol):
 class TaskLease:
     """The leader's in-memory record of one lease. Times ending in ``_us`` are monotonic unless noted."""
 
-    place: bytes
+    task_key: bytes
     token: int
     due_us: int
     until_us: int
@@ -105,18 +105,18 @@ class TaskLease:
     """The event loop time at which the task was sent."""
     sent: bool = False
     settling: bool = False
-    begun: bool | None = None
+    started: bool | None = None
     """True if the consumer has started the task, or None if it does not report starts.
 
     The leader extends the lease of a started task while the consumer is connected.
     """
-    heard_s: float = 0.0
+    last_contact_s: float = 0.0
     """The event loop time at which the consumer last reported that it is working on the task."""
     acknowledged: bool = False
     """True if the task was already done when the lease was found in the log. Only a repeated ack applies."""
 
 
-class Settled(NamedTuple):
+class SettleResult(NamedTuple):
     """The result of settling a lease. After an extension, ``lease_until_us`` is the wall-clock deadline."""
 
     token: int
@@ -133,7 +133,7 @@ class LeaseTable:
         self._leases: dict[int, TaskLease] = {}
         self._settlements = SettlementBatcher(context.propose, context.commands, context.observer)
         self._log = LeaseLog(context.log, context.state, context.reader)
-        self._returns = Pacer(RETURNS_PER_ITERATION)
+        self._releases = Pacer(RELEASES_PER_ITERATION)
         self._acked_s: list[float] = []
         self._expiring: dict[bytes, int] = {}
         """The attempt times of expired tasks that are not in a command yet, by task key."""
@@ -146,9 +146,9 @@ class LeaseTable:
     def __contains__(self, lease: TaskLease) -> bool:
         return self._leases.get(lease.token) is lease
 
-    def oldest(self, count_max: int) -> list[TaskLease]:
-        """Return up to ``count_max`` leases, in the order in which they were added."""
-        return list(islice(self._leases.values(), count_max))
+    def oldest(self, max_count: int) -> list[TaskLease]:
+        """Return up to ``max_count`` leases, in the order in which they were added."""
+        return list(islice(self._leases.values(), max_count))
 
     def add(self, leases: Sequence[TaskLease]) -> None:
         """Track leases that have been committed to the Raft log."""
@@ -163,23 +163,23 @@ class LeaseTable:
 
         As a side effect, propose the expiry of timed-out leases and of tasks that are past their expire_at.
         """
-        takes = []
+        selected = []
         for due in dues:
             expired = due.expire_at_us is not None and due.expire_at_us <= now.clock_us
             if not due.lease_token and not expired:
-                takes.append(due)
+                selected.append(due)
             elif self.is_ending(due):
                 continue
             elif due.lease_token:
-                self._run_out(due, settings, now.count_us)
+                self._expire_lease(due, settings, now.count_us)
             else:
                 self._expire(due)
-        return takes
+        return selected
 
     def is_ending(self, due: Due) -> bool:
         """Return True if a command that releases or expires this due entry is in flight."""
-        begun_s = self._ending.get((due.place, due.next_attempt_at_us))
-        return begun_s is not None and self._loop.time() - begun_s < _ENDING_S_MAX
+        started_s = self._ending.get((due.task_key, due.next_attempt_at_us))
+        return started_s is not None and self._loop.time() - started_s < _ENDING_TIMEOUT_S
 
     def acknowledge(
         self, consumer: LeaseHolder, tokens: Sequence[int], done: Callable[[int, SettleOutcome], None]
@@ -206,14 +206,14 @@ class LeaseTable:
                 )
                 continue
             lease.settling = True
-            self._settlements.add(Settlement(lease.place, token, SettleKind.ACK), ended)
+            self._settlements.add(Settlement(lease.task_key, token, SettleKind.ACK), ended)
 
     def settle(
         self,
         namespaces: Container[str],
         token: int,
         kind: SettleKind,
-        done: Callable[[Settled], None],
+        done: Callable[[SettleResult], None],
         *,
         delay_ms: int | None = None,
         lease_ms: int = 0,
@@ -225,16 +225,16 @@ class LeaseTable:
         Tokens are easy to guess, so a lease outside ``namespaces`` is reported as stale.
         """
         lease = self._leases.get(token) or self._log.find(token)
-        over = lease is not None and lease.acknowledged and kind is not SettleKind.ACK
-        if lease is None or over or namespace_of(lease.place) not in namespaces:
+        is_finished = lease is not None and lease.acknowledged and kind is not SettleKind.ACK
+        if lease is None or is_finished or namespace_of(lease.task_key) not in namespaces:
             self._context.observer.settled(kind.name.lower(), SettleOutcome.STALE, "", 1)
-            self._loop.call_soon(done, Settled(token, SettleOutcome.STALE))
+            self._loop.call_soon(done, SettleResult(token, SettleOutcome.STALE))
             return
         now_us = self._context.builder.stamp_us()
         at_us = 0
         match kind:
             case SettleKind.NACK | SettleKind.SNOOZE:
-                settings = self._context.settings(namespace_of(lease.place))
+                settings = self._context.settings(namespace_of(lease.task_key))
                 if kind is SettleKind.NACK and lease.attempts >= settings.max_attempts:
                     kind = SettleKind.DEAD
                 else:
@@ -253,20 +253,20 @@ class LeaseTable:
         def ended(_: Settlement, outcome: SettleOutcome) -> None:
             if kind is SettleKind.EXTEND and outcome is SettleOutcome.DONE:
                 lease.until_us = at_us
-                done(Settled(token, outcome, self._context.clock_us(at_us)))
+                done(SettleResult(token, outcome, self._context.clock_us(at_us)))
                 return
-            self._forget(lease)
-            done(Settled(token, outcome))
+            self._remove(lease)
+            done(SettleResult(token, outcome))
 
         lease.settling = lease.settling or kind is not SettleKind.EXTEND
-        self._settlements.add(Settlement(lease.place, token, kind, at_us, error, result), ended)
+        self._settlements.add(Settlement(lease.task_key, token, kind, at_us, error, result), ended)
 
-    def give_back(self, lease: TaskLease) -> None:
+    def release(self, lease: TaskLease) -> None:
         """Release a lease that its consumer will not settle. The attempt counts if the task was sent."""
-        self._forget(lease)
-        self._returns.submit(partial(self._return_task, lease))
+        self._remove(lease)
+        self._releases.submit(partial(self._release_task, lease))
 
-    def _return_task(self, lease: TaskLease) -> None:
+    def _release_task(self, lease: TaskLease) -> None:
         if self._context.ended:
             return
         kind, at_us, error = SettleKind.RELEASE, self._due_again_us(lease), ""
@@ -277,10 +277,10 @@ class LeaseTable:
                 if self._context.builder.cluster_version() >= 4
                 else _V3_DISCONNECTED_ERROR
             )
-            if lease.attempts >= self._context.settings(namespace_of(lease.place)).max_attempts:
+            if lease.attempts >= self._context.settings(namespace_of(lease.task_key)).max_attempts:
                 kind = SettleKind.DEAD
-        ended = self._begin_to_end(lease.place, lease.until_us)
-        self._settlements.add(Settlement(lease.place, lease.token, kind, at_us, error), ended)
+        ended = self._mark_ending(lease.task_key, lease.until_us)
+        self._settlements.add(Settlement(lease.task_key, lease.token, kind, at_us, error), ended)
 
     def _due_again_us(self, lease: TaskLease) -> int:
         """Return the monotonic time at which a task is due after its lease is released."""
@@ -288,25 +288,25 @@ class LeaseTable:
             return lease.due_us
         return lease.at_time_us - self._context.state.clock().offset_us
 
-    def give_back_unsent(self) -> None:
+    def release_unsent(self) -> None:
         """Release all leases whose tasks have not been sent to a consumer."""
         for lease in list(self._leases.values()):
             if not lease.sent and not lease.settling:
-                self.give_back(lease)
+                self.release(lease)
 
     async def settled(self) -> None:
         """Wait until no release or settlement is pending."""
-        await self._returns.wait_until_idle()
+        await self._releases.wait_until_idle()
         await self._settlements.drained()
 
-    def forget_lost(self, ended_before_us: int) -> None:
+    def drop_lost(self, ended_before_us: int) -> None:
         """Drop the leases whose deadline is before ``ended_before_us``.
 
         If a leased task is canceled or removed, its lease leaves the due index and is never found as expired.
         """
         for lease in [lease for lease in self._leases.values() if lease.until_us < ended_before_us]:
             if not lease.settling:
-                self._lose(lease)
+                self._drop_unsettled(lease)
 
     def survey(self) -> None:
         """Report the latencies of the acknowledgments since the last call to the metrics observer."""
@@ -314,22 +314,22 @@ class LeaseTable:
             took_s, self._acked_s = self._acked_s, []
             self._context.observer.acknowledged(took_s)
 
-    def _lose(self, lease: TaskLease) -> None:
+    def _drop_unsettled(self, lease: TaskLease) -> None:
         """Drop a lease that ended without being settled, and notify its consumer."""
         consumer = lease.consumer
-        if self._forget(lease) and consumer is not None:
+        if self._remove(lease) and consumer is not None:
             consumer.missed(lease)
 
-    def _forget(self, lease: TaskLease) -> bool:
+    def _remove(self, lease: TaskLease) -> bool:
         """Remove a lease from the table and from its consumer, and return True if it was in the table."""
         known = self._leases.pop(lease.token, None) is not None
         if lease.consumer is not None:
             lease.consumer.forget(lease)
         return known
 
-    def _begin_to_end(self, place: bytes, due_us: int) -> Done:
+    def _mark_ending(self, task_key: bytes, due_us: int) -> SettleCallback:
         """Mark a due entry as having a settlement in flight, and return the callback that clears the mark."""
-        key = (place, due_us)
+        key = (task_key, due_us)
         self._ending[key] = self._loop.time()
 
         def ended(_: Settlement, __: SettleOutcome) -> None:
@@ -337,53 +337,53 @@ class LeaseTable:
 
         return ended
 
-    def _run_out(self, due: Due, settings: NamespaceSettings, now_us: int) -> None:
+    def _expire_lease(self, due: Due, settings: NamespaceSettings, now_us: int) -> None:
         """Handle an expired lease by proposing to retry its task, or to mark it dead if no attempts
         remain.
         """
-        task = self._context.reader.task_at(due.place, with_payload=False)
+        task = self._context.reader.task_at(due.task_key, with_payload=False)
         if task is None or task.lease_token != due.lease_token:
             return
         token = due.lease_token
         known = self._leases.get(token)
-        if known is not None and (not known.sent or known.begun is False) and not known.settling:
+        if known is not None and (not known.sent or known.started is False) and not known.settling:
             # The log or the consumer was slow and the task never started, so the attempt does not count.
             consumer, known.sent = known.consumer, False
-            self.give_back(known)
+            self.release(known)
             if consumer is not None:
                 consumer.missed(known)
             return
-        begun = self._begin_to_end(due.place, due.next_attempt_at_us)
+        started = self._mark_ending(due.task_key, due.next_attempt_at_us)
         dead = task.attempts >= settings.max_attempts
         kind = SettleKind.LEASE_EXPIRED_DEAD if dead else SettleKind.LEASE_EXPIRED
 
         def ended(item: Settlement, outcome: SettleOutcome) -> None:
-            begun(item, outcome)
+            started(item, outcome)
             lease = self._leases.get(token)
             if outcome is SettleOutcome.DONE and lease is not None:
-                self._lose(lease)
+                self._drop_unsettled(lease)
 
         # If the error is empty, the state machine stores the text that cluster version 3 uses.
         error = _EXPIRED_ERROR if self._context.builder.cluster_version() >= 4 else ""
-        self._settlements.add(Settlement(due.place, token, kind, now_us, error), ended)
+        self._settlements.add(Settlement(due.task_key, token, kind, now_us, error), ended)
 
     def _expire(self, due: Due) -> None:
         """Add a task that is past its expire_at to the next `Retire` command."""
         if not self._expiring:
             self._loop.call_soon(self._retire_expiring)
-        self._expiring[due.place] = due.next_attempt_at_us
+        self._expiring[due.task_key] = due.next_attempt_at_us
 
     def _retire_expiring(self) -> None:
         while self._expiring and not self._context.ended:
-            some = sorted(islice(self._expiring.items(), RETIRED_MAX))
+            batch = sorted(islice(self._expiring.items(), MAX_RETIRED))
             try:
-                for _, of_namespace in groupby(some, lambda key: key[0][:-SUFFIX_BYTES]):
-                    self._retire(list(of_namespace))
+                for _, group in groupby(batch, lambda key: key[0][:-SUFFIX_BYTES]):
+                    self._retire(list(group))
             except NotAccepted:
                 self._loop.call_later(_BUSY_PAUSE_S, self._retire_expiring)
                 return
 
-    def _retire(self, some: list[tuple[bytes, int]]) -> None:
+    def _retire(self, batch: list[tuple[bytes, int]]) -> None:
         """Propose the expiry of tasks in one namespace, given as pairs of task key and attempt time.
 
         Raises:
@@ -392,13 +392,13 @@ class LeaseTable:
         context = self._context
 
         def retired(result: bytes | RaftError) -> None:
-            for key in some:
+            for key in batch:
                 self._ending.pop(key, None)
             if isinstance(result, bytes):
-                context.observer.removed("expired", namespace_of(some[0][0]), retire_outcome(result).expired)
+                context.observer.removed("expired", namespace_of(batch[0][0]), retire_outcome(result).expired)
 
-        context.propose(context.commands.retire((), [place for place, _ in some]), retired)
-        for key in some:
+        context.propose(context.commands.retire((), [task_key for task_key, _ in batch]), retired)
+        for key in batch:
             del self._expiring[key[0]]
             self._ending[key] = self._loop.time()
 
@@ -410,13 +410,16 @@ class SettlementBatcher:
     """
 
     def __init__(
-        self, propose: Callable[[bytes, Applied], None], commands: LifeCommands, observer: DeliveryObserver
+        self,
+        propose: Callable[[bytes, Applied], None],
+        commands: LifecycleCommands,
+        observer: DeliveryObserver,
     ) -> None:
         self._propose = propose
         self._commands = commands
         self._observer = observer
         self._loop = asyncio.get_running_loop()
-        self._waiting: deque[tuple[Settlement, Done]] = deque()
+        self._waiting: deque[tuple[Settlement, SettleCallback]] = deque()
         self._in_flight = 0
         self._next_s = 0.0
         self._scheduled = False
@@ -424,7 +427,7 @@ class SettlementBatcher:
         self._drained = asyncio.Event()
         self._drained.set()
 
-    def add(self, item: Settlement, done: Done) -> None:
+    def add(self, item: Settlement, done: SettleCallback) -> None:
         """Queue a settlement. ``done`` is called after it is applied, and never from within this call."""
         self._waiting.append((item, done))
         self._drained.clear()
@@ -440,7 +443,7 @@ class SettlementBatcher:
         await self._drained.wait()
 
     def _schedule(self) -> None:
-        if self._scheduled or self._stopped or self._in_flight >= COMMANDS_IN_FLIGHT_MAX:
+        if self._scheduled or self._stopped or self._in_flight >= MAX_COMMANDS_IN_FLIGHT:
             return
         self._scheduled = True
         wait_s = self._next_s - self._loop.time()
@@ -451,22 +454,22 @@ class SettlementBatcher:
 
     def _flush(self) -> None:
         self._scheduled = False
-        while self._waiting and not self._stopped and self._in_flight < COMMANDS_IN_FLIGHT_MAX:
-            count = min(len(self._waiting), ITEMS_PER_COMMAND_MAX)
+        while self._waiting and not self._stopped and self._in_flight < MAX_COMMANDS_IN_FLIGHT:
+            count = min(len(self._waiting), MAX_ITEMS_PER_COMMAND)
             batch = [self._waiting.popleft() for _ in range(count)]
             try:
                 self._propose(
                     self._commands.settle([item for item, _ in batch]),
-                    lambda result, batch=batch: self._ended(batch, result),  # type: ignore[misc]  # bound early
+                    lambda result, batch=batch: self._on_applied(batch, result),  # type: ignore[misc]  # bound early
                 )
             except NotAccepted:
-                self._put_back(batch)
+                self._requeue(batch)
                 return
             self._in_flight += 1
-            spacing_s = SPACING_S if count < ITEMS_PER_COMMAND_MAX else 0.0
+            spacing_s = SPACING_S if count < MAX_ITEMS_PER_COMMAND else 0.0
             self._next_s = self._loop.time() + spacing_s
 
-    def _put_back(self, batch: list[tuple[Settlement, Done]]) -> None:
+    def _requeue(self, batch: list[tuple[Settlement, SettleCallback]]) -> None:
         """Requeue a batch that the log did not accept, and retry it after a delay.
 
         If the leadership was lost, `stop` cancels the retry. After a failed transfer, this peer is still the
@@ -477,19 +480,19 @@ class SettlementBatcher:
             self._scheduled = True
             self._loop.call_later(_RETRY_S, self._flush)
 
-    def _ended(self, batch: list[tuple[Settlement, Done]], result: bytes | RaftError) -> None:
+    def _on_applied(self, batch: list[tuple[Settlement, SettleCallback]], result: bytes | RaftError) -> None:
         self._in_flight -= 1
         if self._stopped:
             return
         if isinstance(result, NotAccepted):
-            self._put_back(batch)
+            self._requeue(batch)
             return
         if isinstance(result, bytes):
             outcomes = settle_outcome(result)
             for (item, done), outcome in zip(batch, outcomes, strict=True):
                 done(item, outcome)
             counts = Counter(
-                (item.kind, outcome, namespace_of(item.place))
+                (item.kind, outcome, namespace_of(item.task_key))
                 for (item, _), outcome in zip(batch, outcomes, strict=True)
             )
             for (kind, outcome, namespace), count in counts.items():
@@ -499,10 +502,10 @@ class SettlementBatcher:
             self._drained.set()
 
 
-class _Given(NamedTuple):
+class _LoggedLease(NamedTuple):
     """The task key and the original deadline of a lease, as recorded in its log entry."""
 
-    place: bytes
+    task_key: bytes
     until_us: int
 
 
@@ -519,9 +522,9 @@ class LeaseLog:
         self._state = state
         self._reader = reader
         self._loop = asyncio.get_running_loop()
-        self._reads_left = float(_READS_MAX)
+        self._reads_left = float(_MAX_READS)
         self._read_s = self._loop.time()
-        self._known: OrderedDict[int, dict[int, _Given]] = OrderedDict()
+        self._known: OrderedDict[int, dict[int, _LoggedLease]] = OrderedDict()
         """For each recently read entry, its leases that were active or acknowledged at that time."""
 
     def find(self, token: int) -> TaskLease | None:
@@ -534,28 +537,28 @@ class LeaseLog:
             return None
         known = self._known.get(index)
         if known is None:
-            if not self._may_read():
+            if not self._acquire_read_permit():
                 return None
             known = self._known[index] = self._read(Index(index))
-            if len(self._known) > _ENTRIES_KEPT:
+            if len(self._known) > _MAX_CACHED_ENTRIES:
                 self._known.popitem(last=False)
-        given = known.get(token)
-        if given is None:
+        logged = known.get(token)
+        if logged is None:
             return None
-        (record,) = self._reader.records_at([given.place])
-        return None if record is None or token_of(record) != token else _lease(given, record)
+        (record,) = self._reader.records_at([logged.task_key])
+        return None if record is None or token_of(record) != token else _lease(logged, record)
 
-    def _may_read(self) -> bool:
+    def _acquire_read_permit(self) -> bool:
         now_s = self._loop.time()
         self._reads_left += (now_s - self._read_s) * _READS_PER_SECOND
-        self._reads_left = min(self._reads_left, _READS_MAX)
+        self._reads_left = min(self._reads_left, _MAX_READS)
         self._read_s = now_s
         if self._reads_left < 1:
             return False
         self._reads_left -= 1
         return True
 
-    def _read(self, index: Index) -> dict[int, _Given]:
+    def _read(self, index: Index) -> dict[int, _LoggedLease]:
         try:
             entries = self._log.entries(index, 1)
         except RaftError:
@@ -565,15 +568,15 @@ class LeaseLog:
         found = {}
         for data in decode_group(entries[0].data):
             command = pb.Command.FromString(bytes(data)).lease
-            for place, record in _still_under(command, index, self._reader):
-                found[token_of(record)] = _Given(place, command.lease_until_us)
+            for task_key, record in _tasks_leased_by(command, index, self._reader):
+                found[token_of(record)] = _LoggedLease(task_key, command.lease_until_us)
         return found
 
 
 _SESSION_TAG: Final = pb.Lease(session=b"s").SerializeToString()[:-2]
 
 
-def leases_of_sessions(entry: Entry, reader: TaskReader) -> Iterator[tuple[pb.Lease, list[TaskLease]]]:
+def read_session_leases(entry: Entry, reader: TaskReader) -> Iterator[tuple[pb.Lease, list[TaskLease]]]:
     """Yield each lease command of an applied entry that has a session, with its still active leases."""
     if entry.kind is not EntryKind.COMMANDS or _SESSION_TAG not in entry.data:
         return
@@ -581,31 +584,31 @@ def leases_of_sessions(entry: Entry, reader: TaskReader) -> Iterator[tuple[pb.Le
         command = pb.Command.FromString(bytes(data)).lease
         if command.session:
             found = [
-                _lease(_Given(place, command.lease_until_us), record)
-                for place, record in _still_under(command, entry.index, reader)
+                _lease(_LoggedLease(task_key, command.lease_until_us), record)
+                for task_key, record in _tasks_leased_by(command, entry.index, reader)
             ]
             yield command, [lease for lease in found if not lease.acknowledged]
 
 
-def _still_under(command: pb.Lease, index: Index, reader: TaskReader) -> Iterator[tuple[bytes, bytes]]:
+def _tasks_leased_by(command: pb.Lease, index: Index, reader: TaskReader) -> Iterator[tuple[bytes, bytes]]:
     """Yield the key and record of each task of ``command`` whose latest lease is from entry ``index``."""
-    for place, record in zip(command.places, reader.records_at(command.places), strict=True):
+    for task_key, record in zip(command.task_keys, reader.records_at(command.task_keys), strict=True):
         if record is not None and token_of(record) >> SEQUENCE_BITS == index:
-            yield place, record
+            yield task_key, record
 
 
-def _lease(given: _Given, record: bytes) -> TaskLease:
+def _lease(logged: _LoggedLease, record: bytes) -> TaskLease:
     fields = Record(record)
     return TaskLease(
-        given.place,
+        logged.task_key,
         fields.lease_token,
         fields.next_attempt_at_us,
         fields.lease_until_us,
-        max(given.until_us - fields.last_attempt_at_us, 1),
+        max(logged.until_us - fields.last_attempt_at_us, 1),
         None,
         at_time_us=fields.next_attempt_at_us if fields.flags & FLAG_BY_CLOCK else None,
         attempts=fields.attempts,
-        task_id=task_id_of(given.place, record),
+        task_id=task_id_of(logged.task_key, record),
         sent=True,
         acknowledged=fields.state == State.DONE,
     )

@@ -16,16 +16,16 @@ from zlib import crc32
 from raftcore import Store
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.due import Due, DueReader
-from z4sql.tasks.keys import BIAS, LANE, SUFFIX_BYTES, TIME_BYTES, level_part, time_bytes
+from z4sql.tasks.keys import BIAS, LANE, SUFFIX_BYTES, TIME_BYTES, level_prefix, time_bytes
 from z4sql.tasks.lanes import LEVELS, LIMIT_KEY, Lane
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import NONE, STATE_AT, State, order_of, waits_for
+from z4sql.tasks.record import NONE, STATE_AT, State, order_of, read_wait_times
 
 NEVER_US: Final = (1 << 63) - 2
-LOWER_EVERY: Final = 10
+LOW_PRIORITY_INTERVAL: Final = 10
 """One in this many starts goes to a lower priority, which prevents starvation."""
-_READ_AT_ONCE: Final = 64
+_READ_BATCH_SIZE: Final = 64
 _SCHEDULED: Final = int(State.SCHEDULED)
 _Candidate = tuple[int, Due]
 """A task that may start, and its priority."""
@@ -37,9 +37,9 @@ class Level:
     The cursor advances as entries are read, and moves back when an entry is inserted before it.
     """
 
-    def __init__(self, due: DueReader, part: bytes) -> None:
+    def __init__(self, due: DueReader, ns_prefix: bytes) -> None:
         self._due = due
-        self._part = part
+        self._ns_prefix = ns_prefix
         self._cursor: bytes | None = None
         self._ahead: deque[bytes] = deque()
         self._wake_us = 0
@@ -51,13 +51,15 @@ class Level:
         The entry may have been deleted since it was read.
         """
         if not self._ahead and self._wake_us <= now_us:
-            found = self._due.standing(self._part, after=self._cursor, until_us=now_us, limit=_READ_AT_ONCE)
+            found = self._due.read_level(
+                self._ns_prefix, after=self._cursor, until_us=now_us, limit=_READ_BATCH_SIZE
+            )
             self._ahead.extend(found)
-            if len(found) == _READ_AT_ONCE:
+            if len(found) == _READ_BATCH_SIZE:
                 self._cursor = found[-1]
             else:
-                self._cursor = self._part + time_bytes(now_us + 1)
-                next_us = self._due.next_standing_us(self._part, self._cursor)
+                self._cursor = self._ns_prefix + time_bytes(now_us + 1)
+                next_us = self._due.next_level_due_us(self._ns_prefix, self._cursor)
                 self._wake_us = NEVER_US if next_us is None else next_us
         return self._ahead[0] if self._ahead else None
 
@@ -65,14 +67,14 @@ class Level:
         """Consume and return the cursor that `first` returned."""
         return self._ahead.popleft()
 
-    def arrived(self, cursor: bytes) -> None:
+    def on_insert(self, cursor: bytes) -> None:
         """Handle new entries in this level after ``cursor``."""
         if self._cursor is not None and cursor < self._cursor:
             # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the
             # key.
             self._cursor = min([cursor, *(first[:-1] for first in list(self._ahead)[:1])])
             self._ahead.clear()
-        at = len(self._part)
+        at = len(self._ns_prefix)
         self._wake_us = min(self._wake_us, int.from_bytes(cursor[at : at + TIME_BYTES], "big") - BIAS)
 
     @property
@@ -82,27 +84,27 @@ class Level:
 
 
 class Levels:
-    """Selects due tasks from all priority levels of the length-prefixed namespace ``part``."""
+    """Selects due tasks from all priority levels of the length-prefixed namespace ``ns_prefix``."""
 
-    def __init__(self, store: Store, due: DueReader, part: bytes) -> None:
+    def __init__(self, store: Store, due: DueReader, ns_prefix: bytes) -> None:
         self._store = store
         self._due = due
-        self._part = part
+        self._ns_prefix = ns_prefix
         self._reader = TaskReader(store)
-        used = range(1, LEVELS) if due.has_levels(part, LEVELS) else ()
-        self._levels = {number: Level(due, level_part(part, number)) for number in used}
+        used = range(1, LEVELS) if due.has_levels(ns_prefix, LEVELS) else ()
+        self._levels = {number: Level(due, level_prefix(ns_prefix, number)) for number in used}
         self.wake_us = 0 if used else NEVER_US
         """The time before which no entry is due in any level."""
-        self._turn = 0
-        self._former: dict[int, int] = {}
+        self._start_count = 0
+        self._last_level: dict[int, int] = {}
         """For each priority, the level that was served last: tasks without a lane, or heads of lanes."""
 
-    def arrived(self, cursor: bytes) -> None:
+    def on_insert(self, cursor: bytes) -> None:
         """Handle new entries after ``cursor``, in the level that the cursor belongs to."""
-        number = cursor[1 + len(self._part)]
+        number = cursor[1 + len(self._ns_prefix)]
         if number not in self._levels:
-            self._levels[number] = Level(self._due, level_part(self._part, number))
-        self._levels[number].arrived(cursor)
+            self._levels[number] = Level(self._due, level_prefix(self._ns_prefix, number))
+        self._levels[number].on_insert(cursor)
         self.wake_us = min(self.wake_us, self._levels[number].wake_us)
 
     def choose(
@@ -143,42 +145,42 @@ class Levels:
             if ended:
                 waiting.remove(number)
         self.wake_us = min((level.wake_us for level in self._levels.values()), default=NEVER_US)
-        standing = [one for one in order if isinstance(one, bytes)]
-        found = self._read(standing, now, leasing)
+        indexed = [item for item in order if isinstance(item, bytes)]
+        found = self._read(indexed, now, leasing)
         chosen = (
-            one if isinstance(one, Due) else found[one][0]
-            for one in order
-            if isinstance(one, Due) or one in found
+            item if isinstance(item, Due) else found[item][0]
+            for item in order
+            if isinstance(item, Due) or item in found
         )
         # A task that recently moved within the index may have been found twice.
-        takes = [*{due.place: due for due in chosen}.values()]
-        if len(self._levels) > 1 or len(takes) < limit:
-            positions = {due.place: position for position, due in enumerate(takes)}
-            count = 0 if waiting else limit - len(takes)
-            for dues in self._under_keys(found.values(), count, now, settings):
-                places = sorted(positions[due.place] for due in dues if due.place in positions)
-                for position, due in zip(places, dues, strict=False):
-                    takes[position] = due
-                takes += dues[len(places) :]
-        return takes, used
+        selected = [*{due.task_key: due for due in chosen}.values()]
+        if len(self._levels) > 1 or len(selected) < limit:
+            positions = {due.task_key: position for position, due in enumerate(selected)}
+            count = 0 if waiting else limit - len(selected)
+            for dues in self._select_by_limit_key(found.values(), count, now, settings):
+                task_keys = sorted(positions[due.task_key] for due in dues if due.task_key in positions)
+                for position, due in zip(task_keys, dues, strict=False):
+                    selected[position] = due
+                selected += dues[len(task_keys) :]
+        return selected, used
 
     def _next(self, waiting: set[int]) -> int:
         """Return the level to serve next: that of the highest priority, or occasionally a lower one.
 
         Within one priority, tasks without a lane alternate with heads of lanes.
         """
-        self._turn += 1
+        self._start_count += 1
         if len(waiting) == 1:
             (number,) = waiting
-            self._former[number // 2] = number
+            self._last_level[number // 2] = number
             return number
         priorities = sorted({number // 2 for number in waiting}, reverse=True)
         priority = priorities[0]
-        if self._turn % LOWER_EVERY == 0 and len(priorities) > 1:
-            priority = priorities[1 + self._turn // LOWER_EVERY % (len(priorities) - 1)]
-        both = [number for number in (2 * priority, 2 * priority + 1) if number in waiting]
-        number = both[0] if both[0] != self._former.get(priority) else both[-1]
-        self._former[priority] = number
+        if self._start_count % LOW_PRIORITY_INTERVAL == 0 and len(priorities) > 1:
+            priority = priorities[1 + self._start_count // LOW_PRIORITY_INTERVAL % (len(priorities) - 1)]
+        candidates = [number for number in (2 * priority, 2 * priority + 1) if number in waiting]
+        number = candidates[0] if candidates[0] != self._last_level.get(priority) else candidates[-1]
+        self._last_level[priority] = number
         return number
 
     def _read(
@@ -188,15 +190,15 @@ class Levels:
 
         Tasks that are no longer scheduled or whose leases are in flight are omitted.
         """
-        places = [self._part + cursor[-SUFFIX_BYTES:] for cursor in cursors]
-        records = zip(cursors, places, self._reader.records_at(places), strict=True)
+        task_keys = [self._ns_prefix + cursor[-SUFFIX_BYTES:] for cursor in cursors]
+        records = zip(cursors, task_keys, self._reader.records_at(task_keys), strict=True)
         return {
-            cursor: (_due(place, data, cursor, now), data)
-            for cursor, place, data in records
-            if data is not None and data[STATE_AT] == _SCHEDULED and place not in leasing
+            cursor: (_due(task_key, data, cursor, now), data)
+            for cursor, task_key, data in records
+            if data is not None and data[STATE_AT] == _SCHEDULED and task_key not in leasing
         }
 
-    def _under_keys(
+    def _select_by_limit_key(
         self, heads: Iterable[tuple[Due, bytes]], count: int, now: ClusterMoment, settings: NamespaceSettings
     ) -> Iterator[list[Due]]:
         """Yield, for the limit key of each head, further tasks that may start, up to ``count`` in total.
@@ -208,25 +210,29 @@ class Levels:
         lanes: defaultdict[bytes, dict[bytes, _Candidate]] = defaultdict(dict)
         for due, record in heads:
             if (order := order_of(record))[1:].startswith(LIMIT_KEY):
-                lanes[order[1:]][due.place] = (order[0], due)
-        for left, (name, standing) in zip(range(len(lanes), 0, -1), lanes.items(), strict=True):
-            known = [*standing.values()]
+                lanes[order[1:]][due.task_key] = (order[0], due)
+        for left, (name, indexed) in zip(range(len(lanes), 0, -1), lanes.items(), strict=True):
+            known = [*indexed.values()]
             highest = max(priority for priority, _ in known)
-            fresh: list[_Candidate] = []
+            additional: list[_Candidate] = []
             if count > 0:
-                lane = Lane(self._part, name, self._store.get(LANE + self._part + name))
-                room = lane.limits(settings).room(lane.running, lane.next_start_us, now.count_us)
+                lane = Lane(self._ns_prefix, name, self._store.get(LANE + self._ns_prefix + name))
+                capacity = lane.limits(settings).capacity(lane.running, lane.next_start_us, now.count_us)
                 # Heads of lower priorities yield their capacity, so they are not subtracted.
-                room -= sum(priority == highest for priority, _ in known)
-                places = [
-                    self._part + suffix
-                    for suffix in self._waiting(lane, now, standing, min(-(-count // left), room))
+                capacity -= sum(priority == highest for priority, _ in known)
+                task_keys = [
+                    self._ns_prefix + suffix
+                    for suffix in self._waiting(lane, now, indexed, min(-(-count // left), capacity))
                 ]
-                for place, data in zip(places, self._reader.records_at(places), strict=True):
+                for task_key, data in zip(task_keys, self._reader.records_at(task_keys), strict=True):
                     if data is not None:
-                        fresh.append((order_of(data)[0], _due(place, data, known[0][1].stands, now)))
-                count -= len(fresh)
-            yield [due for _, due in (_in_turn(known + fresh) if len(known) > 1 else fresh)]
+                        additional.append(
+                            (order_of(data)[0], _due(task_key, data, known[0][1].index_entry, now))
+                        )
+                count -= len(additional)
+            yield [
+                due for _, due in (_order_by_priority(known + additional) if len(known) > 1 else additional)
+            ]
 
     def _waiting(self, lane: Lane, now: ClusterMoment, known: Container[bytes], count: int) -> list[bytes]:
         """Return the 16-byte key suffixes of a lane's first ``count`` due tasks that are not in ``known``."""
@@ -238,14 +244,16 @@ class Levels:
             lo = lane.waiting_key(queue, head.at_us, head.suffix)
             keys = self._store.keys(lo, lane.queue_key(queue) + time_bytes(until_us + 1))
             try:
-                fresh = (key[-SUFFIX_BYTES:] for key in keys if self._part + key[-SUFFIX_BYTES:] not in known)
-                found += islice(fresh, count - len(found))
+                additional = (
+                    key[-SUFFIX_BYTES:] for key in keys if self._ns_prefix + key[-SUFFIX_BYTES:] not in known
+                )
+                found += islice(additional, count - len(found))
             finally:
                 keys.close()
         return found
 
 
-def _in_turn(candidates: list[_Candidate]) -> list[_Candidate]:
+def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
     """Sort the tasks of a limit key by priority, but give one start in ten to a lower priority.
 
     The position is pseudorandom, because a counter would synchronize with the rotation among keys. It is
@@ -254,14 +262,14 @@ def _in_turn(candidates: list[_Candidate]) -> list[_Candidate]:
     ordered = sorted(candidates, key=lambda candidate: candidate[0], reverse=True)
     lower = [candidate for candidate in ordered if candidate[0] < ordered[0][0]]
     if lower:
-        chance, turn = divmod(crc32(ordered[-1][1].cursor), LOWER_EVERY)
-        one = lower[chance % len(lower)]
-        ordered.insert(min(turn, ordered.index(one)), ordered.pop(ordered.index(one)))
+        chance, position = divmod(crc32(ordered[-1][1].cursor), LOW_PRIORITY_INTERVAL)
+        item = lower[chance % len(lower)]
+        ordered.insert(min(position, ordered.index(item)), ordered.pop(ordered.index(item)))
     return ordered
 
 
-def _due(place: bytes, record: bytes, stands: bytes, now: ClusterMoment) -> Due:
-    """Return the due entry of a task with a priority or a lane, which was found through cursor ``stands``."""
-    at_us, by_clock, expire_at_us = waits_for(record)
+def _due(task_key: bytes, record: bytes, index_entry: bytes, now: ClusterMoment) -> Due:
+    """Return the due entry of a task with a priority or a lane, found at the cursor ``index_entry``."""
+    at_us, by_clock, expire_at_us = read_wait_times(record)
     ahead_us = now.clock_us - now.count_us if by_clock else None
-    return Due(place, at_us, 0, None if expire_at_us == NONE else expire_at_us, ahead_us, stands)
+    return Due(task_key, at_us, 0, None if expire_at_us == NONE else expire_at_us, ahead_us, index_entry)

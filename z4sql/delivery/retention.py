@@ -1,7 +1,7 @@
 """Expires leases and tasks, and deletes finished tasks when their retention period ends.
 
-A background loop visits all namespaces in bounded steps. After each pass, it sleeps at least `_REST` times as
-long as it worked.
+A background loop visits all namespaces in bounded steps. After each pass, it sleeps at least `_IDLE_RATIO`
+times as long as it worked.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ import structlog
 
 from raftcore import NotAccepted, RaftError
 from z4sql.delivery.context import DeliveryContext
-from z4sql.delivery.due_queue import Arrivals, DueQueues
+from z4sql.delivery.due_queue import DueQueues, IndexInsertions
 from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.levels import Level
 from z4sql.tasks.archives import archive_of, position_us
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.due import Due, cursor_before
-from z4sql.tasks.keys import NAMESPACE, SUFFIX_BYTES, level_part, namespace_of_level, namespace_part
+from z4sql.tasks.keys import NAMESPACE, SUFFIX_BYTES, level_prefix, namespace_of_level, namespace_prefix
 from z4sql.tasks.lanes import EXPIRING, LEVELS, lanes_in
-from z4sql.tasks.lifecycle import RETIRED_MAX, retire_outcome
+from z4sql.tasks.lifecycle import MAX_RETIRED, retire_outcome
 from z4sql.tasks.namespaces import NamespaceSettings, decode_settings
 from z4sql.tasks.record import STATE_NAMES
 
 _PAUSE_S: Final = 0.5
-_REST: Final = 10
+_IDLE_RATIO: Final = 10
 _DUES_PER_STEP: Final = 256
 _STEPS_PER_ROUND: Final = 20
 _NAMESPACES_PER_STEP: Final = 64
@@ -46,8 +46,8 @@ _ARCHIVE_LATE_S: Final = 60
 _SURVEY_S: Final = 2.0
 _MISSED_AFTER_US: Final = 2_000_000
 _RECENT_US: Final = 600_000_000
-_PIECE_US: Final = 4_000_000
-"""The time span that `Retention._check` scans in one step, in microseconds.
+_CHECK_SPAN_US: Final = 4_000_000
+"""The time span that `Retention._check_missed` scans in one step, in microseconds.
 
 Only recent deliveries leave tombstones, so everything older than `_RECENT_US` is scanned in a single step.
 """
@@ -88,46 +88,46 @@ class Retention:
         if self._sweeping is not None:
             self._sweeping.cancel()
 
-    def start_anew(self) -> None:
+    def reset(self) -> None:
         """Discard all cursors, because a clock change has invalidated them."""
         self._positions.clear()
         self._floors.clear()
         self._expiring.clear()
 
-    def arrived(self, found: Arrivals | None) -> None:
+    def on_insert(self, found: IndexInsertions | None) -> None:
         """Move the scan start back to cover new due index entries. None means that they may be anywhere."""
         if found is None:
             self._floors.clear()
             return
-        for part, arrival in found.found.items():
-            if arrival.cursor < self._floors.get(part, b""):
-                self._floors[part] = arrival.cursor
+        for ns_prefix, arrival in found.found.items():
+            if arrival.cursor < self._floors.get(ns_prefix, b""):
+                self._floors[ns_prefix] = arrival.cursor
 
-    def levels_arrived(self, levels: Mapping[bytes, bytes]) -> None:
+    def on_level_insert(self, levels: Mapping[bytes, bytes]) -> None:
         """Handle insertions into expiry levels. ``levels`` maps each level to a cursor before them."""
         for level, cursor in levels.items():
-            part = namespace_of_level(level)
-            if level[-1] == EXPIRING and part in self._expiring:
-                self._expiring[part].arrived(cursor)
+            ns_prefix = namespace_of_level(level)
+            if level[-1] == EXPIRING and ns_prefix in self._expiring:
+                self._expiring[ns_prefix].on_insert(cursor)
 
-    def _from(self, name: str) -> bytes | None:
+    def _scan_start(self, name: str) -> bytes | None:
         """Return a cursor before all due tasks of a namespace, or None to scan from the start."""
-        return self._queues.cursor_of(name) or self._floors.get(namespace_part(name.encode()))
+        return self._queues.cursor_of(name) or self._floors.get(namespace_prefix(name.encode()))
 
     async def _sweep(self) -> None:
         ahead_s = self._context.builder.count_us() / 1e6 - self._loop.time()
         while True:
             self._worked_s = 0.0
             self._leases.survey()
-            former_s, ahead_s = ahead_s, self._context.builder.count_us() / 1e6 - self._loop.time()
-            if abs(ahead_s - former_s) > _STEP_S:
-                self._queues.look_at_all()
+            previous_s, ahead_s = ahead_s, self._context.builder.count_us() / 1e6 - self._loop.time()
+            if abs(ahead_s - previous_s) > _STEP_S:
+                self._queues.wake_all()
             try:
                 await self._round()
             except Exception as error:
                 self._context.failed(error)
                 return
-            await asyncio.sleep(max(_PAUSE_S, self._worked_s * _REST))
+            await asyncio.sleep(max(_PAUSE_S, self._worked_s * _IDLE_RATIO))
 
     async def _round(self) -> None:
         now_s = self._loop.time()
@@ -140,19 +140,19 @@ class Retention:
         await self._measure_quotas()
         key = NAMESPACE
         while True:
-            begun_s = self._loop.time()
+            started_s = self._loop.time()
             namespaces = [
                 (bytes(found), decode_settings(value))
                 for found, value in islice(self._context.store.scan(key + b"\0", _END), _NAMESPACES_PER_STEP)
             ]
-            self._worked_s += self._loop.time() - begun_s
+            self._worked_s += self._loop.time() - started_s
             for key, settings in namespaces:
                 name = key[2:].decode()
-                await self._namespace(name, settings)
+                await self._sweep_namespace(name, settings)
                 self._expire_waiting(name, settings)
                 if checking:
                     self._check_archive(name, settings)
-                    await self._check(name)
+                    await self._check_missed(name)
                 limits = (settings.max_concurrency_per_key, settings.rate_limit_per_key)
                 if checking or self._key_limits.get(key[1:], ()) != limits:
                     self._key_limits[key[1:]] = limits
@@ -163,83 +163,85 @@ class Retention:
                 break
         if surveying:
             self._context.observer.on_survey_complete()
-        self._leases.forget_lost(self._context.builder.stamp_us() - _LEASE_GRACE_US)
+        self._leases.drop_lost(self._context.builder.stamp_us() - _LEASE_GRACE_US)
 
     async def _measure_quotas(self) -> None:
         """Continue measuring new quotas whose SetQuota call returned or failed before it finished."""
-        context, begun_s = self._context, self._loop.time()
+        context, started_s = self._context, self._loop.time()
         names = [quota.name.decode() for quota in context.reader.quotas() if quota.cursor]
-        self._worked_s += self._loop.time() - begun_s
+        self._worked_s += self._loop.time() - started_s
         for name in names:
             for _ in range(_STEPS_PER_ROUND):
-                if await self._carry_out(context.builder.set_quota(name)) != b"\1":
+                if await self._execute(context.builder.set_quota(name)) != b"\1":
                     break
 
-    async def _namespace(self, name: str, settings: NamespaceSettings) -> None:
+    async def _sweep_namespace(self, name: str, settings: NamespaceSettings) -> None:
         """Do a bounded amount of expiry and deletion for one namespace."""
         for _ in range(_STEPS_PER_ROUND):
-            begun_s = self._loop.time()
+            started_s = self._loop.time()
             more = self._step(name, settings)
-            self._worked_s += self._loop.time() - begun_s
+            self._worked_s += self._loop.time() - started_s
             await asyncio.sleep(0)
             if not more:
                 break
         for _ in range(_STEPS_PER_ROUND):
-            if not await self._forget_finished(name, settings):
+            if not await self._delete_finished(name, settings):
                 break
 
     def _step(self, name: str, settings: NamespaceSettings) -> bool:
         """Check the next due entries for expired leases and tasks, and return True if more may remain."""
         context = self._context
         now_us = context.builder.stamp_us()
-        begun = name not in self._positions
-        after = self._positions.pop(name, None) or self._from(name)
-        found, first, behind = context.due.held_up(
-            name.encode(), after=after, until_us=now_us, examined_max=_DUES_PER_STEP
+        started = name not in self._positions
+        after = self._positions.pop(name, None) or self._scan_start(name)
+        found, first, next_cursor = context.due.find_expirable(
+            name.encode(), after=after, until_us=now_us, max_examined=_DUES_PER_STEP
         )
-        if begun:
-            self._floors[namespace_part(name.encode())] = first or cursor_before(name.encode(), now_us + 1)
+        if started:
+            self._floors[namespace_prefix(name.encode())] = first or cursor_before(name.encode(), now_us + 1)
         self._leases.leasable(found, settings, ClusterMoment(now_us, context.clock_us(now_us)))
-        if behind is None:
+        if next_cursor is None:
             return False
-        self._positions[name] = behind
+        self._positions[name] = next_cursor
         return True
 
     def _expire_waiting(self, name: str, settings: NamespaceSettings) -> None:
         """Expire a batch of tasks that are past their expire_at while they wait in a lane or priority
         level.
         """
-        context, part = self._context, namespace_part(name.encode())
+        context, ns_prefix = self._context, namespace_prefix(name.encode())
         now_us = context.builder.stamp_us()
         now = ClusterMoment(now_us, context.clock_us(now_us))
-        expiring = self._expiring.get(part)
+        expiring = self._expiring.get(ns_prefix)
         if expiring is None:
-            expiring = self._expiring[part] = Level(context.due, level_part(part, EXPIRING))
-        over: list[bytes] = []
-        while len(over) < RETIRED_MAX and expiring.first(now_us) is not None:
-            over.append(part + expiring.take()[-SUFFIX_BYTES:])
-        self._leases.leasable([Due(place, now.clock_us, 0, now.clock_us) for place in over], settings, now)
+            expiring = self._expiring[ns_prefix] = Level(context.due, level_prefix(ns_prefix, EXPIRING))
+        expired: list[bytes] = []
+        while len(expired) < MAX_RETIRED and expiring.first(now_us) is not None:
+            expired.append(ns_prefix + expiring.take()[-SUFFIX_BYTES:])
+        self._leases.leasable(
+            [Due(task_key, now.clock_us, 0, now.clock_us) for task_key in expired], settings, now
+        )
 
-    async def _check_lanes(self, part: bytes, settings: NamespaceSettings) -> None:
+    async def _check_lanes(self, ns_prefix: bytes, settings: NamespaceSettings) -> None:
         """Reindex the lanes whose limits have changed, and delete the leftover state of idle lanes."""
         context = self._context
         after, ended = b"", False
         while not ended:
-            begun_s = self._loop.time()
+            started_s = self._loop.time()
             now_us = context.builder.stamp_us()
             now = ClusterMoment(now_us, context.clock_us(now_us))
-            lanes = list(islice(lanes_in(context.store, part, after), _LANES_PER_STEP))
-            wrong = [part + lane.name for lane in lanes if not lane.is_right(settings, now)]
+            lanes = list(islice(lanes_in(context.store, ns_prefix, after), _LANES_PER_STEP))
+            outdated = [ns_prefix + lane.name for lane in lanes if not lane.is_up_to_date(settings, now)]
             ended = len(lanes) < _LANES_PER_STEP
             after = lanes[-1].name if lanes else b""
-            self._worked_s += self._loop.time() - begun_s
-            if wrong and await self._carry_out(context.commands.refresh_lanes(wrong)) is None:
+            self._worked_s += self._loop.time() - started_s
+            if outdated and await self._execute(context.commands.refresh_lanes(outdated)) is None:
                 # Dropping the remembered limits makes the next pass retry.
-                del self._key_limits[part]
+                del self._key_limits[ns_prefix]
                 return
             await asyncio.sleep(0)
 
-    async def _carry_out(self, command: bytes) -> bytes | None:
+    async def _execute(self, command: bytes) -> bytes | None:
         """Propose a command and return its result, or None if it was rejected or its outcome is unknown."""
         applied: asyncio.Future[bytes | None] = self._loop.create_future()
 
@@ -255,8 +257,8 @@ class Retention:
 
     def _check_archive(self, name: str, settings: NamespaceSettings) -> None:
         """Log a warning if tasks are retained past their retention period because they are not archived."""
-        context, part = self._context, namespace_part(name.encode())
-        if (archive := archive_of(context.store, part)) is None:
+        context, ns_prefix = self._context, namespace_prefix(name.encode())
+        if (archive := archive_of(context.store, ns_prefix)) is None:
             return
         late_s = (context.builder.stamp_us() - position_us(archive.after)) // 1_000_000
         if archive.after and late_s < settings.retention_seconds + _ARCHIVE_LATE_S:
@@ -265,27 +267,27 @@ class Retention:
         if context.due.finished_before(name.encode(), until_us, 1):
             _log.warning("retention_waits_for_archive", namespace=name, location=archive.location)
 
-    async def _check(self, name: str) -> None:
+    async def _check_missed(self, name: str) -> None:
         """Check whether a queue has skipped due tasks, which would be a bug, and log and recover them.
 
         The scan runs in steps, because the tombstones of many recent deliveries make it slow.
         """
         context = self._context
-        self._queues.read_levels_anew(name)
-        self._expiring.pop(namespace_part(name.encode()), None)
+        self._queues.reload_levels(name)
+        self._expiring.pop(namespace_prefix(name.encode()), None)
         until_us = context.builder.stamp_us() - _MISSED_AFTER_US
         from_us = until_us - _RECENT_US
-        edges = [*range(from_us, until_us, _PIECE_US), until_us]
+        edges = [*range(from_us, until_us, _CHECK_SPAN_US), until_us]
         for after_us, to_us in zip([None, *edges[:-1]], edges, strict=True):
             if self._queues.cursor_of(name) is None:
                 return
-            begun_s = self._loop.time()
+            started_s = self._loop.time()
             after = None if after_us is None else cursor_before(name.encode(), after_us)
             found = context.due.due(name.encode(), after=after, until_us=to_us, limit=_DUES_PER_STEP)
-            missed = self._queues.make_up_for_missed(name, found)
+            missed = self._queues.recover_missed(name, found)
             if missed:
                 _log.error("due_tasks_missed", namespace=name, count=missed)
-            self._worked_s += self._loop.time() - begun_s
+            self._worked_s += self._loop.time() - started_s
             await asyncio.sleep(0)
 
     def _survey(self, name: str, settings: NamespaceSettings) -> None:
@@ -293,33 +295,33 @@ class Retention:
         paused.
         """
         context = self._context
-        begun_s = self._loop.time()
+        started_s = self._loop.time()
         now_us = context.builder.stamp_us()
         first_us = None
         if not settings.is_paused(context.clock_us(now_us)):
-            first = context.due.due(name.encode(), after=self._from(name), until_us=now_us, limit=1)
+            first = context.due.due(name.encode(), after=self._scan_start(name), until_us=now_us, limit=1)
             first_us = first[0].due_us if first else None
-            if context.due.has_levels(namespace_part(name.encode()), LEVELS):
+            if context.due.has_levels(namespace_prefix(name.encode()), LEVELS):
                 waiting_us = context.due.first_waiting_us(name.encode())
                 first_us = min((us for us in (first_us, waiting_us) if us is not None), default=None)
         age_us = 0 if first_us is None else max(now_us - first_us, 0)
         counts = {STATE_NAMES[state]: count for state, count in context.reader.counts(name).items()}
         context.observer.surveyed(name, counts, age_us / 1e6)
-        self._worked_s += self._loop.time() - begun_s
+        self._worked_s += self._loop.time() - started_s
 
-    async def _forget_finished(self, name: str, settings: NamespaceSettings) -> bool:
+    async def _delete_finished(self, name: str, settings: NamespaceSettings) -> bool:
         """Delete a batch of finished tasks whose retention has ended, and return True if more may remain."""
         context = self._context
-        begun_s = self._loop.time()
+        started_s = self._loop.time()
         until_us = context.builder.stamp_us() - settings.retention_seconds * 1_000_000
-        if (archive := archive_of(context.store, namespace_part(name.encode()))) is not None:
+        if (archive := archive_of(context.store, namespace_prefix(name.encode()))) is not None:
             until_us = min(until_us, position_us(archive.after))
-        places = context.due.finished_before(name.encode(), until_us, RETIRED_MAX)
-        self._worked_s += self._loop.time() - begun_s
-        if not places:
+        task_keys = context.due.finished_before(name.encode(), until_us, MAX_RETIRED)
+        self._worked_s += self._loop.time() - started_s
+        if not task_keys:
             return False
-        result = await self._carry_out(context.commands.retire(places, ()))
+        result = await self._execute(context.commands.retire(task_keys, ()))
         if result is None:
             return False
-        context.observer.removed("retention", name, retire_outcome(result).forgotten)
-        return len(places) == RETIRED_MAX
+        context.observer.removed("retention", name, retire_outcome(result).deleted)
+        return len(task_keys) == MAX_RETIRED

@@ -26,10 +26,10 @@ from z4sql.tasks.schedules import (
     SET_BACK_US,
     Schedule,
     ScheduleCommands,
-    owed,
+    find_due_occurrences,
+    scan_occurrences,
     schedule_names,
     schedule_of,
-    waiting_in,
 )
 
 _POLL_S: Final = 0.5
@@ -116,7 +116,7 @@ class Scheduler:
             self._steps, self._cursor = steps, None
             self._reads_whole_index = steps.set_back_us > SET_BACK_US
         wait_s = self._read_index(now_us)
-        if context.draining or not context.disks.has_room:
+        if context.draining or not context.disks.has_disk_space:
             return wait_s
         return min(wait_s, self._propose_queued(now_us))
 
@@ -124,11 +124,11 @@ class Scheduler:
         """Queue the schedules that have become due, and return the seconds until the next one does."""
         deadline_s = time.perf_counter() + _SLICE_S
         if self._cursor is None:
-            oldest_us, _ = next(waiting_in(self._context.store), (now_us, b""))
+            oldest_us, _ = next(scan_occurrences(self._context.store), (now_us, b""))
             self._context.observer.record_schedule_lateness(max(now_us - oldest_us, 0) / 1e6)
             self._rewind_at_s = self._loop.time() + _POLL_S
         wait_s = _POLL_S
-        for at_us, key in waiting_in(self._context.store, self._cursor):
+        for at_us, key in scan_occurrences(self._context.store, self._cursor):
             if at_us > now_us and not self._reads_whole_index:
                 wait_s = min((at_us - now_us) / 1e6, _POLL_S)
                 break
@@ -168,7 +168,9 @@ class Scheduler:
         if schedule is None or not self._needs_command(schedule, now_us):
             self._forget(due)
             return
-        command = self._commands.make_owed(schedule, context.reader.quotas_covering(schedule.namespace))
+        command = self._commands.create_due_tasks(
+            schedule, context.reader.quotas_covering(schedule.namespace)
+        )
         size_bytes, steps = len(command), context.state.clock()
 
         def on_applied(result: bytes | RaftError) -> None:
@@ -198,7 +200,7 @@ class Scheduler:
         if schedule.is_due(now_us):
             return True
         was_clock_wrong = self._context.state.clock().set_back_us > SET_BACK_US
-        return was_clock_wrong and owed(schedule, now_us).next_us != schedule.next_us
+        return was_clock_wrong and find_due_occurrences(schedule, now_us).next_us != schedule.next_us
 
     def _retry_later(self, due: _DueSchedule, error: Exception) -> None:
         if due.logged != (kind := type(error).__name__):

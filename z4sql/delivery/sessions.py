@@ -23,16 +23,16 @@ import structlog
 from raftcore import Entry, Index, RaftError, require
 from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext, namespace_of
-from z4sql.delivery.leases import LeaseTable, TaskLease, leases_of_sessions
+from z4sql.delivery.leases import LeaseTable, TaskLease, read_session_leases
 
-RETURN_S: Final = 3.0
+RECONNECT_TIMEOUT_S: Final = 3.0
 """How long a consumer has to reconnect after its stream breaks, in seconds."""
-RETURN_TO_LEADER_S: Final = 30.0
+FAILOVER_RECONNECT_TIMEOUT_S: Final = 30.0
 """How long a consumer has to reconnect to a new leader, in seconds.
 
 This is longer because a client detects an unreachable leader only through keepalives.
 """
-ENTRIES_MAX: Final = 10_000
+MAX_ENTRIES: Final = 10_000
 """The number of log entries that a new leader scans for sessions. Undelivered leases are always recent."""
 _READ_BYTES: Final = 128 << 10
 """The size of the entries that are read in one loop iteration. They can hold 3,000 leases."""
@@ -53,7 +53,7 @@ class _Session:
     leases: list[TaskLease] = field(default_factory=list)
     """The leases that a disconnected consumer may still be working on."""
     timer: asyncio.TimerHandle | None = None
-    by_calls: bool = False
+    is_unary: bool = False
 
 
 class Sessions:
@@ -67,14 +67,14 @@ class Sessions:
         self._loop = asyncio.get_running_loop()
         self._sessions: dict[bytes, dict[frozenset[str], _Session]] = {}
         """The sessions by ID and scope."""
-        self._finding: asyncio.Task[None] | None = None
+        self._recovery_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._finding = asyncio.create_task(self._find(), name="session recovery")
+        self._recovery_task = asyncio.create_task(self._recover(), name="session recovery")
 
     def stop(self) -> None:
-        if self._finding is not None:
-            self._finding.cancel()
+        if self._recovery_task is not None:
+            self._recovery_task.cancel()
         for sessions in self._sessions.values():
             for session in sessions.values():
                 if session.timer is not None:
@@ -95,27 +95,29 @@ class Sessions:
         if scope in sessions and sessions[scope].stream >= claim.stream:
             raise SessionTakenOver
         leases: list[TaskLease] = []
-        for former_scope, former in list(sessions.items()):
+        for previous_scope, previous in list(sessions.items()):
             # A newer stream with a narrower scope causes no error, because it may belong to another tenant.
-            if former.stream >= claim.stream or not all(name in consumer.namespaces for name in former_scope):
+            if previous.stream >= claim.stream or not all(
+                name in consumer.namespaces for name in previous_scope
+            ):
                 continue
-            if former.consumer is not None:
+            if previous.consumer is not None:
                 # Its stream broke, and this peer has not noticed yet.
-                former.consumer.taken_over()
-            if former.timer is not None:
-                former.timer.cancel()
-            leases += self._lasting(sessions.pop(former_scope))
-        sessions[scope] = _Session(claim.stream, consumer, by_calls=claim.by_calls)
+                previous.consumer.on_taken_over()
+            if previous.timer is not None:
+                previous.timer.cancel()
+            leases += self._active_leases(sessions.pop(previous_scope))
+        sessions[scope] = _Session(claim.stream, consumer, is_unary=claim.is_unary)
         for lease in leases:
             if lease.consumer is not None:
                 # The lease still belongs to the session's previous unary call.
                 lease.consumer.forget(lease)
             if lease.token in claim.held:
-                consumer.keep(lease)
+                consumer.adopt(lease)
             else:
                 # The client never received the task, so the attempt does not count.
                 lease.sent = False
-                self._leases.give_back(lease)
+                self._leases.release(lease)
 
     def left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """Retain ``leases`` for a disconnected consumer's session, and start its reconnection timeout."""
@@ -124,36 +126,36 @@ class Sessions:
         if session is not None and session.consumer is consumer:
             session.consumer = None
             session.leases += leases
-            session.timer = self._loop.call_later(RETURN_S, self._expire, name, scope)
+            session.timer = self._loop.call_later(RECONNECT_TIMEOUT_S, self._expire, name, scope)
 
     def _expire(self, name: bytes, scope: frozenset[str]) -> None:
         """End a session whose consumer did not return, unless it still has leases from `Lease` calls."""
         sessions = self._sessions[name]
         session = sessions[scope]
-        session.leases = self._lasting(session)
-        if session.by_calls and session.leases:
-            session.timer = self._loop.call_later(RETURN_TO_LEADER_S, self._expire, name, scope)
+        session.leases = self._active_leases(session)
+        if session.is_unary and session.leases:
+            session.timer = self._loop.call_later(FAILOVER_RECONNECT_TIMEOUT_S, self._expire, name, scope)
             return
         del sessions[scope]
         if not sessions:
             del self._sessions[name]
         for lease in session.leases:
-            self._leases.give_back(lease)
+            self._leases.release(lease)
 
-    def _lasting(self, session: _Session) -> list[TaskLease]:
+    def _active_leases(self, session: _Session) -> list[TaskLease]:
         return [lease for lease in session.leases if lease in self._leases and not lease.settling]
 
-    async def _find(self) -> None:
+    async def _recover(self) -> None:
         """Recover the sessions and leases of earlier leaders from the recent log."""
         context = self._context
         end = context.state.applied_index() + 1
         try:
-            back = ENTRIES_MAX
+            lookback = MAX_ENTRIES
             while (
-                entries := context.log.entries(Index(max(end - back, 1)), _READ_BYTES)
-            ) is None and back > 1:
+                entries := context.log.entries(Index(max(end - lookback, 1)), _READ_BYTES)
+            ) is None and lookback > 1:
                 # The start of the range was compacted, so try a shorter range.
-                back //= 2
+                lookback //= 2
             while entries and entries[0].index < end:
                 for entry in entries:
                     self._inherit(entry)
@@ -167,16 +169,16 @@ class Sessions:
             return
         for name, sessions in self._sessions.items():
             for scope, session in sessions.items():
-                session.timer = self._loop.call_later(RETURN_TO_LEADER_S, self._expire, name, scope)
+                session.timer = self._loop.call_later(FAILOVER_RECONNECT_TIMEOUT_S, self._expire, name, scope)
         self.found.set()
 
     def _inherit(self, entry: Entry) -> None:
-        for command, leases in leases_of_sessions(entry, self._context.reader):
+        for command, leases in read_session_leases(entry, self._context.reader):
             # A command leases tasks of one namespace.
-            scope = frozenset(map(namespace_of, command.places[:1]))
+            scope = frozenset(map(namespace_of, command.task_keys[:1]))
             sessions = self._sessions.setdefault(command.session, {})
             session = sessions.setdefault(scope, _Session(command.session_stream))
-            session.by_calls = command.by_calls
+            session.is_unary = command.is_unary
             session.stream = max(session.stream, command.session_stream)
             session.leases += leases
             self._leases.add(leases)

@@ -14,17 +14,17 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from raftcore.kv.shard import BATCH_BYTES_MAX, BATCH_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
-from z4sql.delivery.consumer import NAMESPACES_MAX
+from z4sql.delivery.consumer import MAX_NAMESPACES
 from z4sql.rpc.errors import invalid
 from z4sql.tasks.model import (
-    METADATA_BYTES_MAX,
-    METADATA_PAIRS_MAX,
-    NAME_BYTES_MAX,
-    NAMESPACE_BYTES_MAX,
-    PAYLOAD_BYTES_MAX,
-    REQUEST_ID_BYTES_MAX,
+    MAX_METADATA_BYTES,
+    MAX_METADATA_PAIRS,
+    MAX_NAME_BYTES,
+    MAX_NAMESPACE_BYTES,
+    MAX_PAYLOAD_BYTES,
+    MAX_REQUEST_ID_BYTES,
 )
-from z4sql.tasks.record import LAST_ERROR_BYTES_MAX, LEASE_OWNER_BYTES_MAX, RESULT_BYTES_MAX
+from z4sql.tasks.record import MAX_LAST_ERROR_BYTES, MAX_LEASE_OWNER_BYTES, MAX_RESULT_BYTES
 from z4sql.tasks.schedules import MAX_CRON_LENGTH
 
 MAX_BATCH_TASKS: Final = 1_000
@@ -46,18 +46,18 @@ class Limit(NamedTuple):
     """True if the handler enforces the limit, because a violation must not fail the rest of a batch."""
 
 
-_NAMESPACE: Final = Limit(NAMESPACE_BYTES_MAX)
-_NAMESPACES: Final = Limit(NAMESPACE_BYTES_MAX, NAMESPACES_MAX)
-_REQUEST_ID: Final = Limit(REQUEST_ID_BYTES_MAX)
-_NAME: Final = Limit(NAME_BYTES_MAX)
+_NAMESPACE: Final = Limit(MAX_NAMESPACE_BYTES)
+_NAMESPACES: Final = Limit(MAX_NAMESPACE_BYTES, MAX_NAMESPACES)
+_REQUEST_ID: Final = Limit(MAX_REQUEST_ID_BYTES)
+_NAME: Final = Limit(MAX_NAME_BYTES)
 _TOKEN: Final = Limit(64)
 """A task ID, an etag, a session, a date or a keyword."""
 _STATES: Final = Limit(64, 64)
 _ADDRESS: Final = Limit(1_024)
 _TEXT: Final = Limit(4_096)
-_METADATA: Final = Limit(METADATA_BYTES_MAX, METADATA_PAIRS_MAX)
-_PAYLOAD: Final = Limit(PAYLOAD_BYTES_MAX)
-_CONSUMER: Final = Limit(LEASE_OWNER_BYTES_MAX)
+_METADATA: Final = Limit(MAX_METADATA_BYTES, MAX_METADATA_PAIRS)
+_PAYLOAD: Final = Limit(MAX_PAYLOAD_BYTES)
+_CONSUMER: Final = Limit(MAX_LEASE_OWNER_BYTES)
 _LEASE_TOKENS: Final = Limit(max_items=50_000)
 _SETTLEMENTS: Final = dict.fromkeys(("acks", "nacks", "extensions"), Limit(max_items=MAX_SETTLEMENTS))
 _KEY: Final = Limit(KEY_BYTES_MAX)
@@ -77,7 +77,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "RemoveClusterMemberRequest": {"member_id": _NAME},
     "MoveLeaderRequest": {"member_id": _NAME},
     "DrainMemberRequest": {"member_id": _NAME},
-    "CreateShardRequest": {"name": _NAME, "spread": _NAME, "tags": Limit(NAME_BYTES_MAX, 64)},
+    "CreateShardRequest": {"name": _NAME, "spread": _NAME, "tags": Limit(MAX_NAME_BYTES, 64)},
     "DeleteShardRequest": {"name": _NAME},
     "PlaceReplicaRequest": {"shard": _NAME, "member_id": _NAME},
     "ShardRequest": {"shard": _NAME, "data": Limit(BATCH_BYTES_MAX)},
@@ -151,9 +151,9 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         "held": _LEASE_TOKENS,
     },
     "SettleRequest": {"namespaces": _NAMESPACES, **_SETTLEMENTS},
-    "Ack": _per_item(result=Limit(RESULT_BYTES_MAX)),
+    "Ack": _per_item(result=Limit(MAX_RESULT_BYTES)),
     # A longer error is truncated: rejecting it would lose the nack.
-    "Nack": _per_item(error=Limit(LAST_ERROR_BYTES_MAX)),
+    "Nack": _per_item(error=Limit(MAX_LAST_ERROR_BYTES)),
     # The original Go API
     "StreamTasksRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE},
     "AckReference": {"namespace": _NAMESPACE, "task_id": _TOKEN},

@@ -25,7 +25,7 @@ from z4sql.rpc.limits import check_limits
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.events import EVENT_NAMES
 from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
-from z4sql.tasks.model import NANOS_WRONG_US, Task
+from z4sql.tasks.model import INVALID_NANOS_US, Task
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import (
     FLAG_EXTRAS,
@@ -63,11 +63,11 @@ def set_timestamp(stamp: Timestamp, instant_us: int) -> None:
 def instant_us(at: Timestamp) -> int:
     """Convert a timestamp to microseconds since the epoch, rounding up so that it is never early.
 
-    If the nanoseconds are out of range, return `NANOS_WRONG_US`, which timestamp validation later rejects.
+    If the nanoseconds are out of range, return `INVALID_NANOS_US`, which timestamp validation later rejects.
     """
     nanos = at.nanos
     if nanos < 0 or nanos > 999_999_999:
-        return NANOS_WRONG_US
+        return INVALID_NANOS_US
     return at.seconds * 1_000_000 + -(-nanos // 1000)
 
 
@@ -129,7 +129,7 @@ def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps)
     )
     if settings.paused_until_us is not None:
         set_timestamp(message.paused_until, settings.paused_until_us)
-    set_timestamp(message.created_at, clock.shown(settings.created_at_us))
+    set_timestamp(message.created_at, clock.to_wall_clock(settings.created_at_us))
     return message
 
 
@@ -279,7 +279,7 @@ def encode_settled(token: int) -> bytes:
 
 def encode_task(delivery: Delivery) -> bytes:
     """Encode the delivered task as a Task message, without its event history."""
-    record, place = delivery.record, delivery.place
+    record, place = delivery.record, delivery.task_key
     header, at = read_header(record), HEADER_BYTES
     if clock := delivery.clock:
         attempt_at_us = header.last_attempt_at_us

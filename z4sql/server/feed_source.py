@@ -51,7 +51,7 @@ class FeedSource:
         if self._last_contact_s:
             return int((now_s - self._last_contact_s) * 1000)
         newest_us = self._state.clock_us()
-        written_at_us = self._state.clock().shown(newest_us)
+        written_at_us = self._state.clock().to_wall_clock(newest_us)
         return max(0, self._host.time.clocks.wall_us() - written_at_us) // 1000 if newest_us else 0
 
     async def rows(self, table: str) -> str:

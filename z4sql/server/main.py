@@ -16,7 +16,7 @@ import uvloop
 from h2rpc.sockets import allow_open_files
 from raftcore import FORMATION_WAIT_S, HostClocks, StorageError
 from z4sql.access.users import AccessFileError
-from z4sql.backup.restore import remedy
+from z4sql.backup.restore import describe_remedy
 from z4sql.runtime.logging import configure_logging, set_log_level
 from z4sql.runtime.tuning import tune_memory
 from z4sql.server.config import ConfigError, Settings, unknown_variables
@@ -54,7 +54,7 @@ def run(
             _serve(settings, read_settings or (lambda: settings), clocks or HostClocks(), formation_wait_s)
         )
     except (UnusableSettingError, StorageError, AccessFileError, OSError) as problem:
-        print(f"z4 server: {problem}{remedy(problem)}", file=sys.stderr)
+        print(f"z4 server: {problem}{describe_remedy(problem)}", file=sys.stderr)
         return 1
 
 
@@ -90,7 +90,7 @@ async def _serve(
     if not peer.host.fatal.done():
         return 0
     problem = peer.host.fatal.exception()
-    print(f"z4 server: {problem}{remedy(problem)}", file=sys.stderr)
+    print(f"z4 server: {problem}{describe_remedy(problem)}", file=sys.stderr)
     return 1
 
 

@@ -61,10 +61,8 @@ class MetricsPublisher:
             self._metrics.positions(status)
         self._metrics.copied(self._state.snapshot_at_s())
         self._metrics.certificate(self._security.certificate_expiry_us())
-        self._metrics.delivering(
-            dispatcher.consumers_count, dispatcher.leases_count, dispatcher.credits_count
-        )
-        await self._cluster.host_watch.read()
+        self._metrics.delivering(dispatcher.consumer_count, dispatcher.lease_count, dispatcher.total_credit)
+        await self._cluster.host_monitor.read()
 
     def _measure_disk(self) -> None:
         for name, space in self._cluster.disks.rooms().items():

@@ -13,9 +13,9 @@ from h2rpc.listener import Listener, ListenerConfig
 from h2rpc.sockets import CannotListen
 from raftcore import FORMATION_WAIT_S, PRIVATE, HostClocks, ReplicaStatus
 from raftcore.cluster.registry import HostRecord
-from z4sql.backup.restore import UNFINISHED, WATERMARK_FILE
+from z4sql.backup.restore import STAGING_DIRECTORY, WATERMARK_FILE
 from z4sql.changefeed import ChangeFeed
-from z4sql.cluster.clock_sync import ClockWatch
+from z4sql.cluster.clock_sync import ClockSynchronizer
 from z4sql.cluster.registration import Registration
 from z4sql.rpc.grpc_services import UserConnections, direct_calls, malformed_response
 from z4sql.rpc.methods import peer_starting, removed
@@ -60,7 +60,7 @@ class Peer:
         self._web = build_web(settings, security.guard, cluster, services)
         self.host = host = cluster.host
         self._trust = PeerTrust(host, settings)
-        self._clock_watch = ClockWatch(
+        self._clock_watch = ClockSynchronizer(
             host, cluster.state, cluster.leadership, cluster.builder, cluster.dispatcher.role_changed
         )
         socket_path = cluster.sql.feed_socket
@@ -128,7 +128,7 @@ class Peer:
         for task in self._background_tasks:
             task.cancel()
         await cluster.stores.stop()
-        await cluster.dispatcher.hand_back()
+        await cluster.dispatcher.drain()
         # Leadership moves early, so that the next leader accepts writes while this peer finishes its calls.
         await self.host.hand_over()
         await cluster.sql.stop()
@@ -154,7 +154,7 @@ class Peer:
             self._services.backups.start()
         with _using("peer_data_dir"):
             settings.peer_data_dir.mkdir(mode=PRIVATE, parents=True, exist_ok=True)
-        self._cluster.disks.make_way()
+        self._cluster.disks.release_ballast_if_full()
 
     def _bind_service_port(self) -> Listener:
         settings, guard = self._settings, self._security.guard
@@ -247,7 +247,7 @@ def _check_directories(settings: Settings) -> None:
         UnusableSettingError: A restore was interrupted, or the state exists without its log.
     """
     state_dir, log_dir = settings.db_data_dir, settings.peer_data_dir
-    if (state_dir / UNFINISHED).exists():
+    if (state_dir / STAGING_DIRECTORY).exists():
         raise UnusableSettingError(
             f"{PREFIX}DB_DATA_DIR: a restore into {state_dir.absolute()} was interrupted. Move that "
             f"directory and {log_dir.absolute()} aside, and run `z4 restore` again"

@@ -16,8 +16,8 @@ from raftcore.cluster.reconciler import Reconciler
 from raftcore.cluster.registry import Registry
 from z4sql.backup.restore import WATERMARK_FILE
 from z4sql.cluster.disks import Disks, disk_bytes
-from z4sql.cluster.host_metrics import HostWatch
-from z4sql.cluster.kv_stores import KeyStores
+from z4sql.cluster.host_metrics import HostMonitor
+from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.member_reports import MemberReports
 from z4sql.cluster.peer_state import ClusterClock, PeerState
 from z4sql.cluster.shards import BUILT_IN, REGISTRY, TASKS
@@ -72,10 +72,10 @@ class ClusterComponents(ServiceContext):
     dispatcher: Dispatcher
     faults: FaultSwitches
     health: Health
-    host_watch: HostWatch
+    host_monitor: HostMonitor
     reconciler: Reconciler
     sql: SqlSupervisor
-    stores: KeyStores
+    stores: KvStores
     upgrade: Upgrade
 
 
@@ -134,11 +134,11 @@ def build_cluster(
     bus = Bus(host, closed=(TASKS,))
     registry = Registry(host, bus, REGISTRY)
     host.set_policy(registry)
-    health, host_watch = Health(host, registry), HostWatch(host)
+    health, host_monitor = Health(host, registry), HostMonitor(host)
     leadership = Leadership(host, state, security.dialer)
     forwarding = Forwarding(host, leadership)
     builder = CommandBuilder(host.time.count_us, state.clock_us, state.cluster_version, state.offset_us)
-    stores = KeyStores(host, registry, leadership, bus=bus, bytes_max=settings.kv_max_bytes)
+    stores = KvStores(host, registry, leadership, bus=bus, bytes_max=settings.kv_max_bytes)
     state.on_replica = stores.open
     faults = FaultSwitches(host, state, leadership, is_enabled=settings.fault_injection)
     sql = SqlSupervisor(
@@ -154,7 +154,7 @@ def build_cluster(
         forwarding,
         registry,
         disks=disks,
-        host_watch=host_watch,
+        host_monitor=host_monitor,
         health=health,
         certificates=security,
         faults=faults,
@@ -176,7 +176,7 @@ def build_cluster(
         dispatcher=Dispatcher(host, state, leadership, builder, disks=reports, observer=metrics),
         faults=faults,
         health=health,
-        host_watch=host_watch,
+        host_monitor=host_monitor,
         reconciler=Reconciler(host, BUILT_IN, builder, leadership, registry),
         sql=sql,
         stores=stores,
@@ -188,7 +188,7 @@ def build_services(settings: Settings, guard: Guard | None, cluster: ClusterComp
     """Create every service and register its handlers. If `guard` is None, calls are not authenticated."""
     metrics, dispatcher, audit_log = cluster.metrics, cluster.dispatcher, AuditLog()
     checkpoint_dir = settings.db_data_dir / "backups"
-    admin = Admin(cluster, cluster.reconciler, cluster.host_watch, cluster.upgrade, cluster.faults)
+    admin = Admin(cluster, cluster.reconciler, cluster.host_monitor, cluster.upgrade, cluster.faults)
     backups = Backups(cluster, cluster.stores, checkpoint_dir)
     live = LiveTables(cluster, dispatcher, cluster.upgrade)
     creator, reads, changes = Creator(cluster), TaskReads(cluster), TaskChanges(cluster)

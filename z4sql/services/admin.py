@@ -23,7 +23,7 @@ from raftcore import (
 )
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.cluster.registry import HostRecord
-from z4sql.cluster.host_metrics import HostReading, HostWatch
+from z4sql.cluster.host_metrics import HostMonitor, HostSample
 from z4sql.cluster.shards import known_shards
 from z4sql.cluster.upgrade import Upgrade
 from z4sql.proto import z4_pb2 as pb
@@ -55,7 +55,7 @@ class Admin:
         self,
         context: ServiceContext,
         reconciler: Reconciler,
-        host_watch: HostWatch,
+        host_monitor: HostMonitor,
         upgrade: Upgrade,
         faults: FaultSwitches,
     ) -> None:
@@ -68,7 +68,7 @@ class Admin:
         self._registry = context.registry
         self._reports = context.reports
         self._reconciler = reconciler
-        self._host_watch = host_watch
+        self._host_watch = host_monitor
         self._upgrade = upgrade
         self._faults = faults
 
@@ -268,7 +268,7 @@ def _check_name(name: str) -> None:
         raise invalid("member_id", f"must be 1 to {_MAX_NAME_BYTES} bytes long")
 
 
-def _host_status(reading: HostReading) -> pb.HostStatus:
+def _host_status(reading: HostSample) -> pb.HostStatus:
     shares, status, report = reading.shares, reading.status, reading.report
     return pb.HostStatus(
         raft_loop_ratio=shares.turns,

@@ -6,7 +6,7 @@ from typing import Final
 
 from grpc import StatusCode
 
-from z4sql.archive.paths import folder_of, is_part_of
+from z4sql.archive.paths import folder_of, is_partial_file
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
@@ -54,7 +54,7 @@ class Archives:
         record.
         """
         update = parse(pb.SetArchiveRequest, data).archive
-        if update.file and not is_part_of(update.namespace, update.file):
+        if update.file and not is_partial_file(update.namespace, update.file):
             raise invalid(
                 "file", f"must be empty or match {folder_of(update.namespace)}/day=YYYY-MM-DD/_*.part"
             )

@@ -19,7 +19,7 @@ from grpc import StatusCode
 
 from raftcore import Host, Index, NotLeader, RaftError, ReadFailed, ShardId, StateDamaged, StateMachine
 from raftcore.kv.machine import KvMachine
-from z4sql.cluster.kv_stores import KeyStores
+from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.shards import NAMES, REGISTRY, TASKS, file_of
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -48,7 +48,7 @@ _LEADER_WAIT_S: Final = 5.0
 class Backups:
     """The handler of Backup. `directory` holds checkpoints and must be on the file system of the state."""
 
-    def __init__(self, context: ServiceContext, stores: KeyStores, directory: Path) -> None:
+    def __init__(self, context: ServiceContext, stores: KvStores, directory: Path) -> None:
         self._name = context.name
         self._host = context.host
         self._state = context.state

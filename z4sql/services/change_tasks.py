@@ -24,13 +24,13 @@ from z4sql.rpc.messages import instant_us, parse, task_message
 from z4sql.rpc.methods import Context, Methods, reject_pattern, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.services.read_tasks import parse_states, time_range
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
-from z4sql.tasks.keys import SUFFIX_BYTES, format_id, unpack_place
+from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id
 from z4sql.tasks.lifecycle import (
     ALLOWED_STATES,
     CHANGE_OF_RANGE,
-    RANGE_LIMIT_MAX,
+    MAX_RANGE_LIMIT,
     ChangeKind,
     ChangeProblem,
     RangeChange,
@@ -40,11 +40,11 @@ from z4sql.tasks.lifecycle import (
     range_outcome,
 )
 from z4sql.tasks.model import (
-    DELIVER_AT_MAX_US,
-    DELIVER_AT_MIN_US,
+    MAX_DELIVER_AT_US,
+    MIN_DELIVER_AT_US,
     Task,
-    id_place,
-    range_places,
+    id_key,
+    task_key_range,
 )
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import STATE_NAMES, State
@@ -65,7 +65,7 @@ class TaskChanges:
         self._forwarding = context.forwarding
         self._reports = context.reports
         self._metrics = context.metrics
-        self._commands = LifeCommands(context.builder)
+        self._commands = LifecycleCommands(context.builder)
 
     def register(self, methods: Methods) -> None:
         methods.unary(Rpc.CHANGE_TASK, self.change_task)
@@ -80,7 +80,7 @@ class TaskChanges:
             answer, address = forwarded_response
             return answer + pb.ChangeTaskResponse(forwarded_to=address).SerializeToString()
         if change.kind is ChangeKind.UPDATE:
-            self._reports.check_room()
+            self._reports.check_disk_space()
         before = self._open_reader().get(request.namespace, request.task_id)
 
         def make() -> bytes:
@@ -93,16 +93,16 @@ class TaskChanges:
             changed = change_outcome(await self._forwarding.carry_out(make, time_left_s(context)))
         except QuotaExceeded as violation:
             raise quota_exceeded(violation) from None
-        if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.place is not None:
-            key_holder = format_id(*unpack_place(changed.place[-SUFFIX_BYTES:]))
+        if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.task_key is not None:
+            key_holder = format_id(*decode_suffix(changed.task_key[-SUFFIX_BYTES:]))
             raise unique_key_held(key_holder, StatusCode.FAILED_PRECONDITION)
-        if changed.problem is not None or changed.place is None:
+        if changed.problem is not None or changed.task_key is None:
             raise self._rejection_error(request, change.kind, changed.problem or ChangeProblem.NOT_FOUND)
         if change.kind is ChangeKind.REMOVE:
             self._metrics.removed("ChangeTask", request.namespace, 1)
             task = before
         else:
-            task = self._open_reader().task_at(changed.place)
+            task = self._open_reader().task_at(changed.task_key)
         response = pb.ChangeTaskResponse()
         if task is not None:
             response.task.CopyFrom(task_message(task))
@@ -121,7 +121,7 @@ class TaskChanges:
         states_to_change = allowed & (parse_states(request.states) or allowed)
         from_us, to_us = time_range(request)
         try:
-            lo, hi = range_places(request.namespace, from_us, to_us)
+            lo, hi = task_key_range(request.namespace, from_us, to_us)
             _check_task_ids(request)
         except InvalidTask as problem:
             field = "task_ids" if problem.field == "task_id" else problem.field
@@ -171,7 +171,7 @@ class TaskChanges:
 
         try:
             make()
-            lo, hi = range_places(request.namespace, DELIVER_AT_MIN_US, DELIVER_AT_MAX_US + 1)
+            lo, hi = task_key_range(request.namespace, MIN_DELIVER_AT_US, MAX_DELIVER_AT_US + 1)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         if self._open_reader().settings(request.namespace) is None:
@@ -196,14 +196,14 @@ class TaskChanges:
         """Change the tasks in a key range with bounded commands, and yield the count of each command."""
         task_key: bytes | None = lo
         while task_key is not None:
-            step = RangeChange(task_key, hi, kind, states, RANGE_LIMIT_MAX)
+            step = RangeChange(task_key, hi, kind, states, MAX_RANGE_LIMIT)
             result = await self._forwarding.carry_out(
                 lambda step=step: self._commands.change_tasks(step),  # type: ignore[misc]  # bound early
                 time_left_s(context),
             )
             outcome = range_outcome(result)
             yield outcome.changed
-            task_key = outcome.next_place
+            task_key = outcome.next_key
 
     async def _change_by_ids(
         self, request: pb.ChangeTasksRequest, kind: RangeKind, states: frozenset[State], context: Context
@@ -214,7 +214,7 @@ class TaskChanges:
         """
 
         async def changed(task: Task) -> bool:
-            change = TaskChange(id_place(task.namespace, task.id), CHANGE_OF_RANGE[kind], task.etag)
+            change = TaskChange(id_key(task.namespace, task.id), CHANGE_OF_RANGE[kind], task.etag)
             result = await self._forwarding.carry_out(
                 lambda: self._commands.change_task(change), time_left_s(context)
             )
@@ -306,7 +306,7 @@ def _check_task_ids(request: pb.ChangeTasksRequest) -> None:
             "task_ids", "cannot be combined with from or to. Specify either task IDs or a time range"
         )
     for task_id in request.task_ids:
-        id_place(request.namespace, task_id)
+        id_key(request.namespace, task_id)
 
 
 def _interrupted_error(error: CallError, count: int) -> CallError:
@@ -332,7 +332,7 @@ def _change(request: pb.ChangeTaskRequest) -> TaskChange:
     update = request.update
     try:
         return TaskChange(
-            id_place(request.namespace, request.task_id),
+            id_key(request.namespace, request.task_id),
             kind,
             request.etag,
             instant_us(request.reschedule),

@@ -13,15 +13,15 @@ from grpc import StatusCode
 
 from h2rpc.read_scheduler import call_task
 from z4sql.delivery.consumer import (
-    LEASE_MS_MAX,
-    LEASE_MS_MIN,
-    NAMESPACES_MAX,
-    Claim,
-    Closing,
+    MAX_LEASE_MS,
+    MAX_NAMESPACES,
+    MIN_LEASE_MS,
+    CloseReason,
     Consumer,
+    SessionClaim,
 )
-from z4sql.delivery.dispatcher import SLICE_S, Dispatcher, NotLeading
-from z4sql.delivery.leases import Settled, TaskLease
+from z4sql.delivery.dispatcher import SLICE_S, DeliveryNotRunning, Dispatcher
+from z4sql.delivery.leases import SettleResult, TaskLease
 from z4sql.delivery.sessions import SessionTakenOver
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -33,8 +33,8 @@ from z4sql.rpc.methods import Context, Methods
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
-from z4sql.tasks.model import checked_namespace
-from z4sql.tasks.record import LAST_ERROR_BYTES_MAX, RESULT_BYTES_MAX
+from z4sql.tasks.model import validate_namespace
+from z4sql.tasks.record import MAX_LAST_ERROR_BYTES, MAX_RESULT_BYTES
 
 MAX_DELIVERIES_PER_MESSAGE: Final = 128
 MAX_OUTCOMES_PER_MESSAGE: Final = 500
@@ -115,7 +115,7 @@ class ConsumeStream:
             return
         request = parse(pb.ConsumeRequest, data)
         if request.start.session:
-            await self._dispatcher.sessions_found()
+            await self._dispatcher.wait_for_session_recovery()
         if not request.HasField("start"):
             raise invalid("start", "is required in the first message of the stream")
         consumer = register_consumer(
@@ -191,8 +191,8 @@ class ConsumeStream:
             consumer.begin(request.started_tokens[at : at + _STARTS_PER_STEP])
 
     def _ack(self, consumer: Consumer, ack: pb.Ack) -> None:
-        if len(ack.result) > RESULT_BYTES_MAX:
-            problem = f"result: has {len(ack.result)} bytes; the limit is {RESULT_BYTES_MAX}"
+        if len(ack.result) > MAX_RESULT_BYTES:
+            problem = f"result: has {len(ack.result)} bytes; the limit is {MAX_RESULT_BYTES}"
             self._reject(ack.lease_token, problem)
         elif ack.result:
             self._settle(consumer, ack.lease_token, SettleKind.ACK, result=ack.result)
@@ -202,9 +202,9 @@ class ConsumeStream:
 
     def _extend(self, consumer: Consumer, extension: pb.Extension) -> None:
         lease_ms = extension.lease_ms
-        if lease_ms and not LEASE_MS_MIN <= lease_ms <= LEASE_MS_MAX:
+        if lease_ms and not MIN_LEASE_MS <= lease_ms <= MAX_LEASE_MS:
             self._reject(
-                extension.lease_token, f"lease_ms: must be between {LEASE_MS_MIN} and {LEASE_MS_MAX}"
+                extension.lease_token, f"lease_ms: must be between {MIN_LEASE_MS} and {MAX_LEASE_MS}"
             )
         else:
             self._settle(consumer, extension.lease_token, SettleKind.EXTEND, lease_ms=lease_ms)
@@ -219,7 +219,7 @@ class ConsumeStream:
         if delay_ms is not None and delay_ms > _MAX_DELAY_MS:
             self._reject(nack.lease_token, f"delay_ms: must not exceed {_MAX_DELAY_MS}")
             return
-        error = nack.error[:LAST_ERROR_BYTES_MAX]
+        error = nack.error[:MAX_LAST_ERROR_BYTES]
         self._settle(consumer, nack.lease_token, kind, delay_ms=delay_ms, error=error)
 
     def _settle(
@@ -248,9 +248,9 @@ class ConsumeStream:
             self._settled.append(encode_settled(token))
             self._end.wake.set()
         else:
-            self._on_settled(Settled(token, outcome))
+            self._on_settled(SettleResult(token, outcome))
 
-    def _on_settled(self, settled: Settled) -> None:
+    def _on_settled(self, settled: SettleResult) -> None:
         message = pb.Settlement(lease_token=settled.token)
         if settled.outcome is SettleOutcome.STALE:
             message.status, message.message = StatusCode.FAILED_PRECONDITION.value[0], _STALE
@@ -292,7 +292,7 @@ class ConsumeStream:
 
 
 def register_consumer(
-    dispatcher: Dispatcher, start: pb.ConsumeStart, claim: Claim, end: StreamEnd, start_field: str
+    dispatcher: Dispatcher, start: pb.ConsumeStart, claim: SessionClaim, end: StreamEnd, start_field: str
 ) -> Consumer:
     """Validate a ConsumeStart and register its consumer with the dispatcher.
 
@@ -310,21 +310,21 @@ def register_consumer(
         CallError: If a field is invalid, this peer is not the leader, or the session has a newer stream.
     """
     name = start.consumer or f"consumer-{uuid.uuid4().hex[:12]}"
-    if start.lease_ms and not LEASE_MS_MIN <= start.lease_ms <= LEASE_MS_MAX:
+    if start.lease_ms and not MIN_LEASE_MS <= start.lease_ms <= MAX_LEASE_MS:
         raise invalid(
             f"{start_field}lease_ms",
-            f"must be between {LEASE_MS_MIN} and {LEASE_MS_MAX}, or 0 for the default",
+            f"must be between {MIN_LEASE_MS} and {MAX_LEASE_MS}, or 0 for the default",
         )
-    if not 1 <= len(start.namespaces) <= NAMESPACES_MAX:
-        raise invalid(f"{start_field}namespaces", f"must contain 1 to {NAMESPACES_MAX} namespaces")
+    if not 1 <= len(start.namespaces) <= MAX_NAMESPACES:
+        raise invalid(f"{start_field}namespaces", f"must contain 1 to {MAX_NAMESPACES} namespaces")
     for namespace in start.namespaces:
         try:
-            checked_namespace(namespace)
+            validate_namespace(namespace)
         except InvalidTask as problem:
             raise invalid(f"{start_field}namespaces", problem.problem) from None
     try:
         return dispatcher.register(start.namespaces, name, end, lease_ms=start.lease_ms, claim=claim)
-    except NotLeading:
+    except DeliveryNotRunning:
         raise leadership_moved() from None
     except SessionTakenOver:
         raise _session_taken_over() from None
@@ -340,14 +340,16 @@ def check_session(session: bytes, field: str) -> None:
         raise invalid(field, f"must be {MIN_SESSION_BYTES} to {MAX_SESSION_BYTES} bytes long")
 
 
-def _claim(start: pb.ConsumeStart) -> Claim:
+def _claim(start: pb.ConsumeStart) -> SessionClaim:
     """Return the session and leases that a consumer resumes, or raise `CallError` if they are invalid."""
     check_session(start.session, "start.session")
     if start.session and not start.session_stream:
         raise invalid(
             "start.session_stream", "must be at least 1, and must increase with each stream of the session"
         )
-    return Claim(start.session, start.session_stream, frozenset(start.held), report_start=start.report_start)
+    return SessionClaim(
+        start.session, start.session_stream, frozenset(start.held), report_start=start.report_start
+    )
 
 
 def _session_taken_over() -> CallError:
@@ -363,7 +365,7 @@ class StreamEnd:
 
     def __init__(self) -> None:
         self.wake = asyncio.Event()
-        self._closing: Closing | None = None
+        self._closing: CloseReason | None = None
         self._reading: asyncio.Task[None] | None = None
 
     def on_ready(self) -> None:
@@ -372,7 +374,7 @@ class StreamEnd:
     def on_lost(self, lease: TaskLease) -> None:
         """Do nothing. The task counts against the client's credit until the client settles it."""
 
-    def on_closed(self, reason: Closing) -> None:
+    def on_closed(self, reason: CloseReason) -> None:
         self._closing = reason
         self.wake.set()
 
@@ -390,16 +392,16 @@ class StreamEnd:
         match self._closing:
             case None:
                 pass
-            case Closing.MOVED:
+            case CloseReason.MOVED:
                 raise leadership_moved()
-            case Closing.STOPPING:
+            case CloseReason.STOPPING:
                 raise CallError(
                     StatusCode.UNAVAILABLE,
                     "this peer is shutting down. Connect to another peer",
                     reason="STOPPING",
                     retry_ms=50,
                 )
-            case Closing.TAKEN_OVER:
+            case CloseReason.TAKEN_OVER:
                 raise _session_taken_over()
             case _:
                 assert_never(self._closing)

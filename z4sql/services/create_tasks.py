@@ -30,7 +30,7 @@ from z4sql.services.creation.creator import Creator
 from z4sql.services.creation.forwarder import CreateResult, QueuedCreate
 from z4sql.services.creation.responses import encode_created_task, rejected_result, task_field
 from z4sql.tasks.model import (
-    REQUEST_ID_BYTES_MAX,
+    MAX_REQUEST_ID_BYTES,
 )
 
 T = TypeVar("T")
@@ -198,7 +198,7 @@ class TaskCreates:
                 answer = pb.TaskStreamResponse(
                     status=result.code.value[0],
                     message=result.message,
-                    request_id=request.request_id[:REQUEST_ID_BYTES_MAX],
+                    request_id=request.request_id[:MAX_REQUEST_ID_BYTES],
                     reason=result.reason,
                     field=result.field,
                 ).SerializeToString()

@@ -21,7 +21,7 @@ from raftcore import OutcomeUnknown, RaftError, ShardId
 from raftcore.kv._pb import kv_pb2 as kv
 from raftcore.kv.errors import BadRequest, Full, NotTheLeader, Unavailable
 from raftcore.kv.shard import KvShard
-from z4sql.cluster.kv_stores import KeyStores
+from z4sql.cluster.kv_stores import KvStores
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import FORWARDED
@@ -62,7 +62,7 @@ Answer = Callable[[KvShard, float], Awaitable[Message]]
 class KeyValue:
     """The handlers of the key-value service."""
 
-    def __init__(self, context: ServiceContext, stores: KeyStores) -> None:
+    def __init__(self, context: ServiceContext, stores: KvStores) -> None:
         self._builder = context.builder
         self._reports = context.reports
         self._stores = stores
@@ -161,7 +161,7 @@ class KeyValue:
             raise malformed("is required in the first message of a watch")
         request = parse(pb.WatchKeysRequest, data)
         shard, prefix = await self._stores.find(request.shard), request.prefix.encode()
-        if not self._stores.has_copy(shard) and not is_forwarded(context):
+        if not self._stores.has_replica(shard) and not is_forwarded(context):
             await self._relay_watch(shard, data, context)
             return
         store = self._stores.identity(shard)
@@ -256,7 +256,7 @@ class KeyValue:
         deadline_s = loop.time() + time_left_s(context)
         shard = await self._stores.find(shard_name)
         if sets:
-            self._reports.check_room(shard)
+            self._reports.check_disk_space(shard)
         is_possibly_applied = False
         while True:
             left_s, pause_s = max(deadline_s - loop.time(), _PAUSE_S), _PAUSE_S

@@ -15,7 +15,7 @@ from typing import Final
 import grpc
 from grpc import StatusCode
 
-from z4sql.delivery.consumer import Claim, Consumer, Delivery
+from z4sql.delivery.consumer import Consumer, Delivery, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -68,11 +68,11 @@ class Leasing:
         if forwarded_response is not None:
             return forwarded_response.data
         if request.session:
-            await self._dispatcher.sessions_found()
+            await self._dispatcher.wait_for_session_recovery()
         start = pb.ConsumeStart(
             namespaces=request.namespaces, consumer=request.consumer, lease_ms=request.lease_ms
         )
-        claim = Claim(request.session, request.session_call, frozenset(request.held), by_calls=True)
+        claim = SessionClaim(request.session, request.session_call, frozenset(request.held), is_unary=True)
         end = StreamEnd()
         consumer = register_consumer(self._dispatcher, start, claim, end, "")
         try:

@@ -17,12 +17,12 @@ from grpc import StatusCode
 
 from h2rpc.read_scheduler import call_task
 from z4sql.delivery.consumer import (
-    Closing,
+    CloseReason,
     Consumer,
     Delivery,
 )
-from z4sql.delivery.dispatcher import Dispatcher, NotLeading
-from z4sql.delivery.leases import Settled, TaskLease
+from z4sql.delivery.dispatcher import DeliveryNotRunning, Dispatcher
+from z4sql.delivery.leases import SettleResult, TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import NAMESPACE_KEYS
@@ -37,7 +37,7 @@ from z4sql.services.create_tasks import StreamItems, TaskCreates
 from z4sql.services.read_tasks import TaskReads
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.lifecycle import SettleKind
-from z4sql.tasks.model import checked_namespace, id_place
+from z4sql.tasks.model import id_key, validate_namespace
 
 MAX_OPEN_TASKS: Final = 256
 """The maximum number of unacknowledged tasks on one stream."""
@@ -168,7 +168,7 @@ class LegacyQueue:
     def _reference(self, reference: pb.TaskReference, context: Context) -> pb.TaskReference:
         namespace = reference.queue or get_queue(context) or ""
         try:
-            id_place(namespace, reference.task_id)
+            id_key(namespace, reference.task_id)
         except InvalidTask as problem:
             if problem.field != "task_id":
                 raise invalid("reference.queue", problem.problem) from None
@@ -259,14 +259,14 @@ class TaskStream:
             CallError: If the namespace is invalid, or if this peer stops being the leader.
         """
         try:
-            checked_namespace(self._namespace)
+            validate_namespace(self._namespace)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         try:
             consumer = self._dispatcher.register(
                 (self._namespace,), f"stream-{uuid.uuid4().hex[:12]}", self, credit=MAX_OPEN_TASKS
             )
-        except NotLeading:
+        except DeliveryNotRunning:
             raise leadership_moved() from None
         self._consumer = consumer
         try:
@@ -306,13 +306,13 @@ class TaskStream:
             elif not consumer.closed:
                 consumer.settle(token, SettleKind.ACK, self._on_settled)
 
-    def _on_settled(self, _: Settled) -> None:
+    def _on_settled(self, _: SettleResult) -> None:
         self._consumer.add_credit(1)
 
     def on_ready(self) -> None:
         self._end.on_ready()
 
-    def on_closed(self, reason: Closing) -> None:
+    def on_closed(self, reason: CloseReason) -> None:
         self._end.on_closed(reason)
 
     def on_lost(self, lease: TaskLease) -> None:

@@ -178,11 +178,11 @@ class LiveTables:
         reader = self._state.reader()
         if reader is None:
             return
-        records, clock = reader.records_at([lease.place for lease in leases]), reader.clock()
+        records, clock = reader.records_at([lease.task_key for lease in leases]), reader.clock()
         for lease, record in zip(leases, records, strict=True):
             if record is None:
                 continue
-            task = Task.from_record(lease.place, record, b"", clock)
+            task = Task.from_record(lease.task_key, record, b"", clock)
             if task.state is not State.LEASED or task.lease_token != lease.token:
                 continue
             yield {

@@ -31,7 +31,7 @@ from z4sql.tasks.archives import position_us
 from z4sql.tasks.commands import settings_outcome
 from z4sql.tasks.errors import InvalidTask, RequestIdReused
 from z4sql.tasks.lanes import group_lane, limit_key_lane
-from z4sql.tasks.model import checked_name
+from z4sql.tasks.model import validate_name
 from z4sql.tasks.namespaces import ANY, NamespaceSettings, SettingsChange
 from z4sql.tasks.quotas import NO_LIMIT, Quota
 
@@ -170,7 +170,7 @@ class Namespaces:
         reject_pattern(require_open(self._state.reader()), request.namespace)
         try:
             if request.limit_key:
-                found = [checked_name("limit_key", request.limit_key).decode()]
+                found = [validate_name("limit_key", request.limit_key).decode()]
             else:
                 lanes = require_open(self._state.reader()).limit_keys(
                     request.namespace, request.page_token, limit + 1
@@ -277,7 +277,9 @@ class Namespaces:
         if (archive := reader.archive(name)) is not None:
             message.archive = archive.location
             if archive.after:
-                set_timestamp(message.archived_until, reader.clock().shown(position_us(archive.after)))
+                set_timestamp(
+                    message.archived_until, reader.clock().to_wall_clock(position_us(archive.after))
+                )
         return message
 
 

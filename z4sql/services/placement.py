@@ -23,7 +23,7 @@ from raftcore.cluster.placement import (
     Step,
 )
 from raftcore.cluster.reconciler import Reconciler
-from z4sql.cluster.shards import REGISTRY, TASKS, names_of_shards
+from z4sql.cluster.shards import REGISTRY, TASKS, shard_names
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, from_raft, invalid, upgrade_incomplete
@@ -72,7 +72,7 @@ class PlacementCalls:
             )
             for name, left_us in planned.replaced_in_us.items()
         ]
-        desired, names = self._registry.desired_state(), names_of_shards(self._registry)
+        desired, names = self._registry.desired_state(), shard_names(self._registry)
         return pb.Plan(
             steps=[
                 _describe_step(step, names.get(step.shard, f"shard {step.shard}")) for step in planned.steps

@@ -21,8 +21,8 @@ from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import SUFFIX_BYTES
 from z4sql.tasks.model import (
-    DELIVER_AT_MAX_US,
-    DELIVER_AT_MIN_US,
+    MAX_DELIVER_AT_US,
+    MIN_DELIVER_AT_US,
     Task,
     out_of_range,
 )
@@ -176,8 +176,8 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
         label = f"{'group' if lane.is_group else 'limit key'} {lane.text!r}"
         if lane.is_group and lane.running:
             return f"another task in {label} is running, and a group runs one task at a time"
-        if lane.is_group and not lane.begins_with(task.place):
-            first = reader.task_at(task.place[:-SUFFIX_BYTES] + lane.heads[0].suffix, with_payload=False)
+        if lane.is_group and not lane.is_head(task.task_key):
+            first = reader.task_at(task.task_key[:-SUFFIX_BYTES] + lane.heads[0].suffix, with_payload=False)
             if first is not None and first.next_attempt_at_us is not None:
                 at = format_instant(datetime.fromtimestamp(first.next_attempt_at_us / 1e6, UTC))
                 return f"task {first.id}, which is due at {at}, comes first in {label}"
@@ -226,13 +226,13 @@ def time_range(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> tuple[in
     Raises:
         CallError: INVALID_ARGUMENT if a bound is out of range or ``to`` is before ``from``.
     """
-    from_us, to_us = DELIVER_AT_MIN_US, DELIVER_AT_MAX_US + 1
+    from_us, to_us = MIN_DELIVER_AT_US, MAX_DELIVER_AT_US + 1
     if request.HasField("from"):
         from_us = instant_us(getattr(request, "from"))
     if request.HasField("to"):
         to_us = instant_us(request.to)
     for field, timestamp in (("from", from_us), ("to", to_us)):
-        if not DELIVER_AT_MIN_US <= timestamp <= DELIVER_AT_MAX_US + 1:
+        if not MIN_DELIVER_AT_US <= timestamp <= MAX_DELIVER_AT_US + 1:
             raise invalid(field, out_of_range(field, timestamp).problem)
     if from_us > to_us:
         raise invalid("to", "must not be earlier than the start of the range (from)")

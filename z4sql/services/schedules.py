@@ -23,17 +23,17 @@ from z4sql.rpc.methods import Context, Methods, can_access, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.services.creation.responses import rejection_error
 from z4sql.tasks._pb import command_pb2
-from z4sql.tasks.commands import KeyHeld
+from z4sql.tasks.commands import UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.schedules import (
     MAX_CRON_LENGTH,
     Schedule,
     ScheduleCommands,
-    checked_plan,
     find_error,
     has_same_times,
     next_times,
     task_of,
+    validate_plan,
 )
 
 PAGE_SIZE: Final = 100
@@ -115,14 +115,14 @@ class Schedules:
         forwarded_response = await self._forwarding.unary(Rpc.SET_SCHEDULE, data, context)
         if forwarded_response is not None:
             return forwarded_response.data
-        self._reports.check_room()
+        self._reports.check_disk_space()
         plan = command_pb2.Schedule(**{name: getattr(specified, name) for name in _PLANNED})
         name = specified.name or specified.namespace
         async with self._lock_for(specified.namespace, name):
             now_us = await self._create_overdue_tasks(specified.namespace, name, context)
             previous = self._read(specified.namespace, name)
             try:
-                checked = checked_plan(plan, None if previous is None else previous.plan, now_us)
+                checked = validate_plan(plan, None if previous is None else previous.plan, now_us)
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
             await self._store(specified.namespace, name, checked, now_us, context)
@@ -177,14 +177,14 @@ class Schedules:
 
     async def _run_now(self, schedule: Schedule, request_id: str, context: Context) -> str:
         """Create one extra task from `schedule`, outside its regular times, and return the task's ID."""
-        self._reports.check_room()
+        self._reports.check_disk_space()
         command = self._builder.create_tasks([task_of(schedule)], request_id)
         result = None
         if (data := command.data) is not None:
             result = await self._forwarding.carry_out(lambda: data, time_left_s(context))
         created = command.outcome(result)
         for problem in created.problems.values():
-            if isinstance(problem, KeyHeld):
+            if isinstance(problem, UniqueKeyHeld):
                 raise CallError(
                     StatusCode.FAILED_PRECONDITION,
                     "overlap: cannot run the schedule now because its policy is skip and its task "
@@ -207,7 +207,7 @@ class Schedules:
             if schedule is None or not schedule.is_due(now_us):
                 return now_us
             make = partial(
-                self._commands.make_owed,
+                self._commands.create_due_tasks,
                 schedule,
                 require_open(self._state.reader()).quotas_covering(namespace),
             )

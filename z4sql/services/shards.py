@@ -16,7 +16,7 @@ from raftcore.cluster.copies import ShardPlace
 from raftcore.cluster.placement import COPIES_MAX, READER, ZONE, DesiredHost, DesiredShard
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.kv._pb import kv_pb2 as kv
-from z4sql.cluster.kv_stores import KeyStores
+from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.shards import NAMES, REGISTRY
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -39,7 +39,7 @@ class ShardCalls:
     Calls that change the placement of a shard run on the leader. Any peer handles the other calls.
     """
 
-    def __init__(self, context: ServiceContext, reconciler: Reconciler, stores: KeyStores, bus: Bus) -> None:
+    def __init__(self, context: ServiceContext, reconciler: Reconciler, stores: KvStores, bus: Bus) -> None:
         self._host = context.host
         self._forwarding = context.forwarding
         self._registry = context.registry
@@ -187,7 +187,7 @@ class ShardCalls:
         sets = _validate_sets(request.data)
         shard = await self._stores.find(request.shard)
         if sets:
-            self._reports.check_room(shard)
+            self._reports.check_disk_space(shard)
         try:
             answer = await self._bus.propose(shard, request.data, time_left_s(context))
         except RaftError as error:

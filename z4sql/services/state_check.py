@@ -11,7 +11,7 @@ from typing import Final
 from grpc import StatusCode
 
 from raftcore import RaftError, ShardId, StorageError, Store
-from z4sql.cluster.shards import names_of_shards
+from z4sql.cluster.shards import shard_names
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
@@ -81,7 +81,7 @@ class StateCheck:
             state_hash = await asyncio.to_thread(_hash_store, copy)
         finally:
             await asyncio.to_thread(shutil.rmtree, copy, ignore_errors=True)
-        name = names_of_shards(self._registry).get(shard, f"shard {shard}")
+        name = shard_names(self._registry).get(shard, f"shard {shard}")
         return pb.ShardState(name=name, applied_index=applied, state_hash=state_hash)
 
     async def _wait_applied(self, index: int, left_s: float | None) -> None:

@@ -1,8 +1,9 @@
 """The replicated state machine that stores tasks, namespaces, schedules and quotas.
 
-The leader builds commands with `CommandBuilder`, `LifeCommands` and `ScheduleCommands`. Every replica applies
-them with `TaskMachine`, and `TaskReader` and `DueReader` read the result. `keys` and `record` define the
-stored format, `model` defines `NewTask` and `Task`, and `lifecycle` defines the state transitions of a task.
+The leader builds commands with `CommandBuilder`, `LifecycleCommands` and `ScheduleCommands`. Every replica
+applies them with `TaskMachine`, and `TaskReader` and `DueReader` read the result. `keys` and `record` define
+the stored format, `model` defines `NewTask` and `Task`, and `lifecycle` defines the state transitions of a
+task.
 
 Applying a command must give the same result on every replica, so it never reads a clock. The time comes from
 the command's stamp, and a change in behavior needs a new cluster version (see `z4sql.versions`).

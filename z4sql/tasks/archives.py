@@ -28,8 +28,8 @@ from z4sql.tasks.keys import (
     ARCHIVE,
     BIAS,
     FINISH,
-    KEPT,
-    KEPT_PAYLOAD,
+    RETAINED,
+    RETAINED_PAYLOAD,
     SUFFIX_BYTES,
     TASK,
     TIME_BYTES,
@@ -43,7 +43,7 @@ _TAIL_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
 _AFTER_ALL: Final = b"\xff" * (_TAIL_BYTES + 1)
 SET: Final = b"\1"
 """The result of a `SetArchive` command that took effect. A rejected command has an empty result."""
-_TEXT_BYTES_MAX: Final = 4_096
+_MAX_TEXT_BYTES: Final = 4_096
 """The maximum size of an archive's location or file name, in bytes.
 
 It allows the longest file path. The limit matters because every namespace listing includes the locations.
@@ -57,7 +57,7 @@ class Finish(NamedTuple):
     """
 
     position: bytes
-    place: bytes
+    task_key: bytes
     record: bytes
 
 
@@ -72,114 +72,114 @@ class ArchiveTable:
         self.counts_copies = False
         self._quotas = quotas
         self._archives: dict[bytes, pb.Archive] = {}
-        self._kept: dict[bytes, bytes] = {}
+        self._last_retained: dict[bytes, bytes] = {}
         """The position of the last retained copy, for each namespace that has copies."""
         self._batch: Batch
 
     def open(self, store: Store) -> None:
         """Load the archives and the positions of retained copies from ``store``."""
         self._archives = dict(archives_in(store))
-        keys = store.keys(KEPT, bytes((KEPT[0] + 1,)))
-        self._kept = {key[1:-_TAIL_BYTES]: key[-_TAIL_BYTES:] for key in keys}
+        keys = store.keys(RETAINED, bytes((RETAINED[0] + 1,)))
+        self._last_retained = {key[1:-_TAIL_BYTES]: key[-_TAIL_BYTES:] for key in keys}
 
     def begin(self, batch: Batch) -> None:
         """Direct further changes to ``batch``. The previous batch must already be written."""
         self._batch = batch
 
-    def set(self, part: bytes, command: pb.SetArchive, revision: int) -> bytes:
+    def set(self, ns_prefix: bytes, command: pb.SetArchive, revision: int) -> bytes:
         """Create, advance or delete the archive of a namespace.
 
         Args:
-            part: The length-prefixed namespace.
+            ns_prefix: The length-prefixed namespace.
             command: The change. It takes effect only if it carries the archive's current revision.
             revision: The revision to assign to the new state.
 
         Returns:
             `SET` if the change took effect, or empty bytes if the revision did not match.
         """
-        former = self._archives.get(part)
-        if command.revision != (0 if former is None else former.revision):
+        previous = self._archives.get(ns_prefix)
+        if command.revision != (0 if previous is None else previous.revision):
             return b""
         if command.HasField("archive"):
             after = command.archive.after
-            if part in self._kept:
-                self._delete_copies(part, after + b"\0")
-                if after >= self._kept[part]:
-                    del self._kept[part]
-            archive = self._archives[part] = pb.Archive()
+            if ns_prefix in self._last_retained:
+                self._delete_copies(ns_prefix, after + b"\0")
+                if after >= self._last_retained[ns_prefix]:
+                    del self._last_retained[ns_prefix]
+            archive = self._archives[ns_prefix] = pb.Archive()
             archive.CopyFrom(command.archive)
             archive.revision = revision
-            if former is not None:
-                remaining = self._release_copies(part, former, after)
+            if previous is not None:
+                remaining = self._release_copies(ns_prefix, previous, after)
                 for generation, usage in zip(
                     (archive.older_copies, archive.newer_copies), remaining, strict=False
                 ):
                     generation.CopyFrom(usage)
-            self._batch.put(ARCHIVE + part, archive.SerializeToString())
+            self._batch.put(ARCHIVE + ns_prefix, archive.SerializeToString())
         else:
-            self.forget(part)
+            self.forget(ns_prefix)
         return SET
 
-    def forget(self, part: bytes) -> None:
+    def forget(self, ns_prefix: bytes) -> None:
         """Delete the archive record of a namespace and all copies retained for it."""
-        if (archive := self._archives.pop(part, None)) is not None:
-            self._release_copies(part, archive, _AFTER_ALL)
-            self._batch.delete(ARCHIVE + part)
-        if self._kept.pop(part, None) is not None:
-            self._delete_copies(part, _AFTER_ALL)
+        if (archive := self._archives.pop(ns_prefix, None)) is not None:
+            self._release_copies(ns_prefix, archive, _AFTER_ALL)
+            self._batch.delete(ARCHIVE + ns_prefix)
+        if self._last_retained.pop(ns_prefix, None) is not None:
+            self._delete_copies(ns_prefix, _AFTER_ALL)
 
-    def needs_copy(self, place: bytes, record: Record) -> bool:
+    def needs_copy(self, task_key: bytes, record: Record) -> bool:
         """Return True if a finished task still has to be archived, so that a redrive must retain a copy."""
-        archive = self._archives.get(place[:-SUFFIX_BYTES])
+        archive = self._archives.get(task_key[:-SUFFIX_BYTES])
         return (
             archive is not None
-            and index_key(KEPT, place, record.finished_at_us)[-_TAIL_BYTES:] > archive.after
+            and index_key(RETAINED, task_key, record.finished_at_us)[-_TAIL_BYTES:] > archive.after
         )
 
-    def keep(self, place: bytes, record: Record, payload: bytes | None) -> None:
+    def retain(self, task_key: bytes, record: Record, payload: bytes | None) -> None:
         """Retain a copy of a finished task that is being redriven and for which `needs_copy` is true.
 
         Args:
-            place: The task key.
+            task_key: The task key.
             record: The record before the redrive.
             payload: The payload if it is stored separately, or None to copy only the record.
         """
-        part, key = place[:-SUFFIX_BYTES], index_key(KEPT, place, record.finished_at_us)
+        ns_prefix, key = task_key[:-SUFFIX_BYTES], index_key(RETAINED, task_key, record.finished_at_us)
         position = key[-_TAIL_BYTES:]
-        self._kept[part] = max(self._kept.get(part, b""), position)
+        self._last_retained[ns_prefix] = max(self._last_retained.get(ns_prefix, b""), position)
         self._batch.put(key, record.encode())
         if payload is not None:
-            self._batch.put(KEPT_PAYLOAD + part + position, payload)
+            self._batch.put(RETAINED_PAYLOAD + ns_prefix + position, payload)
         if self.counts_copies:
-            archive = self._archives[part]
+            archive = self._archives[ns_prefix]
             usage = archive.newer_copies
             usage.tasks += 1
             usage.size_bytes += record.size_bytes
             usage.last = max(usage.last, position)
-            self._batch.put(ARCHIVE + part, archive.SerializeToString())
-            self._quotas.count_copies(part, 1, record.size_bytes)
+            self._batch.put(ARCHIVE + ns_prefix, archive.SerializeToString())
+            self._quotas.count_copies(ns_prefix, 1, record.size_bytes)
 
     def add_copies_to(self, quota: Quota) -> None:
         """Add the existing copies in the namespaces of a new quota to its usage."""
-        for part in self._kept:
-            if quota.covers(part[1:]):
-                for usage in (self._archives[part].older_copies, self._archives[part].newer_copies):
+        for ns_prefix in self._last_retained:
+            if quota.covers(ns_prefix[1:]):
+                for usage in (self._archives[ns_prefix].older_copies, self._archives[ns_prefix].newer_copies):
                     quota.used_tasks += usage.tasks
                     quota.used_bytes += usage.size_bytes
 
-    def _release_copies(self, part: bytes, archive: pb.Archive, after: bytes) -> list[pb.CopyUsage]:
+    def _release_copies(self, ns_prefix: bytes, archive: pb.Archive, after: bytes) -> list[pb.CopyUsage]:
         """Subtract the generations that end at or before ``after`` from the quotas, and return the others."""
         remaining = []
         for usage in (archive.older_copies, archive.newer_copies):
             if usage.last > after:
                 remaining.append(usage)
             elif usage.tasks:
-                self._quotas.count_copies(part, -usage.tasks, -usage.size_bytes)
+                self._quotas.count_copies(ns_prefix, -usage.tasks, -usage.size_bytes)
         return remaining
 
-    def _delete_copies(self, part: bytes, end: bytes) -> None:
-        for kind in (KEPT, KEPT_PAYLOAD):
-            self._batch.delete_range(kind + part, kind + part + end)
+    def _delete_copies(self, ns_prefix: bytes, end: bytes) -> None:
+        for kind in (RETAINED, RETAINED_PAYLOAD):
+            self._batch.delete_range(kind + ns_prefix, kind + ns_prefix + end)
 
 
 def archives_in(store: Store) -> Iterator[tuple[bytes, pb.Archive]]:
@@ -188,9 +188,9 @@ def archives_in(store: Store) -> Iterator[tuple[bytes, pb.Archive]]:
         yield key[1:], _decode(value)
 
 
-def archive_of(store: Store, part: bytes) -> pb.Archive | None:
+def archive_of(store: Store, ns_prefix: bytes) -> pb.Archive | None:
     """Return the archive record of a length-prefixed namespace, or None if it has none."""
-    value = store.get(ARCHIVE + part)
+    value = store.get(ARCHIVE + ns_prefix)
     return None if value is None else _decode(value)
 
 
@@ -213,8 +213,8 @@ def check_archive(archive: pb.Archive, now_us: int) -> None:
     """
     for name in ("location", "file", "cluster_id"):
         size = len(getattr(archive, name).encode())
-        if size > _TEXT_BYTES_MAX:
-            raise InvalidTask(name, f"has {size} bytes; the limit is {_TEXT_BYTES_MAX}")
+        if size > _MAX_TEXT_BYTES:
+            raise InvalidTask(name, f"has {size} bytes; the limit is {_MAX_TEXT_BYTES}")
     after = archive.after
     if after and (len(after) not in (TIME_BYTES, _TAIL_BYTES) or position_us(after) < 0):
         raise InvalidTask("after", "must be empty or a position returned by ReadFinished or GetArchive")
@@ -230,36 +230,38 @@ def position_us(position: bytes) -> int:
     return int.from_bytes(position[:TIME_BYTES], "big") - BIAS if position else -BIAS
 
 
-def finishes(store: Store, part: bytes, *, after: bytes, until: bytes, limit: int) -> list[Finish]:
+def finishes(store: Store, ns_prefix: bytes, *, after: bytes, until: bytes, limit: int) -> list[Finish]:
     """Return up to ``limit`` finished tasks of a namespace, in the order in which they finished.
 
     Only tasks whose positions are after ``after`` and before ``until`` are returned. The store must have a
     finish index.
     """
     while True:
-        found = _finishes(store, part, after, until, limit)
+        found = _try_read_finished(store, ns_prefix, after, until, limit)
         if found is not None:
             return found
 
 
-def _finishes(store: Store, part: bytes, after: bytes, until: bytes, limit: int) -> list[Finish] | None:
+def _try_read_finished(
+    store: Store, ns_prefix: bytes, after: bytes, until: bytes, limit: int
+) -> list[Finish] | None:
     """Read the tasks for `finishes`, or return None if one was concurrently removed or redriven."""
-    kept = store.scan(KEPT + part + after + b"\0", KEPT + part + until)
-    keys = store.keys(FINISH + part + after + b"\0", FINISH + part + until)
+    retained = store.scan(RETAINED + ns_prefix + after + b"\0", RETAINED + ns_prefix + until)
+    keys = store.keys(FINISH + ns_prefix + after + b"\0", FINISH + ns_prefix + until)
     try:
         positions = ((key[-_TAIL_BYTES:], b"") for key in keys)
-        redriven = ((key[-_TAIL_BYTES:], record) for key, record in kept)
+        redriven = ((key[-_TAIL_BYTES:], record) for key, record in retained)
         rows = list(islice(merge(positions, redriven), limit))
     finally:
-        kept.close()
+        retained.close()
         keys.close()
-    places = [part + position[-SUFFIX_BYTES:] for position, _ in rows]
+    task_keys = [ns_prefix + position[-SUFFIX_BYTES:] for position, _ in rows]
     found = []
-    for (position, former), place, data in zip(
-        rows, places, store.get_many([TASK + place for place in places]), strict=True
+    for (position, previous), task_key, data in zip(
+        rows, task_keys, store.get_many([TASK + task_key for task_key in task_keys]), strict=True
     ):
-        record = former or data
+        record = previous or data
         if record is None or Record(record).finished_at_us != position_us(position):
             return None
-        found.append(Finish(position, place, record))
+        found.append(Finish(position, task_key, record))
     return found

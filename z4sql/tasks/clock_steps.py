@@ -23,7 +23,7 @@ from z4sql.tasks.keys import META
 from z4sql.tasks.record import FLAG_BY_CLOCK, NONE, Header
 
 CLOCK_KEY: Final = META + b"clock"
-STEPS_MAX: Final = 1_000
+MAX_STEPS: Final = 1_000
 """The number of clock changes that are retained. Earlier timestamps are displayed without an offset."""
 _STEP: Final = struct.Struct("<qq")
 
@@ -63,21 +63,21 @@ class ClockSteps:
         """Return True if the clock was ever changed. Otherwise, monotonic and wall-clock time are equal."""
         return bool(self._counts)
 
-    def stepped(self, count_us: int, offset_us: int) -> ClockSteps:
+    def with_step(self, count_us: int, offset_us: int) -> ClockSteps:
         """Return a copy of the history in which ``offset_us`` applies from monotonic time ``count_us``."""
         return ClockSteps(
-            (*self._counts, count_us)[-STEPS_MAX:],
-            (*self._offsets, offset_us)[-STEPS_MAX:],
+            (*self._counts, count_us)[-MAX_STEPS:],
+            (*self._offsets, offset_us)[-MAX_STEPS:],
         )
 
-    def shown(self, count_us: int) -> int:
+    def to_wall_clock(self, count_us: int) -> int:
         """Convert a monotonic cluster time to wall-clock time. Future times use the current offset."""
         if not self._counts or count_us == NONE:
             return count_us
         at = bisect_right(self._counts, count_us)
         return count_us + self._offsets[at - 1] if at else count_us
 
-    def all_shown(self, counts_us: NDArray[np.int64]) -> NDArray[np.int64]:
+    def to_wall_clock_array(self, counts_us: NDArray[np.int64]) -> NDArray[np.int64]:
         """Convert an array of monotonic cluster times to wall-clock times. `NONE` values are preserved."""
         if not self._counts:
             return counts_us
@@ -88,12 +88,12 @@ class ClockSteps:
         """Convert the monotonic timestamps in a record header to wall-clock time, in place."""
         if not self._counts:
             return
-        header.created_at_us = self.shown(header.created_at_us)
+        header.created_at_us = self.to_wall_clock(header.created_at_us)
         if not header.flags & FLAG_BY_CLOCK:
-            header.next_attempt_at_us = self.shown(header.next_attempt_at_us)
-        header.lease_until_us = self.shown(header.lease_until_us)
-        header.finished_at_us = self.shown(header.finished_at_us)
-        header.last_attempt_at_us = self.shown(header.last_attempt_at_us)
+            header.next_attempt_at_us = self.to_wall_clock(header.next_attempt_at_us)
+        header.lease_until_us = self.to_wall_clock(header.lease_until_us)
+        header.finished_at_us = self.to_wall_clock(header.finished_at_us)
+        header.last_attempt_at_us = self.to_wall_clock(header.last_attempt_at_us)
 
     def encode(self) -> bytes:
         return b"".join(map(_STEP.pack, self._counts, self._offsets))

@@ -25,36 +25,38 @@ from raftcore import Membership, ShardId, encode_membership, require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.due import Due
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
-from z4sql.tasks.events import clipped
-from z4sql.tasks.keys import SUFFIX_BYTES, format_id, format_ids, namespace_part, time_bytes, unpack_place
+from z4sql.tasks.events import truncate_utf8
+from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id, format_ids, namespace_prefix, time_bytes
 from z4sql.tasks.lifecycle import (
-    RANGE_LIMIT_MAX,
-    RETIRED_MAX,
+    MAX_RANGE_LIMIT,
+    MAX_RETIRED,
     ChangeKind,
     RangeChange,
     Settlement,
     TaskChange,
 )
 from z4sql.tasks.model import (
-    DELIVER_AT_MAX_US,
-    DELIVER_AT_MIN_US,
-    METADATA_BYTES_MAX,
-    METADATA_PAIRS_MAX,
-    PAYLOAD_BYTES_MAX,
-    UNIQUE_FOR_MS_MAX,
+    MAX_DELIVER_AT_US,
+    MAX_METADATA_BYTES,
+    MAX_METADATA_PAIRS,
+    MAX_PAYLOAD_BYTES,
+    MAX_UNIQUE_FOR_MS,
+    MIN_DELIVER_AT_US,
     MemberAddresses,
     NewTask,
     check_sizes,
     check_time,
-    checked_extras,
-    checked_name,
-    checked_namespace,
-    checked_request_id,
-    encoded,
-    new_namespace,
+    encode_field,
     out_of_range,
+    validate_extras,
+    validate_name,
+    validate_namespace,
+    validate_new_namespace,
+    validate_request_id,
 )
 from z4sql.tasks.namespaces import (
+    FIELD_NAMES,
+    STORED_NAMES,
     NamespaceSettings,
     SettingsChange,
     check_change,
@@ -63,11 +65,11 @@ from z4sql.tasks.namespaces import (
 )
 from z4sql.tasks.quotas import NO_LIMIT
 from z4sql.tasks.record import (
-    ASKED_FROM,
     ETAG_BYTES,
-    LAST_ERROR_BYTES_MAX,
-    LEASE_OWNER_BYTES_MAX,
-    PAYLOAD_INLINE_BYTES_MAX,
+    MAX_LAST_ERROR_BYTES,
+    MAX_LEASE_OWNER_BYTES,
+    MAX_PAYLOAD_INLINE_BYTES,
+    REQUEST_FIELDS_OFFSET,
     encode_extras,
     etag,
     metadata_json,
@@ -147,12 +149,12 @@ def created_count(command: pb.CreateTasks, result: bytes) -> int:
 
 
 @dataclass(slots=True, frozen=True)
-class Created:
+class CreateResult:
     """The result of a create request: an ID or an error for each requested task."""
 
     ids: list[str]
     """The ID of each task, or an empty string at positions that have an entry in ``problems``."""
-    problems: dict[int, Refusal]
+    problems: dict[int, CreateError]
     etags: list[str] = field(default_factory=list)
     """The etag of each task, if etags were requested. It is empty for tasks not created by this command."""
 
@@ -168,13 +170,13 @@ class Conflict:
 
 
 @dataclass(slots=True, frozen=True)
-class KeyHeld:
+class UniqueKeyHeld:
     """A rejection because the task ``task_id`` already holds the unique key."""
 
     task_id: str
 
 
-Refusal = InvalidTask | Conflict | KeyHeld | QuotaExceeded
+CreateError = InvalidTask | Conflict | UniqueKeyHeld | QuotaExceeded
 """Why a task was not created."""
 
 
@@ -214,7 +216,7 @@ class CreateCommand:
         self._etags = etags
         self._clock_us = clock_us
 
-    def counts(self, created: Created) -> Mapping[str, int]:
+    def counts(self, created: CreateResult) -> Mapping[str, int]:
         """Return the number of tasks that have an ID in ``created``, by namespace."""
         if len(self._namespaces) == 1:
             (namespace,) = self._namespaces
@@ -223,12 +225,12 @@ class CreateCommand:
             task.namespace for task, task_id in zip(self._tasks, created.ids, strict=True) if task_id
         )
 
-    def outcome(self, result: bytes | None) -> Created:
+    def outcome(self, result: bytes | None) -> CreateResult:
         """Decode the state machine's result into task IDs and errors. Pass None if nothing was proposed."""
         ids = [""] * len(self._tasks)
-        problems: dict[int, Refusal] = dict(self.invalid)
+        problems: dict[int, CreateError] = dict(self.invalid)
         if result is None:
-            return Created(ids, problems)
+            return CreateResult(ids, problems)
         outcome, first, clock_us = CREATED.unpack_from(result)
         if outcome == CreateOutcome.CONFLICT:
             problems |= {position: Conflict("") for position in self._accepted}
@@ -243,7 +245,7 @@ class CreateCommand:
             text = format_ids(due, sequences).tobytes().decode()
             for ordinal, position in enumerate(self._accepted):
                 ids[position] = text[26 * ordinal : 26 * ordinal + 26]
-        return Created(ids, problems, self._etags_of(outcome, clock_us, result))
+        return CreateResult(ids, problems, self._etags_of(outcome, clock_us, result))
 
     def _etags_of(self, outcome: int, clock_us: int, result: bytes) -> list[str]:
         """Return the etag of each task that this command created, and empty strings for the others.
@@ -255,25 +257,25 @@ class CreateCommand:
         etags = [""] * len(self._tasks)
         if outcome == CreateOutcome.CONFLICT or clock_us != self._clock_us:
             return etags
-        are_all = outcome == CreateOutcome.DONE
+        all_created = outcome == CreateOutcome.DONE
         for ordinal, position in enumerate(self._accepted):
-            if are_all or result[CREATED.size + _ITEM_BYTES * ordinal] == ItemOutcome.CREATED:
+            if all_created or result[CREATED.size + _ITEM_BYTES * ordinal] == ItemOutcome.CREATED:
                 etags[position] = self._etags[ordinal]
         return etags
 
-    def _read_items(self, result: bytes, ids: list[str], problems: dict[int, Refusal]) -> None:
+    def _read_items(self, result: bytes, ids: list[str], problems: dict[int, CreateError]) -> None:
         at = CREATED.size
         trailer = result[at + _ITEM_BYTES * len(self._accepted) :]
         limits = json.loads(trailer) if trailer else []
         for position in self._accepted:
-            outcome, place = result[at], result[at + 1 : at + 17]
-            task_id = format_id(*unpack_place(place))
+            outcome, task_key = result[at], result[at + 1 : at + 17]
+            task_id = format_id(*decode_suffix(task_key))
             if outcome == ItemOutcome.CONFLICT:
                 problems[position] = Conflict(task_id)
             elif outcome == ItemOutcome.HELD:
-                problems[position] = KeyHeld(task_id)
+                problems[position] = UniqueKeyHeld(task_id)
             elif outcome == ItemOutcome.OVER_QUOTA:
-                index, added, used = _OVER_QUOTA_ITEM.unpack(place)
+                index, added, used = _OVER_QUOTA_ITEM.unpack(task_key)
                 quota, limit_field, limit = limits[index]
                 problems[position] = QuotaExceeded(quota, limit_field, limit, used, added)
             else:
@@ -336,15 +338,15 @@ class CommandBuilder:
                 empty.
         """
         try:
-            checked_request_id(request_id)
+            validate_request_id(request_id)
         except InvalidTask as problem:
             return CreateCommand(None, tasks, [], dict.fromkeys(range(len(tasks)), problem))
         stamp, offset_us = self.stamp_us(), self.offset_us()
         clock_us = stamp + offset_us
-        whole = pb.Command(version=self.cluster_version(), stamp_us=stamp, request_id=request_id)
-        command = whole.create_tasks
+        envelope = pb.Command(version=self.cluster_version(), stamp_us=stamp, request_id=request_id)
+        command = envelope.create_tasks
         any_by_clock = any_lanes = False
-        places: list[bytes] = []
+        task_keys: list[bytes] = []
         records: list[bytes] = []
         delays: dict[int, bytes] = {}
         """For tasks without an explicit time, the value that replaces the task key in the fingerprint."""
@@ -357,12 +359,14 @@ class CommandBuilder:
                 check_time(task, due_us)
                 prefix = prefixes.get(task.namespace)
                 if prefix is None:
-                    prefix = prefixes[task.namespace] = namespace_part(new_namespace(task.namespace))
+                    prefix = prefixes[task.namespace] = namespace_prefix(
+                        validate_new_namespace(task.namespace)
+                    )
                 text = check_sizes(task)
-                task_request_id = checked_request_id(task.request_id) if task.request_id else b""
+                task_request_id = validate_request_id(task.request_id) if task.request_id else b""
                 extras, in_lane = b"", task.priority or task.group or task.limit_key
                 if in_lane or task.unique_key:
-                    extras = encode_extras(checked_extras(task))
+                    extras = encode_extras(validate_extras(task))
                 unique = None
                 if task.unique_key or task.unique_for_ms or task.on_existing:
                     unique = _unique_task(task)
@@ -392,13 +396,13 @@ class CommandBuilder:
                 command.unique_tasks[len(records)].CopyFrom(unique)
             if not by_clock:
                 delays[len(records)] = prefix + _delay(task)
-            if len(task.payload) > PAYLOAD_INLINE_BYTES_MAX:
+            if len(task.payload) > MAX_PAYLOAD_INLINE_BYTES:
                 command.payloads[len(records)] = task.payload
             if task_request_id:
                 request = command.requests[len(records)]
                 request.id = task.request_id
                 request.fingerprint = _fingerprint(task, text, extras)
-            places.append(prefix + time_bytes(due_us))
+            task_keys.append(prefix + time_bytes(due_us))
             records.append(record)
             accepted.append(position)
         if occurrence is None and not records:
@@ -406,11 +410,11 @@ class CommandBuilder:
         command.by_clock = any_by_clock
         if offset_us:
             command.clock_us = clock_us
-        _add_tasks(command, places, records, occurrence, has_lanes=any_lanes)
+        _add_tasks(command, task_keys, records, occurrence, has_lanes=any_lanes)
         if request_id:
-            whole.fingerprint = _batch_fingerprint(command, places, records, delays)
-            whole.request_scope = _request_scope(whole.version, prefixes.values())
-        data = whole.SerializeToString()
+            envelope.fingerprint = _batch_fingerprint(command, task_keys, records, delays)
+            envelope.request_scope = _request_scope(envelope.version, prefixes.values())
+        data = envelope.SerializeToString()
         etags = [etag(record).hex() for record in records] if with_etags else ()
         return CreateCommand(data, tasks, accepted, invalid, prefixes, etags=etags, clock_us=clock_us)
 
@@ -430,18 +434,18 @@ class CommandBuilder:
         Raises:
             InvalidTask: If the name or the request ID is invalid, or if a setting is out of range.
         """
-        checked_request_id(request_id)
-        new_namespace(namespace, may_be_pattern=True)
+        validate_request_id(request_id)
+        validate_new_namespace(namespace, may_be_pattern=True)
         check_change(change)
-        scope = _request_scope(self.cluster_version(), [namespace_part(namespace.encode())])
+        scope = _request_scope(self.cluster_version(), [namespace_prefix(namespace.encode())])
         command = pb.SetNamespace(namespace=namespace, **change.given())  # type: ignore[arg-type]  # by name
-        asked = command.SerializeToString(deterministic=True) if request_id else b""
+        requested = command.SerializeToString(deterministic=True) if request_id else b""
         command.targets.extend(targets)
         return pb.Command(
             version=self.cluster_version(),
             stamp_us=self.stamp_us(),
             request_id=request_id,
-            fingerprint=digest(b"settings" + asked) if request_id else b"",
+            fingerprint=digest(b"settings" + requested) if request_id else b"",
             request_scope=scope if request_id else b"",
             set_namespace=command,
         ).SerializeToString()
@@ -452,7 +456,7 @@ class CommandBuilder:
         Raises:
             InvalidTask: If the name is invalid.
         """
-        checked_namespace(namespace)
+        validate_namespace(namespace)
         return pb.Command(
             version=self.cluster_version(),
             stamp_us=self.stamp_us(),
@@ -467,7 +471,7 @@ class CommandBuilder:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        checked_namespace(namespace)
+        validate_namespace(namespace)
         command = pb.SetArchive(namespace=namespace, revision=revision, archive=archive)
         return pb.Command(
             version=self.cluster_version(), stamp_us=self.stamp_us(), set_archive=command
@@ -494,8 +498,8 @@ class CommandBuilder:
         Raises:
             InvalidTask: If a name is invalid or a limit is out of range.
         """
-        new_namespace(namespace)
-        checked_name("limit_key", limit_key)
+        validate_new_namespace(namespace)
+        validate_name("limit_key", limit_key)
         check_change(SettingsChange(max_concurrency=max_concurrency, rate_limit=rate_limit))
         limit = pb.SetLimit(
             namespace=namespace,
@@ -521,7 +525,7 @@ class CommandBuilder:
             InvalidTask: If the name or a limit is invalid.
         """
         require(self.cluster_version() >= 4, "quotas require cluster version 4")
-        new_namespace(namespace, may_be_pattern=True)
+        validate_new_namespace(namespace, may_be_pattern=True)
         for name, limit in (("max_tasks", max_tasks), ("max_bytes", max_bytes)):
             if limit is not None and limit < NO_LIMIT:
                 raise InvalidTask(name, f"must be at least 0, or {NO_LIMIT} to remove the limit, got {limit}")
@@ -570,14 +574,14 @@ class CommandBuilder:
 
 def _add_tasks(
     command: pb.CreateTasks,
-    places: Sequence[bytes],
+    task_keys: Sequence[bytes],
     records: Sequence[bytes],
     occurrence: pb.Occurrence | None,
     *,
     has_lanes: bool,
 ) -> None:
     """Add the encoded tasks to ``command``, with the schedule occurrence that they belong to, if any."""
-    command.places.extend(places)
+    command.task_keys.extend(task_keys)
     command.records.extend(records)
     if has_lanes:
         command.orders.extend(map(order_of, records))
@@ -594,13 +598,13 @@ def _unique_task(task: NewTask) -> pb.UniqueTask:
     for name in ("unique_for_ms", "on_existing"):
         if getattr(task, name) and not task.unique_key:
             raise InvalidTask(name, "requires unique_key")
-    if not 0 <= task.unique_for_ms <= UNIQUE_FOR_MS_MAX:
+    if not 0 <= task.unique_for_ms <= MAX_UNIQUE_FOR_MS:
         raise InvalidTask(
-            "unique_for_ms", f"must be between 0 and {UNIQUE_FOR_MS_MAX} (10 years), got {task.unique_for_ms}"
+            "unique_for_ms", f"must be between 0 and {MAX_UNIQUE_FOR_MS} (10 years), got {task.unique_for_ms}"
         )
     names = {kind.name.lower(): kind for kind in OnExisting}
     if (on_existing := names.get(task.on_existing or "skip")) is None:
-        checked_name("on_existing", task.on_existing)
+        validate_name("on_existing", task.on_existing)
         raise InvalidTask("on_existing", f"must be one of {', '.join(names)}, got {task.on_existing!r}")
     return pb.UniqueTask(
         on_existing=pb.UniqueTask.OnExisting.Name(on_existing), period_us=task.unique_for_ms * 1_000
@@ -619,7 +623,9 @@ def settings_result(settings: NamespaceSettings | InvalidTask | None) -> bytes:
     if settings is None:
         return bytes((_CONFLICT,))
     if isinstance(settings, InvalidTask):
-        return b"\0" + json.dumps([settings.field, settings.problem]).encode()
+        return (
+            b"\0" + json.dumps([STORED_NAMES.get(settings.field, settings.field), settings.problem]).encode()
+        )
     return b"\1" + encode_settings(settings)
 
 
@@ -637,7 +643,8 @@ def settings_outcome(result: bytes) -> NamespaceSettings:
     name, problem = json.loads(result[1:])
     # The stored text is replicated state, so it is reworded here instead of in the state machine.
     raise InvalidTask(
-        name, problem.replace("the least", "the minimum").replace("the greatest", "the maximum")
+        FIELD_NAMES.get(name, name),
+        problem.replace("the least", "the minimum").replace("the greatest", "the maximum"),
     )
 
 
@@ -661,16 +668,16 @@ def _delay(task: NewTask) -> bytes:
 
 
 def _batch_fingerprint(
-    command: pb.CreateTasks, places: Sequence[bytes], records: Sequence[bytes], delays: Mapping[int, bytes]
+    command: pb.CreateTasks, task_keys: Sequence[bytes], records: Sequence[bytes], delays: Mapping[int, bytes]
 ) -> bytes:
     """Return the fingerprint of a batch of requested tasks, independent of their wire encoding."""
-    times = list(places)
+    times = list(task_keys)
     for position, delay in delays.items():
         times[position] = delay
     payloads = [command.payloads[position] for position in sorted(command.payloads)]
     unique = [command.unique_tasks[at].SerializeToString() for at in sorted(command.unique_tasks)]
-    asked = [record[ASKED_FROM:] for record in records]
-    return digest(b"".join((len(times).to_bytes(4, "big"), *times, *asked, *payloads, *unique)))
+    requested = [record[REQUEST_FIELDS_OFFSET:] for record in records]
+    return digest(b"".join((len(times).to_bytes(4, "big"), *times, *requested, *payloads, *unique)))
 
 
 def _fingerprint(task: NewTask, metadata_text: bytes, extras: bytes) -> bytes:
@@ -684,11 +691,11 @@ def _fingerprint(task: NewTask, metadata_text: bytes, extras: bytes) -> bytes:
     times = f"{time}|{task.expire_at_us}|"
     if task.unique_key:
         times += f"{task.unique_for_ms}|{task.on_existing}|"
-    asked = extras + f"{times}{len(task.namespace)}|{task.namespace}|".encode()
-    return digest(asked + len(metadata_text).to_bytes(4, "big") + metadata_text + task.payload)
+    requested = extras + f"{times}{len(task.namespace)}|{task.namespace}|".encode()
+    return digest(requested + len(metadata_text).to_bytes(4, "big") + metadata_text + task.payload)
 
 
-class LifeCommands:
+class LifecycleCommands:
     """Builds the commands that lease, settle, change and remove existing tasks, with ``builder``'s stamps."""
 
     def __init__(self, builder: CommandBuilder) -> None:
@@ -699,27 +706,27 @@ class LifeCommands:
         self,
         owner: str,
         lease_until_us: int,
-        takes: Sequence[Due],
+        due_tasks: Sequence[Due],
         session: bytes = b"",
         session_stream: int = 0,
         *,
-        by_calls: bool = False,
+        is_unary: bool = False,
     ) -> bytes:
         """Return a command that leases due tasks to one consumer until ``lease_until_us``.
 
-        A task is leased only if it is still scheduled for the time given in ``takes``, and is due at the
+        A task is leased only if it is still scheduled for the time given in ``due_tasks``, and is due at the
         command's stamp. The log records the consumer's session for the next leader. Decode the result with
         `lease_outcome`.
         """
         command = pb.Lease(
-            places=[take.place for take in takes],
-            next_attempt_at_us=[take.next_attempt_at_us for take in takes],
+            task_keys=[due.task_key for due in due_tasks],
+            next_attempt_at_us=[due.next_attempt_at_us for due in due_tasks],
             lease_until_us=lease_until_us,
-            owner=clipped(owner.encode(errors="replace"), LEASE_OWNER_BYTES_MAX),
+            owner=truncate_utf8(owner.encode(errors="replace"), MAX_LEASE_OWNER_BYTES),
         )
         if session:
             command.session, command.session_stream = session, session_stream
-            command.by_calls = by_calls
+            command.is_unary = is_unary
         return self._command(lease=command)
 
     def settle(self, items: Sequence[Settlement]) -> bytes:
@@ -730,13 +737,13 @@ class LifeCommands:
         kinds = bytes([item.kind for item in items])
         results = {position: item.result for position, item in enumerate(items) if item.result}
         command = pb.Settle(
-            places=[item.place for item in items],
+            task_keys=[item.task_key for item in items],
             tokens=[item.token for item in items],
             kinds=kinds,
             results=results,
             at_us=[item.at_us for item in items],
             errors={
-                position: clipped(item.error.encode(errors="replace"), LAST_ERROR_BYTES_MAX)
+                position: truncate_utf8(item.error.encode(errors="replace"), MAX_LAST_ERROR_BYTES)
                 for position, item in enumerate(items)
                 if item.error
             },
@@ -751,21 +758,21 @@ class LifeCommands:
         Raises:
             InvalidTask: If the request ID or a field of the change is invalid.
         """
-        checked_request_id(request_id)
-        command = pb.ChangeTask(id_place=change.id_place, kind=pb.ChangeTask.Kind.Name(change.kind))
+        validate_request_id(request_id)
+        command = pb.ChangeTask(id_key=change.id_key, kind=pb.ChangeTask.Kind.Name(change.kind))
         if change.etag:
-            command.etag = checked_etag(change.etag)
+            command.etag = parse_etag(change.etag)
         if change.kind is ChangeKind.RESCHEDULE:
-            if not DELIVER_AT_MIN_US <= change.deliver_at_us <= DELIVER_AT_MAX_US:
+            if not MIN_DELIVER_AT_US <= change.deliver_at_us <= MAX_DELIVER_AT_US:
                 raise out_of_range("deliver_at", change.deliver_at_us)
             command.deliver_at_us = change.deliver_at_us
         if change.kind is ChangeKind.UPDATE:
             _fill_update(command, change)
-        asked = command.SerializeToString(deterministic=True) if request_id else b""
-        scope = _request_scope(self.cluster_version(), [change.id_place[:-SUFFIX_BYTES]])
+        requested = command.SerializeToString(deterministic=True) if request_id else b""
+        scope = _request_scope(self.cluster_version(), [change.id_key[:-SUFFIX_BYTES]])
         return self._command(
             request_id=request_id,
-            fingerprint=digest(b"change" + asked) if request_id else b"",
+            fingerprint=digest(b"change" + requested) if request_id else b"",
             request_scope=scope if request_id else b"",
             change_task=command,
         )
@@ -776,11 +783,11 @@ class LifeCommands:
         Decode the result with `range_outcome`.
         """
         command = pb.ChangeTasks(
-            from_place=change.from_place,
-            to_place=change.to_place,
+            from_key=change.from_key,
+            to_key=change.to_key,
             states=sum(1 << state for state in change.states),
             kind=pb.ChangeTasks.Kind.Name(change.kind),
-            limit=max(1, min(change.limit, RANGE_LIMIT_MAX)),
+            limit=max(1, min(change.limit, MAX_RANGE_LIMIT)),
         )
         return self._command(change_tasks=command)
 
@@ -794,13 +801,13 @@ class LifeCommands:
     def retire(self, forget: Sequence[bytes], expire: Sequence[bytes]) -> bytes:
         """Return a command that deletes finished tasks and expires overdue ones.
 
-        The two lists may hold at most `RETIRED_MAX` keys in total. Decode the result with `retire_outcome`.
+        The two lists may hold at most `MAX_RETIRED` keys in total. Decode the result with `retire_outcome`.
 
         Args:
             forget: The keys of finished tasks to delete.
             expire: The keys of scheduled tasks whose expire_at has passed.
         """
-        require(len(forget) + len(expire) <= RETIRED_MAX, "too many tasks in one Retire command")
+        require(len(forget) + len(expire) <= MAX_RETIRED, "too many tasks in one Retire command")
         return self._command(retire=pb.Retire(forget=forget, expire=expire))
 
     def _command(
@@ -831,7 +838,7 @@ class LifeCommands:
         ).SerializeToString()
 
 
-def checked_etag(etag: str) -> bytes:
+def parse_etag(etag: str) -> bytes:
     """Convert a hexadecimal etag to bytes.
 
     Raises:
@@ -852,19 +859,19 @@ def _fill_update(command: pb.ChangeTask, change: TaskChange) -> None:
     if change.metadata is None and change.payload is None:
         raise InvalidTask("update", "must specify metadata, payload or both")
     if change.metadata is not None:
-        if len(change.metadata) > METADATA_PAIRS_MAX:
+        if len(change.metadata) > MAX_METADATA_PAIRS:
             raise InvalidTask(
-                "metadata", f"has {len(change.metadata)} pairs; the limit is {METADATA_PAIRS_MAX}"
+                "metadata", f"has {len(change.metadata)} pairs; the limit is {MAX_METADATA_PAIRS}"
             )
         for name, value in change.metadata.items():
-            encoded("metadata", name)
-            encoded("metadata", value)
+            encode_field("metadata", name)
+            encode_field("metadata", value)
         command.metadata = metadata_json(change.metadata)
-        if len(command.metadata) > METADATA_BYTES_MAX:
+        if len(command.metadata) > MAX_METADATA_BYTES:
             raise InvalidTask(
-                "metadata", f"has {len(command.metadata)} bytes as JSON; the limit is {METADATA_BYTES_MAX}"
+                "metadata", f"has {len(command.metadata)} bytes as JSON; the limit is {MAX_METADATA_BYTES}"
             )
     if change.payload is not None:
-        if len(change.payload) > PAYLOAD_BYTES_MAX:
-            raise InvalidTask("payload", f"has {len(change.payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
+        if len(change.payload) > MAX_PAYLOAD_BYTES:
+            raise InvalidTask("payload", f"has {len(change.payload)} bytes; the limit is {MAX_PAYLOAD_BYTES}")
         command.payload = change.payload

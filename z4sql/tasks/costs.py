@@ -36,9 +36,9 @@ def estimate_cost_us(data: bytes) -> int:
         case "create_tasks":
             return _COMMAND_US + _estimate_create_us(command.create_tasks)
         case "lease":
-            items = len(command.lease.places)
+            items = len(command.lease.task_keys)
         case "settle":
-            items = len(command.settle.places)
+            items = len(command.settle.task_keys)
         case "retire":
             items = len(command.retire.forget) + len(command.retire.expire)
         case "refresh_lanes":
@@ -55,8 +55,8 @@ def estimate_cost_us(data: bytes) -> int:
 
 
 def _estimate_create_us(create: pb.CreateTasks) -> int:
-    places = create.places[:]
+    task_keys = create.task_keys[:]
     is_plain = not (create.requests or create.unique_tasks or create.orders)
-    if is_plain and (len(places) <= 1 or max(places).startswith(min(places)[:-TIME_BYTES])):
-        return len(places) * _PLAIN_TASK_US
-    return len(places) * _KEYED_TASK_US
+    if is_plain and (len(task_keys) <= 1 or max(task_keys).startswith(min(task_keys)[:-TIME_BYTES])):
+        return len(task_keys) * _PLAIN_TASK_US
+    return len(task_keys) * _KEYED_TASK_US

@@ -29,17 +29,17 @@ from z4sql.tasks.keys import (
     TIME_BYTES,
     WAITING,
     index_key,
-    level_part,
+    level_prefix,
     namespace_of_level,
-    namespace_part,
+    namespace_prefix,
     split_index_key,
     time_bytes,
 )
-from z4sql.tasks.lanes import LEVELS, waits_for_clock
+from z4sql.tasks.lanes import LEVELS, uses_wall_clock
 from z4sql.tasks.record import NONE
 
 _VALUE: Final = struct.Struct("<Qq")
-_INSTANT_MAX: Final = (1 << 63) - 1
+_MAX_TIMESTAMP_US: Final = (1 << 63) - 1
 
 _Item = tuple[bytes, bytes, int | None]
 """An index key, its value, and the clock offset if the key holds a wall-clock time (otherwise None)."""
@@ -53,14 +53,14 @@ class Due(NamedTuple):
     wall-clock time ``expire_at_us``.
     """
 
-    place: bytes
+    task_key: bytes
     next_attempt_at_us: int
     """The time as it is stored in the record, which may be monotonic or wall-clock time."""
     lease_token: int
     expire_at_us: int | None
     offset_us: int | None = None
     """The clock offset if ``next_attempt_at_us`` is a wall-clock time, otherwise None."""
-    stands: bytes = b""
+    index_entry: bytes = b""
     """The cursor of an entry in a priority level, which cannot be derived from the task key and time."""
 
     @property
@@ -71,12 +71,12 @@ class Due(NamedTuple):
     @property
     def cursor(self) -> bytes:
         """The entry's position in the index. Pass it to `DueReader.due` to continue after this entry."""
-        return self.stands or index_key(b"", self.place, self.due_us)
+        return self.index_entry or index_key(b"", self.task_key, self.due_us)
 
 
 def cursor_before(namespace: bytes, time_us: int) -> bytes:
     """Return a cursor that is after all tasks due before ``time_us``, and before all other tasks."""
-    return namespace_part(namespace) + time_bytes(time_us)
+    return namespace_prefix(namespace) + time_bytes(time_us)
 
 
 class DueReader:
@@ -98,7 +98,7 @@ class DueReader:
         self._offset_us = read_clock(self._store).offset_us
         self._times_from.clear()
 
-    def times_arrived(self, namespace: bytes | None, cursor: bytes) -> None:
+    def on_wall_clock_insert(self, namespace: bytes | None, cursor: bytes) -> None:
         """Record that tasks scheduled in wall-clock time were inserted after ``cursor``.
 
         If ``namespace`` is None, they may be at any position in any namespace.
@@ -115,48 +115,48 @@ class DueReader:
         start if it is None. A cursor avoids scanning deleted entries, but it also skips tasks that are
         inserted before it later.
         """
-        return [_due(*item) for item in self._standing(namespace, after, until_us, limit)]
+        return [_due(*item) for item in self._read_due_items(namespace, after, until_us, limit)]
 
-    def held_up(
-        self, namespace: bytes, *, after: bytes | None, until_us: int, examined_max: int
+    def find_expirable(
+        self, namespace: bytes, *, after: bytes | None, until_us: int, max_examined: int
     ) -> tuple[list[Due], bytes | None, bytes | None]:
-        """Scan up to ``examined_max`` due tasks for those that are leased or have an expiry time.
+        """Scan up to ``max_examined`` due tasks for those that are leased or have an expiry time.
 
         Returns:
             The matching tasks, a cursor before the first examined task (None if there was none), and a cursor
-            after the last one (None if fewer than ``examined_max`` were examined).
+            after the last one (None if fewer than ``max_examined`` were examined).
         """
-        items = self._standing(namespace, after, until_us, examined_max)
+        items = self._read_due_items(namespace, after, until_us, max_examined)
         found = [_due(*item) for item in items if item[1]]
         # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
         first = _cursor_of(items[0])[:-1] if items else None
-        return found, first, _cursor_of(items[-1]) if len(items) == examined_max else None
+        return found, first, _cursor_of(items[-1]) if len(items) == max_examined else None
 
     def next_due_us(self, namespace: bytes, after: bytes | None = None) -> int | None:
         """Return the due time of the first task after the cursor, past or future, or None if there is
         none.
         """
-        return self.next_standing_us(namespace_part(namespace), after)
+        return self.next_level_due_us(namespace_prefix(namespace), after)
 
-    def standing(self, part: bytes, *, after: bytes | None, until_us: int, limit: int) -> list[bytes]:
+    def read_level(self, ns_prefix: bytes, *, after: bytes | None, until_us: int, limit: int) -> list[bytes]:
         """Return the cursors of up to ``limit`` due entries in one index level, earliest first.
 
-        ``part`` is the result of `level_part`. The other arguments are as for `due`.
+        ``ns_prefix`` is the result of `level_prefix`. The other arguments are as for `due`.
         """
         found: list[bytes] = []
         for kind, offset_us in ((DUE, 0), (AT_TIME, self._offset_us)):
-            keys = self._store.keys(*_between(kind, part, after, until_us, offset_us))
+            keys = self._store.keys(*_between(kind, ns_prefix, after, until_us, offset_us))
             try:
                 split = map(split_index_key, islice(keys, limit))
-                found += [index_key(b"", where, time_us - offset_us) for where, time_us in split]
+                found += [index_key(b"", task_key, time_us - offset_us) for task_key, time_us in split]
             finally:
                 keys.close()
         found.sort()
         return found[:limit]
 
-    def has_levels(self, part: bytes, count: int) -> bool:
+    def has_levels(self, ns_prefix: bytes, count: int) -> bool:
         """Return True if a length-prefixed namespace has entries in index levels 1 to ``count`` - 1."""
-        lo, hi = level_part(part, 1), level_part(part, count)
+        lo, hi = level_prefix(ns_prefix, 1), level_prefix(ns_prefix, count)
         for kind in (DUE, AT_TIME):
             keys = self._store.keys(kind + lo, kind + hi)
             try:
@@ -166,22 +166,22 @@ class DueReader:
                 keys.close()
         return False
 
-    def next_standing_us(self, part: bytes, after: bytes | None) -> int | None:
+    def next_level_due_us(self, ns_prefix: bytes, after: bytes | None) -> int | None:
         """Return the due time of the first entry after the cursor in one index level, or None."""
         found = (
-            self._first_us(DUE, part, after, 0),
-            self._first_us(AT_TIME, part, after, self._offset_us),
+            self._first_us(DUE, ns_prefix, after, 0),
+            self._first_us(AT_TIME, ns_prefix, after, self._offset_us),
         )
         return min((first_us for first_us in found if first_us is not None), default=None)
 
     def first_waiting_us(self, namespace: bytes) -> int | None:
         """Return the earliest time at which a task may start or a lease expires, across all priorities."""
-        part = namespace_part(namespace)
-        levels = range(LEVELS if self.has_levels(part, LEVELS) else 1)
-        found = [self.next_standing_us(level_part(part, level), None) for level in levels]
+        ns_prefix = namespace_prefix(namespace)
+        levels = range(LEVELS if self.has_levels(ns_prefix, LEVELS) else 1)
+        found = [self.next_level_due_us(level_prefix(ns_prefix, level), None) for level in levels]
         return min((first_us for first_us in found if first_us is not None), default=None)
 
-    def first_waiting_of_all(self) -> dict[bytes, int]:
+    def first_waiting_by_namespace(self) -> dict[bytes, int]:
         """Return `first_waiting_us` for every namespace that has indexed tasks.
 
         This takes about a fifth of the work of querying each namespace separately.
@@ -191,40 +191,43 @@ class DueReader:
         for kind, ahead_us in ((DUE, 0), (AT_TIME, self._offset_us)):
             item = cursor.seek(kind)
             while item is not None and item[0].startswith(kind):
-                part = item[0][1 : -SUFFIX_BYTES - TIME_BYTES]
-                namespace, first_us = namespace_of_level(part)[1:], split_index_key(item[0])[1] - ahead_us
+                ns_prefix = item[0][1 : -SUFFIX_BYTES - TIME_BYTES]
+                namespace, first_us = (
+                    namespace_of_level(ns_prefix)[1:],
+                    split_index_key(item[0])[1] - ahead_us,
+                )
                 found[namespace] = min(first_us, found.get(namespace, first_us))
-                item = cursor.seek(kind + part + b"\xff" * (TIME_BYTES + 1))
+                item = cursor.seek(kind + ns_prefix + b"\xff" * (TIME_BYTES + 1))
         return found
 
-    def count_due(self, namespace: bytes, until_us: int, count_max: int | None = None) -> int:
-        """Count the tasks that are due at or before ``until_us`` by scanning, up to ``count_max``."""
+    def count_due(self, namespace: bytes, until_us: int, max_count: int | None = None) -> int:
+        """Count the tasks that are due at or before ``until_us`` by scanning, up to ``max_count``."""
         return sum(
-            1 for _ in islice(self._due_keys(namespace_part(namespace), until_us, count_max), count_max)
+            1 for _ in islice(self._due_keys(namespace_prefix(namespace), until_us, max_count), max_count)
         )
 
-    def _due_keys(self, part: bytes, until_us: int, waiting_max: int | None) -> Iterator[bytes]:
-        """Yield the keys of due tasks. At most ``waiting_max`` keys are examined in lanes, due or not."""
+    def _due_keys(self, ns_prefix: bytes, until_us: int, max_waiting: int | None) -> Iterator[bytes]:
+        """Yield the keys of due tasks. At most ``max_waiting`` keys are examined in lanes, due or not."""
         # Skip the odd levels. They hold the heads of lanes, which are counted in their lane queues below.
-        for level in (0, *range(2, LEVELS, 2)) if self.has_levels(part, LEVELS) else (0,):
+        for level in (0, *range(2, LEVELS, 2)) if self.has_levels(ns_prefix, LEVELS) else (0,):
             for kind, ahead_us in ((DUE, 0), (AT_TIME, self._offset_us)):
                 yield from self._store.keys(
-                    *_between(kind, level_part(part, level), None, until_us, ahead_us)
+                    *_between(kind, level_prefix(ns_prefix, level), None, until_us, ahead_us)
                 )
-        by_count, by_clock = time_bytes(until_us), time_bytes(until_us + self._offset_us)
-        for key in islice(self._store.keys(WAITING + part, WAITING + part + b"\xff"), waiting_max):
-            until = by_clock if waits_for_clock(key, part) else by_count
+        monotonic, by_clock = time_bytes(until_us), time_bytes(until_us + self._offset_us)
+        for key in islice(self._store.keys(WAITING + ns_prefix, WAITING + ns_prefix + b"\xff"), max_waiting):
+            until = by_clock if uses_wall_clock(key, ns_prefix) else monotonic
             if key[-SUFFIX_BYTES - TIME_BYTES : -SUFFIX_BYTES] <= until:
                 yield key
 
     def finished_before(self, namespace: bytes, until_us: int, limit: int) -> list[bytes]:
         """Return the keys of up to ``limit`` tasks that finished before ``until_us``, earliest first."""
-        keys = self._finished(namespace, FINISH + namespace_part(namespace) + time_bytes(until_us), limit)
+        keys = self._finished(namespace, FINISH + namespace_prefix(namespace) + time_bytes(until_us), limit)
         return [split_index_key(key)[0] for key in keys]
 
     def _finished(self, namespace: bytes, hi: bytes, limit: int) -> list[bytes]:
         """Return the first keys of the finish index, skipping the range that is known to be deleted."""
-        lo = self._finished_from.get(namespace, FINISH + namespace_part(namespace))
+        lo = self._finished_from.get(namespace, FINISH + namespace_prefix(namespace))
         if lo >= hi:
             return []
         keys = self._store.keys(lo, hi)
@@ -236,23 +239,27 @@ class DueReader:
             self._finished_from[namespace] = found[0][:-SUFFIX_BYTES]
         return found
 
-    def _standing(self, namespace: bytes, after: bytes | None, until_us: int, limit: int) -> list[_Item]:
+    def _read_due_items(
+        self, namespace: bytes, after: bytes | None, until_us: int, limit: int
+    ) -> list[_Item]:
         """Return the first due entries of the monotonic and wall-clock indexes, merged in cursor order."""
-        part = namespace_part(namespace)
-        by_count = self._items(_between(DUE, part, after, until_us, 0), limit, None)
-        behind = cursor_before(namespace, min(until_us, _INSTANT_MAX - 1) + 1)
-        if behind <= self._times_from.get(namespace, b""):
-            return by_count
-        bounds = _between(AT_TIME, part, after, until_us, self._offset_us)
+        ns_prefix = namespace_prefix(namespace)
+        monotonic = self._items(_between(DUE, ns_prefix, after, until_us, 0), limit, None)
+        end_cursor = cursor_before(namespace, min(until_us, _MAX_TIMESTAMP_US - 1) + 1)
+        if end_cursor <= self._times_from.get(namespace, b""):
+            return monotonic
+        bounds = _between(AT_TIME, ns_prefix, after, until_us, self._offset_us)
         by_clock = self._items(bounds, limit, self._offset_us)
         if by_clock:
-            if not by_count:
+            if not monotonic:
                 return by_clock
-            return list(islice(merge(by_count, by_clock, key=_cursor_of), limit))
+            return list(islice(merge(monotonic, by_clock, key=_cursor_of), limit))
         # Skip the wall-clock index until its first entry is due or a new entry is inserted.
-        first_us = self._first_us(AT_TIME, part, self._times_from.get(namespace), self._offset_us)
-        self._times_from[namespace] = cursor_before(namespace, _INSTANT_MAX if first_us is None else first_us)
-        return by_count
+        first_us = self._first_us(AT_TIME, ns_prefix, self._times_from.get(namespace), self._offset_us)
+        self._times_from[namespace] = cursor_before(
+            namespace, _MAX_TIMESTAMP_US if first_us is None else first_us
+        )
+        return monotonic
 
     def _items(self, bounds: tuple[bytes, bytes], limit: int, offset_us: int | None) -> list[_Item]:
         scan = self._store.scan(*bounds)
@@ -261,8 +268,8 @@ class DueReader:
         finally:
             scan.close()
 
-    def _first_us(self, kind: bytes, part: bytes, after: bytes | None, offset_us: int) -> int | None:
-        keys = self._store.keys(*_between(kind, part, after, _INSTANT_MAX, offset_us))
+    def _first_us(self, kind: bytes, ns_prefix: bytes, after: bytes | None, offset_us: int) -> int | None:
+        keys = self._store.keys(*_between(kind, ns_prefix, after, _MAX_TIMESTAMP_US, offset_us))
         try:
             first = next(keys, None)
         finally:
@@ -271,30 +278,30 @@ class DueReader:
 
 
 def _between(
-    kind: bytes, part: bytes, after: bytes | None, until_us: int, offset_us: int
+    kind: bytes, ns_prefix: bytes, after: bytes | None, until_us: int, offset_us: int
 ) -> tuple[bytes, bytes]:
     """Return the key range ``[lo, hi)`` of the entries after a cursor that are due by ``until_us``.
 
-    The cursor and ``until_us`` are in monotonic time. ``part`` is a length-prefixed namespace or one of its
-    levels.
+    The cursor and ``until_us`` are in monotonic time. ``ns_prefix`` is a length-prefixed namespace or one of
+    its levels.
     """
     end_us = until_us + 1 + offset_us
-    hi = kind + part + (time_bytes(end_us) if end_us < BIAS else b"\xff" * 9)
+    hi = kind + ns_prefix + (time_bytes(end_us) if end_us < BIAS else b"\xff" * 9)
     if after is None:
-        return kind + part, hi
+        return kind + ns_prefix, hi
     if offset_us:
-        at, end = len(part), len(part) + TIME_BYTES
+        at, end = len(ns_prefix), len(ns_prefix) + TIME_BYTES
         time_us = int.from_bytes(after[at:end], "big") - BIAS + offset_us
-        after = part + time_bytes(min(max(time_us, -BIAS), _INSTANT_MAX)) + after[end:]
+        after = ns_prefix + time_bytes(min(max(time_us, -BIAS), _MAX_TIMESTAMP_US)) + after[end:]
     return kind + after + b"\0", hi
 
 
 def _due(key: bytes, value: bytes, offset_us: int | None) -> Due:
-    place, time_us = split_index_key(key)
+    task_key, time_us = split_index_key(key)
     if not value:
-        return Due(place, time_us, 0, None, offset_us)
+        return Due(task_key, time_us, 0, None, offset_us)
     token, expire_at = _VALUE.unpack(value)
-    return Due(place, time_us, token, None if expire_at == NONE else expire_at, offset_us)
+    return Due(task_key, time_us, token, None if expire_at == NONE else expire_at, offset_us)
 
 
 def _cursor_of(item: _Item) -> bytes:

@@ -6,7 +6,7 @@
     ├── InvalidTask      a field of a request is invalid; nothing was changed
     ├── RequestIdReused  the request ID was used for a different request; nothing was changed
     ├── QuotaExceeded    the change does not fit into a quota; nothing was changed
-    └── NewerCommand     the log holds a command of a newer version; the replica must halt, not skip it
+    └── UnsupportedCommand     the log holds a command of a newer version; the replica must halt, not skip it
 """
 
 from __future__ import annotations
@@ -59,5 +59,5 @@ class QuotaExceeded(TaskError):
         )
 
 
-class NewerCommand(TaskError):
+class UnsupportedCommand(TaskError):
     pass

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
-EVENTS_MAX: Final = 16
-DETAIL_BYTES_MAX: Final = 255
+MAX_EVENTS: Final = 16
+MAX_DETAIL_BYTES: Final = 255
 EVENT: Final = struct.Struct("<BqIB")
 """The fixed-size fields that precede an event's detail."""
 _DETAIL_AT: Final = EVENT.size
-ROOM_BYTES: Final = EVENTS_MAX * _DETAIL_AT
-"""A size in bytes below which an encoded history always has fewer than `EVENTS_MAX` events."""
+MIN_FULL_HISTORY_BYTES: Final = MAX_EVENTS * _DETAIL_AT
+"""A size in bytes below which an encoded history always has fewer than `MAX_EVENTS` events."""
 
 
 class EventKind(IntEnum):
@@ -57,27 +57,27 @@ class TaskEvent:
     detail: str
 
 
-def clipped(data: bytes, length: int) -> bytes:
+def truncate_utf8(data: bytes, length: int) -> bytes:
     """Truncate UTF-8 data to at most ``length`` bytes without splitting a character."""
     return data if len(data) <= length else data[:length].decode(errors="ignore").encode()
 
 
-def appended(events: bytes, kind: int, at_us: int, attempt: int, detail: bytes = b"") -> bytes:
+def append_event(events: bytes, kind: int, at_us: int, attempt: int, detail: bytes = b"") -> bytes:
     """Append an event to an encoded history, dropping the oldest event if the history is full.
 
     Consecutive extensions of one lease replace each other. Otherwise, a long-running task would push all
     other events out of the history.
     """
-    if kind == _EXTENDED or len(events) >= ROOM_BYTES:
+    if kind == _EXTENDED or len(events) >= MIN_FULL_HISTORY_BYTES:
         starts = _starts(events)
         if kind == _EXTENDED and starts:
             last_kind, _, last_attempt, _ = EVENT.unpack_from(events, starts[-1])
             if (last_kind, last_attempt) == (kind, attempt):
                 events = events[: starts.pop()]
-        if len(starts) >= EVENTS_MAX:
-            events = events[starts[len(starts) - EVENTS_MAX + 1] :]
-    if len(detail) > DETAIL_BYTES_MAX:
-        detail = clipped(detail, DETAIL_BYTES_MAX)
+        if len(starts) >= MAX_EVENTS:
+            events = events[starts[len(starts) - MAX_EVENTS + 1] :]
+    if len(detail) > MAX_DETAIL_BYTES:
+        detail = truncate_utf8(detail, MAX_DETAIL_BYTES)
     return events + EVENT.pack(kind, at_us, attempt, len(detail)) + detail
 
 

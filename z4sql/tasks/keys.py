@@ -27,12 +27,13 @@ A key consists of one byte for its kind, a length-prefixed name, and big-endian 
 =====  ==========================================================================
 
 A namespace is encoded as one length byte followed by its UTF-8, so that `h` is not a prefix of `h#x`.
-Arguments named ``part`` hold this encoding. Arguments named ``place`` hold a task key without the kind byte:
-namespace | deliver_at | sequence.
+Arguments named ``ns_prefix`` hold this encoding. Arguments named ``task_key`` hold a task key without the
+kind byte: namespace | deliver_at | sequence.
 
 The time in a ``d`` key is the monotonic cluster time of the next attempt, or of the lease deadline if the
 task is leased. Tasks with a priority or a lane are indexed in ``d`` and ``a`` under a *level* of their
-namespace (`level_part`). Times are microseconds since the epoch, biased by 2**63 so that they sort bytewise.
+namespace (`level_prefix`). Times are microseconds since the epoch, biased by 2**63 so that they sort
+bytewise.
 
 A task ID is the last 16 bytes of the key under which the task was created (delivery time and sequence),
 written as 26 characters of Crockford's base 32. IDs sort in the same order as these keys.
@@ -65,8 +66,8 @@ SCHEDULE = b"s"
 OCCURRENCE = b"o"
 ARCHIVE = b"h"
 QUOTA = b"q"
-KEPT = b"k"
-KEPT_PAYLOAD = b"j"
+RETAINED = b"k"
+RETAINED_PAYLOAD = b"j"
 EXPIRY = b"x"
 META = b"m"
 COLUMNS = b"\xff"
@@ -74,31 +75,31 @@ COLUMNS = b"\xff"
 BIAS = 1 << 63
 SUFFIX_BYTES = 16
 TIME_BYTES = 8
-_PLACE = struct.Struct(">QQ")
+_SUFFIX = struct.Struct(">QQ")
 _TIME = struct.Struct(">Q")
 
 SEQUENCE_BITS = 20
 """The width of the ordinal in a sequence number, which is ``entry index << 20 | ordinal in the entry``."""
 
 
-def namespace_part(namespace: bytes) -> bytes:
+def namespace_prefix(namespace: bytes) -> bytes:
     """Return a namespace with the length prefix used in keys. It must be 1 to 255 bytes of UTF-8."""
     return len(namespace).to_bytes(1, "big") + namespace
 
 
 @lru_cache(maxsize=1_024)
-def level_part(part: bytes, level: int) -> bytes:
-    """Return the due index prefix for one priority level of the length-prefixed namespace ``part``.
+def level_prefix(ns_prefix: bytes, level: int) -> bytes:
+    """Return the due index prefix for one priority level of the length-prefixed namespace ``ns_prefix``.
 
     Level 0 is the namespace itself. Other levels start with a zero byte, so they cannot collide with a
     namespace.
     """
-    return b"\0" + part + bytes((level,)) if level else part
+    return b"\0" + ns_prefix + bytes((level,)) if level else ns_prefix
 
 
-def namespace_of_level(part: bytes) -> bytes:
-    """Return the length-prefixed namespace that a `level_part` prefix belongs to."""
-    return part if part[0] else part[1:-1]
+def namespace_of_level(ns_prefix: bytes) -> bytes:
+    """Return the length-prefixed namespace that a `level_prefix` prefix belongs to."""
+    return ns_prefix if ns_prefix[0] else ns_prefix[1:-1]
 
 
 def time_bytes(time_us: int) -> bytes:
@@ -106,24 +107,24 @@ def time_bytes(time_us: int) -> bytes:
     return _TIME.pack(time_us + BIAS)
 
 
-def place(deliver_at_us: int, sequence: int) -> bytes:
+def encode_suffix(deliver_at_us: int, sequence: int) -> bytes:
     """Return the last 16 bytes of a task's key. They are also its ID, unless the task was rescheduled."""
-    return _PLACE.pack(deliver_at_us + BIAS, sequence)
+    return _SUFFIX.pack(deliver_at_us + BIAS, sequence)
 
 
-def unpack_place(suffix: bytes) -> tuple[int, int]:
+def decode_suffix(suffix: bytes) -> tuple[int, int]:
     """Decode the last 16 bytes of a task key into (deliver_at_us, sequence)."""
-    biased, sequence = _PLACE.unpack(suffix)
+    biased, sequence = _SUFFIX.unpack(suffix)
     return biased - BIAS, sequence
 
 
-def task_key(namespace: bytes, deliver_at_us: int, sequence: int) -> bytes:
-    return TASK + namespace_part(namespace) + place(deliver_at_us, sequence)
+def build_store_key(namespace: bytes, deliver_at_us: int, sequence: int) -> bytes:
+    return TASK + namespace_prefix(namespace) + encode_suffix(deliver_at_us, sequence)
 
 
-def index_key(kind: bytes, task_place: bytes, time_us: int) -> bytes:
+def index_key(kind: bytes, task_key: bytes, time_us: int) -> bytes:
     """Return the key of a task in the due or finish index ``kind``, at the time ``time_us``."""
-    return kind + task_place[:-SUFFIX_BYTES] + _TIME.pack(time_us + BIAS) + task_place[-SUFFIX_BYTES:]
+    return kind + task_key[:-SUFFIX_BYTES] + _TIME.pack(time_us + BIAS) + task_key[-SUFFIX_BYTES:]
 
 
 def split_index_key(key: bytes) -> tuple[bytes, int]:
@@ -132,13 +133,13 @@ def split_index_key(key: bytes) -> tuple[bytes, int]:
     return key[1 : -SUFFIX_BYTES - TIME_BYTES] + key[-SUFFIX_BYTES:], biased - BIAS
 
 
-def places_between(part: bytes, from_us: int, to_us: int) -> tuple[bytes, bytes]:
+def key_range(ns_prefix: bytes, from_us: int, to_us: int) -> tuple[bytes, bytes]:
     """Return the range ``[lo, hi)`` of task keys with deliver_at in ``[from_us, to_us)``.
 
-    ``part`` is the length-prefixed namespace.
+    ``ns_prefix`` is the length-prefixed namespace.
     """
-    hi = part + (time_bytes(to_us) if to_us < BIAS else b"\xff" * 17)
-    return part + time_bytes(max(from_us, -BIAS)), hi
+    hi = ns_prefix + (time_bytes(to_us) if to_us < BIAS else b"\xff" * 17)
+    return ns_prefix + time_bytes(max(from_us, -BIAS)), hi
 
 
 def sequence_of(entry_index: int, ordinal: int) -> int:
@@ -155,7 +156,7 @@ _TO_DIGITS: Final = bytes(
     for byte in range(256)
 )
 _LETTERS: Final = np.frombuffer(_ALPHABET.encode(), np.uint8)
-_FIRST_MAX: Final = 7  # 26 characters hold 130 bits, so the first one has only 3 of the 128
+_MAX_FIRST: Final = 7  # 26 characters hold 130 bits, so the first one has only 3 of the 128
 
 
 def format_id(deliver_at_us: int, sequence: int) -> str:
@@ -179,7 +180,7 @@ def parse_id(text: str) -> tuple[int, int]:
         foreign = next(character for character in text if character not in _CHARACTERS)
         raise InvalidTask("task_id", f"contains the invalid character {foreign!r}") from None
     if number >> 128:
-        raise InvalidTask("task_id", f"must start with a digit from 0 to {_FIRST_MAX}")
+        raise InvalidTask("task_id", f"must start with a digit from 0 to {_MAX_FIRST}")
     return (number >> 64) - BIAS, number & (1 << 64) - 1
 
 
@@ -191,10 +192,10 @@ def format_ids(deliver_at_us: NDArray[np.int64], sequences: NDArray[np.uint64]) 
     for position in range(ID_CHARACTERS):
         shift = 125 - 5 * position
         if shift >= 64:
-            part = high >> np.uint64(shift - 64)
+            bits = high >> np.uint64(shift - 64)
         elif shift <= 59:
-            part = low >> np.uint64(shift)
+            bits = low >> np.uint64(shift)
         else:
-            part = high << np.uint64(64 - shift) | low >> np.uint64(shift)
-        digits[:, position] = (part & np.uint64(31)).astype(np.uint8)
+            bits = high << np.uint64(64 - shift) | low >> np.uint64(shift)
+        digits[:, position] = (bits & np.uint64(31)).astype(np.uint8)
     return _LETTERS[digits]

@@ -9,9 +9,10 @@ priority, ordered by next attempt. One is for monotonic times and one for wall-c
 the clock is changed. A new head is indexed after all entries that are already due, so lanes are served
 round-robin.
 
-The due index is divided into levels (`z4sql.tasks.keys.level_part`). Heads are at level ``2 * priority + 1``,
-and tasks that have a priority but no lane are at level ``2 * priority``. All leased tasks are at level 0. A
-waiting task with an expire_at is also indexed at level `EXPIRING`, so that it expires even if it is blocked.
+The due index is divided into levels (`z4sql.tasks.keys.level_prefix`). Heads are at level ``2 * priority +
+1``, and tasks that have a priority but no lane are at level ``2 * priority``. All leased tasks are at level
+0. A waiting task with an expire_at is also indexed at level `EXPIRING`, so that it expires even if it is
+blocked.
 
 Lanes are updated in the same batch as their tasks. The state machine rejects a lease if the lane has no
 capacity, so limits and order hold even if the leader's view was stale.
@@ -36,10 +37,10 @@ from z4sql.tasks.keys import (
     SUFFIX_BYTES,
     TIME_BYTES,
     WAITING,
-    level_part,
+    level_prefix,
     time_bytes,
 )
-from z4sql.tasks.model import PRIORITY_MAX
+from z4sql.tasks.model import MAX_PRIORITY
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import (
     EXPIRES_AT,
@@ -52,10 +53,10 @@ from z4sql.tasks.record import (
     Record,
     State,
     encode_extra,
-    waits_for,
+    read_wait_times,
 )
 
-LEVELS: Final = 2 * PRIORITY_MAX + 2
+LEVELS: Final = 2 * MAX_PRIORITY + 2
 EXPIRING: Final = 255
 SLACK_US: Final = 20_000
 """How early a task may start under a high rate limit, in microseconds.
@@ -68,19 +69,19 @@ _SECOND_US: Final = 1_000_000
 _GROUP: Final = bytes((Extra.GROUP,))
 LIMIT_KEY: Final = bytes((Extra.LIMIT_KEY,))
 """The byte that starts the encoded name of a limit key's lane."""
-_NOWHERE: Final = b"\0"
+_NOT_INDEXED: Final = b"\0"
 _LANE: Final = struct.Struct("<IIQqid")
-_PLACE: Final = struct.Struct("<BBqQ")
+_WAITING_VALUE: Final = struct.Struct("<BBqQ")
 """The value of a waiting task's key.
 
 It holds the index level, a wall-clock flag, the time of the next attempt, and the lane's arrival count when
 the task was added. See `Lane.read_latest`.
 """
-_TURN_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
-_HEAD: Final = struct.Struct(f"B{len(_NOWHERE)}s{TIME_BYTES}s{_TURN_BYTES}s{_PLACE.size}s")
+_SORT_KEY_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
+_HEAD: Final = struct.Struct(f"B{len(_NOT_INDEXED)}s{TIME_BYTES}s{_SORT_KEY_BYTES}s{_WAITING_VALUE.size}s")
 """A queue head as stored after `_LANE`: queue number, index kind, index time, sort key and value."""
 _READ_AHEAD: Final = 32
-_KEPT_MAX: Final = 16_384
+_MAX_CACHED_LANES: Final = 16_384
 """The number of decoded lanes that are cached between batches."""
 
 
@@ -116,17 +117,17 @@ class Limits(NamedTuple):
         """How late a start may be without delaying the following start, in microseconds."""
         return 0 if self.slack_us else min(self.interval_us, LATE_US)
 
-    def next_start_us(self, noted_us: int, stamp_us: int) -> int:
+    def next_start_us(self, stored_us: int, stamp_us: int) -> int:
         """Return the earliest time at which the rate limit allows a start, or 0 if it has no effect.
 
-        ``noted_us`` is the stored next start time. It is ignored if it has passed by more than `late_us`. It
+        ``stored_us`` is the stored next start time. It is ignored if it has passed by more than `late_us`. It
         is also ignored if it is further ahead than one start can cause, because it then stems from an
         earlier, lower rate.
         """
-        is_noted = -self.late_us <= noted_us - stamp_us <= self.interval_us + self.slack_us
-        return noted_us if is_noted and self.interval_us else 0
+        is_relevant = -self.late_us <= stored_us - stamp_us <= self.interval_us + self.slack_us
+        return stored_us if is_relevant and self.interval_us else 0
 
-    def room(self, running: int, next_start_us: int, stamp_us: int) -> int:
+    def capacity(self, running: int, next_start_us: int, stamp_us: int) -> int:
         """Return the number of tasks that may start at ``stamp_us``. Zero or less means that none may."""
         free = self.max_concurrency - running
         if not self.interval_us:
@@ -137,12 +138,12 @@ class Limits(NamedTuple):
 
     def after_start_us(self, next_start_us: int, stamp_us: int) -> int:
         """Return the next start time to store after a task starts, or 0 if there is no rate limit."""
-        begun_us = self.next_start_us(next_start_us, stamp_us) or stamp_us
-        return begun_us + self.interval_us if self.interval_us else 0
+        start_us = self.next_start_us(next_start_us, stamp_us) or stamp_us
+        return start_us + self.interval_us if self.interval_us else 0
 
 
 _NO_LIMITS: Final = Limits()
-_ONE_AFTER_ANOTHER: Final = Limits(max_concurrency=1)
+_SERIAL_LIMITS: Final = Limits(max_concurrency=1)
 
 
 _Item = tuple[bytes, bytes]
@@ -150,16 +151,16 @@ _Item = tuple[bytes, bytes]
 
 
 class Head(NamedTuple):
-    """The first task of a lane's queue, and its entry in the due index (``stands_in``, ``stands_us``)."""
+    """The first task of a lane's queue, and its entry in the due index."""
 
     suffix: bytes
     level: int
     by_clock: bool
     at_us: int
     """The time of the task's next attempt."""
-    stands_in: bytes
+    index_kind: bytes
     """The kind byte of the index that contains the task, or empty if it is not indexed."""
-    stands_us: int
+    index_time_us: int
 
 
 class _Queue:
@@ -167,30 +168,40 @@ class _Queue:
 
     Attributes:
         head: The first task at the end of the last command.
-        stands: The head's key in the due index, or empty if it is not indexed.
+        index_entry: The head's key in the due index, or empty if it is not indexed.
         ahead: All tasks before the key ``_end``, in order. This is a short prefix of a long queue, or all of
             a short one.
     """
 
-    __slots__ = ("_beyond", "_end", "ahead", "encoded", "head", "last", "prefix", "stands", "unwritten")
+    __slots__ = (
+        "_end",
+        "_upper_bound",
+        "ahead",
+        "encoded",
+        "head",
+        "index_entry",
+        "last",
+        "prefix",
+        "unwritten",
+    )
 
     def __init__(self, lane: bytes, number: int) -> None:
         """Create an empty queue. ``lane`` is the key prefix of all waiting tasks of the lane."""
-        self.prefix, self._beyond = lane + bytes((number,)), lane + bytes((number + 1,))
+        self.prefix, self._upper_bound = lane + bytes((number,)), lane + bytes((number + 1,))
         self.head: _Item | None = None
-        self.stands = b""
+        self.index_entry = b""
         self.encoded: bytes | None = None
         """The cached encoding of the head for the lane's value, or None if it has changed."""
         self.ahead: list[_Item] = []
-        self._end = self._beyond
+        self._end = self._upper_bound
         self.last: bytes | None = b""
         """The last key in the queue. It is empty if the queue is empty, and None if it must be looked up."""
         self.unwritten: dict[bytes, bytes | None] = {}
         """Unwritten changes to keys from ``_end`` on. None marks a deletion."""
 
-    def begin(self, head: _Item, stands: bytes) -> None:
+    def begin(self, head: _Item, index_entry: bytes) -> None:
         """Initialize the queue from the lane's stored value, which contains only the head."""
-        self.head, self.stands = head, stands
+        self.head, self.index_entry = head, index_entry
         self.ahead.append(head)
         self._end = head[0] + b"\0"
 
@@ -220,9 +231,9 @@ class _Queue:
         if self.head is None:
             self.encoded = b""
         else:
-            (key, place), stands = self.head, self.stands
-            number, turn = self.prefix[-1], key[-_TURN_BYTES:]
-            self.encoded = _HEAD.pack(number, stands[:1], stands[_STANDS_AT], turn, place)
+            (key, task_key), index_entry = self.head, self.index_entry
+            number, sort_key = self.prefix[-1], key[-_SORT_KEY_BYTES:]
+            self.encoded = _HEAD.pack(number, index_entry[:1], index_entry[_INDEX_TIME], sort_key, task_key)
         return self.encoded
 
     def written(self) -> None:
@@ -237,20 +248,20 @@ class _Queue:
 
         The queue must have no unwritten changes.
         """
-        scan = store.scan(self.prefix, self._beyond, backwards=True)
+        scan = store.scan(self.prefix, self._upper_bound, backwards=True)
         try:
             self.last, value = next(scan, (b"", b""))
         finally:
             scan.close()
-        return _PLACE.unpack(value)[3] if value else 0
+        return _WAITING_VALUE.unpack(value)[3] if value else 0
 
     def find_last(self, store: Store) -> bytes:
         """Find, cache and return the last key of the queue, including unwritten changes."""
         known = [self.ahead[-1][0]] if self.ahead else [b""]
-        if self._end < self._beyond:
+        if self._end < self._upper_bound:
             unwritten = self.unwritten
             known += [key for key, value in unwritten.items() if value is not None and key >= self._end]
-            keys = store.keys(self._end, self._beyond, backwards=True)
+            keys = store.keys(self._end, self._upper_bound, backwards=True)
             try:
                 known += islice((key for key in keys if key not in unwritten), 1)
             finally:
@@ -260,18 +271,18 @@ class _Queue:
 
     def first(self, store: Store) -> _Item | None:
         """Return the first task of the queue, or None. Refill the cache from ``store`` if it is empty."""
-        if not self.ahead and self._end < self._beyond:
+        if not self.ahead and self._end < self._upper_bound:
             self._read(store)
         return self.ahead[0] if self.ahead else None
 
     def _read(self, store: Store) -> None:
         unwritten, begin = self.unwritten, self._end
-        scan = store.scan(begin, self._beyond)
+        scan = store.scan(begin, self._upper_bound)
         try:
             stored = list(islice((item for item in scan if item[0] not in unwritten), _READ_AHEAD))
         finally:
             scan.close()
-        self._end = self._beyond if len(stored) < _READ_AHEAD else stored[-1][0] + b"\0"
+        self._end = self._upper_bound if len(stored) < _READ_AHEAD else stored[-1][0] + b"\0"
         fresh = ((key, value) for key, value in unwritten.items() if value is not None)
         self.ahead = sorted([*stored, *(item for item in fresh if begin <= item[0] < self._end)])
 
@@ -282,46 +293,47 @@ class Lane:
     The lane with an empty name represents the whole namespace.
 
     Attributes:
-        came: The arrival count, which is the number of tasks added since the lane last had none waiting.
-        latest: The number of arrivals not yet included in ``came`` and ``waiting``. See `read_latest`.
+        arrival_count: The number of tasks added since the lane last had none waiting.
+        latest: The number of arrivals not yet included in ``arrival_count`` and ``waiting``. See
+            `read_latest`.
         max_concurrency: The lane's own concurrency limit, or None to use the namespace's default.
         rate_limit: The lane's own rate limit, or None to use the namespace's default.
     """
 
     __slots__ = (
         "_prefix",
-        "came",
+        "arrival_count",
         "is_group",
         "key",
         "latest",
         "max_concurrency",
         "name",
         "next_start_us",
-        "part",
+        "ns_prefix",
         "queues",
         "rate_limit",
         "running",
         "waiting",
     )
 
-    def __init__(self, part: bytes, name: bytes, value: bytes | None) -> None:
-        self.part, self.name, self.key = part, name, LANE + part + name
-        self._prefix = WAITING + part + name
+    def __init__(self, ns_prefix: bytes, name: bytes, value: bytes | None) -> None:
+        self.ns_prefix, self.name, self.key = ns_prefix, name, LANE + ns_prefix + name
+        self._prefix = WAITING + ns_prefix + name
         self.is_group = name.startswith(_GROUP)
-        self.running = self.waiting = self.came = self.latest = self.next_start_us = 0
+        self.running = self.waiting = self.arrival_count = self.latest = self.next_start_us = 0
         self.max_concurrency: int | None = None
         self.rate_limit: float | None = None
         self.queues: dict[int, _Queue] = {}
         """The queues by number, in ascending order."""
         if value is not None:
-            self.running, self.waiting, self.came, *limits = _LANE.unpack_from(value)
+            self.running, self.waiting, self.arrival_count, *limits = _LANE.unpack_from(value)
             self.next_start_us, max_concurrency, per_second = limits
             self.max_concurrency = None if max_concurrency < 0 else max_concurrency
             self.rate_limit = per_second or None
-            for number, index, time, turn, waits in _HEAD.iter_unpack(value[_LANE.size :]):
+            for number, index, time, sort_key, waits in _HEAD.iter_unpack(value[_LANE.size :]):
                 queue = self.queues[number] = _Queue(self._prefix, number)
-                stands = index + level_part(part, waits[0]) + time + turn[-SUFFIX_BYTES:]
-                queue.begin((queue.prefix + turn, waits), b"" if index == _NOWHERE else stands)
+                index_entry = index + level_prefix(ns_prefix, waits[0]) + time + sort_key[-SUFFIX_BYTES:]
+                queue.begin((queue.prefix + sort_key, waits), b"" if index == _NOT_INDEXED else index_entry)
 
     def read_latest(self, store: Store) -> None:
         """Update the counters with the tasks that were added after the lane was last written.
@@ -329,24 +341,24 @@ class Lane:
         Most tasks are appended to the end of a queue, which does not rewrite the lane. Instead, each task
         stores the arrival count, so the last task has the current value.
         """
-        came = max((queue.read_last(store) for queue in self.queues.values()), default=0)
-        self.latest = max(0, came - self.came)
+        arrival_count = max((queue.read_last(store) for queue in self.queues.values()), default=0)
+        self.latest = max(0, arrival_count - self.arrival_count)
         self.count_latest()
 
     def count_latest(self) -> None:
-        """Add the uncounted arrivals in ``latest`` to ``waiting`` and ``came``."""
+        """Add the uncounted arrivals in ``latest`` to ``waiting`` and ``arrival_count``."""
         self.waiting += self.latest
-        self.came += self.latest
+        self.arrival_count += self.latest
         self.latest = 0
 
-    def count_out(self) -> None:
+    def decrement_waiting(self) -> None:
         """Decrement the number of waiting tasks."""
         if self.waiting <= 0:
             require(False, "a lane's waiting count must not become negative")
         self.waiting -= 1
         if not self.waiting:
             # No waiting task stores an arrival count, so it is safe to reset.
-            self.came = 0
+            self.arrival_count = 0
 
     @property
     def is_limit_key(self) -> bool:
@@ -367,15 +379,17 @@ class Lane:
         found = {}
         for number, queue in self.queues.items():
             if queue.head is not None:
-                level, by_clock, at_us, _ = _PLACE.unpack(queue.head[1])
+                level, by_clock, at_us, _ = _WAITING_VALUE.unpack(queue.head[1])
                 suffix = queue.head[0][-SUFFIX_BYTES:]
-                found[number] = Head(suffix, level, by_clock != 0, at_us, *_standing(queue.stands))
+                found[number] = Head(
+                    suffix, level, by_clock != 0, at_us, *_split_index_entry(queue.index_entry)
+                )
         return found
 
     def limits(self, settings: NamespaceSettings | None) -> Limits:
         """Return the lane's effective limits, using the namespace's ``settings`` as defaults."""
         if self.is_group:
-            return _ONE_AFTER_ANOTHER
+            return _SERIAL_LIMITS
         if settings is None:
             return Limits.of(self.max_concurrency, self.rate_limit)
         if not self.name:
@@ -385,10 +399,12 @@ class Lane:
             self.rate_limit or settings.rate_limit_per_key,
         )
 
-    def begins_with(self, place: bytes) -> bool:
-        """Return True if the task with the key ``place`` is the first waiting task of this group."""
+    def is_head(self, task_key: bytes) -> bool:
+        """Return True if the task with the key ``task_key`` is the first waiting task of this group."""
         queue = self.queues.get(0)
-        return queue is not None and queue.head is not None and queue.head[0].endswith(place[-SUFFIX_BYTES:])
+        return (
+            queue is not None and queue.head is not None and queue.head[0].endswith(task_key[-SUFFIX_BYTES:])
+        )
 
     def starts_from_us(self, due_us: int, limits: Limits, now_us: int) -> int:
         """Return the earliest monotonic time at which the rate limit lets a task due at ``due_us`` start."""
@@ -396,31 +412,31 @@ class Lane:
             return due_us
         return max(due_us, limits.next_start_us(self.next_start_us, now_us) - limits.slack_us)
 
-    def stands_right(self, queue: _Queue, limits: Limits, now: ClusterMoment) -> bool:
+    def is_correctly_indexed(self, queue: _Queue, limits: Limits, now: ClusterMoment) -> bool:
         """Return True if a queue's head is correctly indexed.
 
         The head must be in the due index exactly if the lane has capacity, at a time that is neither too
         early nor too late.
         """
         is_full = self.running >= limits.max_concurrency
-        if queue.head is None or is_full or not queue.stands:
-            return (queue.head is None or is_full) and not queue.stands
+        if queue.head is None or is_full or not queue.index_entry:
+            return (queue.head is None or is_full) and not queue.index_entry
         ahead_us = now.clock_us - now.count_us
-        _, by_clock, at_us, _ = _PLACE.unpack(queue.head[1])
+        _, by_clock, at_us, _ = _WAITING_VALUE.unpack(queue.head[1])
         from_us = self.starts_from_us(at_us - by_clock * ahead_us, limits, now.count_us)
-        index, stands_us = _standing(queue.stands)
-        return from_us <= stands_us - (index == AT_TIME) * ahead_us <= max(from_us, now.count_us)
+        index, index_time_us = _split_index_entry(queue.index_entry)
+        return from_us <= index_time_us - (index == AT_TIME) * ahead_us <= max(from_us, now.count_us)
 
-    def is_right(self, settings: NamespaceSettings | None, now: ClusterMoment) -> bool:
+    def is_up_to_date(self, settings: NamespaceSettings | None, now: ClusterMoment) -> bool:
         """Return True if the lane is up to date, so that `LaneTable.refresh` would change nothing."""
         limits = self.limits(settings)
         if not self.waiting and not self.running and self.next_start_us:
             return limits.next_start_us(self.next_start_us, now.count_us) > 0
-        return all(self.stands_right(queue, limits, now) for queue in self.queues.values())
+        return all(self.is_correctly_indexed(queue, limits, now) for queue in self.queues.values())
 
     def queue(self, priority: int, by_clock: bool) -> _Queue:
         """Return the queue for tasks with this priority and kind of time, creating it if necessary."""
-        number = 0 if self.is_group else 2 * (PRIORITY_MAX - priority) + by_clock
+        number = 0 if self.is_group else 2 * (MAX_PRIORITY - priority) + by_clock
         queue = self.queues.get(number)
         if queue is None:
             queue = _Queue(self._prefix, number)
@@ -428,9 +444,9 @@ class Lane:
         return queue
 
     def waiting_key(self, queue: int, at_us: int, suffix: bytes) -> bytes:
-        return self.queue_key(queue) + self.turn(at_us, suffix) + suffix
+        return self.queue_key(queue) + self.sort_key(at_us, suffix) + suffix
 
-    def turn(self, at_us: int, suffix: bytes) -> bytes:
+    def sort_key(self, at_us: int, suffix: bytes) -> bytes:
         """Return the encoded time by which a task is ordered in its queue.
 
         A group uses deliver_at, so a task retains its position while it waits for a retry. A limit key uses
@@ -443,23 +459,25 @@ class Lane:
 
     def encode(self) -> bytes:
         """Return the lane's stored value, or empty bytes if it has no state to store."""
-        own_max, per_second = self.max_concurrency, self.rate_limit or 0.0
-        if own_max is None:
+        own_concurrency, per_second = self.max_concurrency, self.rate_limit or 0.0
+        if own_concurrency is None:
             if not (self.running or self.waiting or self.next_start_us or per_second):
                 return b""
-            own_max = -1
-        value = _LANE.pack(self.running, self.waiting, self.came, self.next_start_us, own_max, per_second)
+            own_concurrency = -1
+        value = _LANE.pack(
+            self.running, self.waiting, self.arrival_count, self.next_start_us, own_concurrency, per_second
+        )
         for queue in self.queues.values():
             value += queue.encode() if queue.encoded is None else queue.encoded
         return value
 
 
-_STANDS_AT: Final = slice(-SUFFIX_BYTES - TIME_BYTES, -SUFFIX_BYTES)
+_INDEX_TIME: Final = slice(-SUFFIX_BYTES - TIME_BYTES, -SUFFIX_BYTES)
 
 
-def _standing(key: bytes) -> tuple[bytes, int]:
+def _split_index_entry(key: bytes) -> tuple[bytes, int]:
     """Return the kind byte and the time of a due index key."""
-    return key[:1], int.from_bytes(key[_STANDS_AT], "big") - BIAS
+    return key[:1], int.from_bytes(key[_INDEX_TIME], "big") - BIAS
 
 
 def limit_key_lane(limit_key: str) -> bytes:
@@ -472,19 +490,19 @@ def group_lane(group: str) -> bytes:
     return encode_extra(Extra.GROUP, group.encode())
 
 
-def waits_for_clock(key: bytes, part: bytes) -> bool:
-    """Return True if a lane queue key holds a wall-clock time. ``part`` is its encoded namespace."""
-    return key[1 + len(part) :].startswith(_GROUP) or bool(key[-SUFFIX_BYTES - TIME_BYTES - 1] % 2)
+def uses_wall_clock(key: bytes, ns_prefix: bytes) -> bool:
+    """Return True if a lane queue key holds a wall-clock time. ``ns_prefix`` is its encoded namespace."""
+    return key[1 + len(ns_prefix) :].startswith(_GROUP) or bool(key[-SUFFIX_BYTES - TIME_BYTES - 1] % 2)
 
 
-def lanes_in(store: Store, part: bytes, after: bytes = b"") -> Iterator[Lane]:
+def lanes_in(store: Store, ns_prefix: bytes, after: bytes = b"") -> Iterator[Lane]:
     """Yield the lanes of a length-prefixed namespace whose encoded names sort after ``after``."""
-    lo, hi = LANE + part + after, LANE + part + b"\xff"
+    lo, hi = LANE + ns_prefix + after, LANE + ns_prefix + b"\xff"
     for key, value in store.scan(lo + b"\0" if after else lo, hi):
-        yield Lane(part, key[1 + len(part) :], value)
+        yield Lane(ns_prefix, key[1 + len(ns_prefix) :], value)
 
 
-def lanes_of_all(store: Store) -> Iterator[Lane]:
+def all_lanes(store: Store) -> Iterator[Lane]:
     """Yield the lanes of all namespaces in key order."""
     for key, value in store.scan(LANE, bytes([LANE[0] + 1])):
         end = 2 + key[1]
@@ -496,26 +514,26 @@ class LaneTable:
 
     Attributes:
         now: The time of the command that is being applied.
-        arrived: For each index level (`level_part`), a cursor before all entries that were inserted since the
-            last call to `take_arrived`.
+        insertions: For each index level (`level_prefix`), a cursor before all entries that were inserted
+            since the last call to `take_insertions`.
     """
 
     def __init__(self) -> None:
         self.now = ClusterMoment(0, 0)
-        self.arrived: dict[bytes, bytes] = {}
+        self.insertions: dict[bytes, bytes] = {}
         self._store: Store
         self._batch: Batch
         self.limited: Mapping[bytes, NamespaceSettings]
         """The settings of the namespaces that have concurrency or rate limits."""
         self._leased: Callable[[bytes], int]
         self._indexed = True
-        self._kept: dict[bytes, Lane] = {}
+        self._cache: dict[bytes, Lane] = {}
         """A cache of decoded lanes, including their unwritten changes."""
         self._changed: dict[Lane, None] = {}
         self._grown: dict[_Queue, None] = {}
         """Queues that had tasks appended without a rewrite of their lane."""
         self._touched: dict[Lane, None] = {}
-        """Lanes that `put_right` must reindex at the end of the command."""
+        """Lanes that `reindex` must reindex at the end of the command."""
 
     def open(
         self,
@@ -534,7 +552,7 @@ class LaneTable:
             indexed: False for a copy of the state that has no due index.
         """
         self._store, self.limited, self._leased, self._indexed = store, limited, leased, indexed
-        self._kept.clear()
+        self._cache.clear()
         self._changed.clear()
         self._grown.clear()
         self._touched.clear()
@@ -544,53 +562,57 @@ class LaneTable:
         self._batch = batch
         self._changed.clear()
         self._grown.clear()
-        if len(self._kept) > _KEPT_MAX:
-            self._kept.clear()
+        if len(self._cache) > _MAX_CACHED_LANES:
+            self._cache.clear()
 
-    def changed(self, place: bytes, record: Record, data: bytes, former: bytes, order: Order) -> None:
+    def changed(self, task_key: bytes, record: Record, data: bytes, previous: bytes, order: Order) -> None:
         """Update the queues and counters after a task's state, due time or key has changed.
 
         Args:
-            place: The task's current key.
+            task_key: The task's current key.
             record: The changed record.
             data: The encoded form of ``record``.
-            former: The task's previous key.
+            previous: The task's previous key.
             order: The task's priority and lane.
         """
         was, state = record.was_state, record.state
-        if was == state == State.SCHEDULED and place == former:
+        if was == state == State.SCHEDULED and task_key == previous:
             same_clock = not (record.flags ^ record.was_flags) & FLAG_BY_CLOCK
             if record.was_at_us == record.next_attempt_at_us and same_clock:
                 return
         if was == State.SCHEDULED:
-            self._left(former, record, order)
+            self._dequeue_previous(previous, record, order)
         elif was == State.LEASED and state != State.LEASED:
-            self.ended(place, order)
+            self.ended(task_key, order)
         if state == State.SCHEDULED:
-            self.wait([place], [data], [order])
+            self.wait([task_key], [data], [order])
 
-    def wait(self, places: Iterable[bytes], records: Iterable[bytes], orders: Iterable[Order]) -> None:
+    def wait(self, task_keys: Iterable[bytes], records: Iterable[bytes], orders: Iterable[Order]) -> None:
         """Add scheduled tasks to their lane queues or priority levels, and index their expiry times.
 
         Tasks that have neither a priority nor a lane are skipped.
         """
-        kept, grown, put = self._kept, self._grown, self._batch.put
-        for place, record, order in zip(places, records, orders, strict=True):
+        cache, grown, put = self._cache, self._grown, self._batch.put
+        for task_key, record, order in zip(task_keys, records, orders, strict=True):
             if not order:
                 continue
-            part, suffix, name = place[:-SUFFIX_BYTES], place[-SUFFIX_BYTES:], order[1:]
-            at_us, by_clock, expire_at_us = waits_for(record)
+            ns_prefix, suffix, name = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:], order[1:]
+            at_us, by_clock, expire_at_us = read_wait_times(record)
             if expire_at_us != NONE:
-                self._stand(AT_TIME, level_part(part, EXPIRING), time_bytes(expire_at_us), suffix)
+                self._insert_index_entry(
+                    AT_TIME, level_prefix(ns_prefix, EXPIRING), time_bytes(expire_at_us), suffix
+                )
             if not name:
                 index = AT_TIME if by_clock else DUE
-                self._stand(index, level_part(part, 2 * order[0]), time_bytes(at_us), suffix)
+                self._insert_index_entry(
+                    index, level_prefix(ns_prefix, 2 * order[0]), time_bytes(at_us), suffix
+                )
                 continue
-            lane = kept.get(part + name) or self._stored(part, name)
+            lane = cache.get(ns_prefix + name) or self._load(ns_prefix, name)
             queue = lane.queue(order[0], by_clock)
-            key = queue.prefix + lane.turn(at_us, suffix) + suffix
+            key = queue.prefix + lane.sort_key(at_us, suffix) + suffix
             lane.latest += 1
-            value = _PLACE.pack(2 * order[0] + 1, by_clock, at_us, lane.came + lane.latest)
+            value = _WAITING_VALUE.pack(2 * order[0] + 1, by_clock, at_us, lane.arrival_count + lane.latest)
             put(key, value)
             last = queue.find_last(self._store) if queue.last is None else queue.last
             queue.add(key, value)
@@ -604,144 +626,153 @@ class LaneTable:
             if queue.head is None or key <= queue.head[0]:
                 self._touched[lane] = None
 
-    def _leave(self, place: bytes, order: Order, at_us: int, by_clock: bool, expire_at_us: int) -> None:
+    def _dequeue(self, task_key: bytes, order: Order, at_us: int, by_clock: bool, expire_at_us: int) -> None:
         """Remove the entries that `wait` added for a task."""
-        part, suffix, priority, name = place[:-SUFFIX_BYTES], place[-SUFFIX_BYTES:], order[0], order[1:]
+        ns_prefix, suffix, priority, name = (
+            task_key[:-SUFFIX_BYTES],
+            task_key[-SUFFIX_BYTES:],
+            order[0],
+            order[1:],
+        )
         if expire_at_us != NONE:
-            self._expires_no_more(part, suffix, expire_at_us)
+            self._remove_expiry(ns_prefix, suffix, expire_at_us)
         if name:
-            lane = self._touch(part, name)
+            lane = self._touch(ns_prefix, name)
             queue = lane.queue(priority, by_clock)
-            key = queue.prefix + lane.turn(at_us, suffix) + suffix
+            key = queue.prefix + lane.sort_key(at_us, suffix) + suffix
             self._batch.delete(key)
             queue.remove(key)
-            lane.count_out()
+            lane.decrement_waiting()
         elif self._indexed:
-            level = level_part(part, 2 * priority)
+            level = level_prefix(ns_prefix, 2 * priority)
             self._batch.delete((AT_TIME if by_clock else DUE) + level + time_bytes(at_us) + suffix)
 
-    def _expires_no_more(self, part: bytes, suffix: bytes, expire_at_us: int) -> None:
+    def _remove_expiry(self, ns_prefix: bytes, suffix: bytes, expire_at_us: int) -> None:
         if self._indexed:
-            self._batch.delete(AT_TIME + level_part(part, EXPIRING) + time_bytes(expire_at_us) + suffix)
+            self._batch.delete(
+                AT_TIME + level_prefix(ns_prefix, EXPIRING) + time_bytes(expire_at_us) + suffix
+            )
 
-    def _left(self, place: bytes, record: Record, order: Order) -> None:
+    def _dequeue_previous(self, task_key: bytes, record: Record, order: Order) -> None:
         """Remove the entries that `wait` added for a task, using the record's values before the change."""
-        self._leave(
-            place, order, record.was_at_us, record.was_flags & FLAG_BY_CLOCK != 0, record.expire_at_us
+        self._dequeue(
+            task_key, order, record.was_at_us, record.was_flags & FLAG_BY_CLOCK != 0, record.expire_at_us
         )
 
-    def ended(self, place: bytes, order: Order) -> None:
+    def ended(self, task_key: bytes, order: Order) -> None:
         """Release a task's concurrency slot in its lane because its lease has ended."""
         if name := order[1:]:
-            part = place[:-SUFFIX_BYTES]
-            lane = self._changing(part, name)
+            ns_prefix = task_key[:-SUFFIX_BYTES]
+            lane = self._mark_changed(ns_prefix, name)
             if lane.running <= 0:
                 require(False, "a lane's running count must not become negative")
             lane.running -= 1
             if not lane.is_group:
-                if part in self.limited or lane.has_own_limits or lane.next_start_us:
+                if ns_prefix in self.limited or lane.has_own_limits or lane.next_start_us:
                     self._touched[lane] = None
             elif (queue := lane.queues.get(0)) is not None and queue.head is not None:
-                # Index the next task. `put_right` corrects this if the command inserts an earlier one.
-                self._show(lane, queue, queue.head, _ONE_AFTER_ANOTHER)
+                # Index the next task. `reindex` corrects this if the command inserts an earlier one.
+                self._index_head(lane, queue, queue.head, _SERIAL_LIMITS)
 
-    def removed(self, place: bytes, record: Record, order: Order) -> None:
+    def removed(self, task_key: bytes, record: Record, order: Order) -> None:
         """Update the queues and counters for a task that is being deleted."""
         if record.was_state == State.SCHEDULED:
-            self._left(place, record, order)
+            self._dequeue_previous(task_key, record, order)
         elif record.was_state == State.LEASED:
-            self.ended(place, order)
+            self.ended(task_key, order)
 
-    def start(self, place: bytes, record: bytes, order: Order) -> bool:
+    def start(self, task_key: bytes, record: bytes, order: Order) -> bool:
         """Start a due task if its group order and all limits allow it, and return True if they do.
 
         When leasing several tasks, the caller must update the namespace's leased count after each one.
         """
-        part, name, stamp_us = place[:-SUFFIX_BYTES], order[1:], self.now.count_us
-        settings = self.limited.get(part)
-        whole: Lane | None = None
+        ns_prefix, name, stamp_us = task_key[:-SUFFIX_BYTES], order[1:], self.now.count_us
+        settings = self.limited.get(ns_prefix)
+        namespace_lane: Lane | None = None
         limits = _NO_LIMITS
         if settings is not None:
             limits = Limits.of(settings.max_concurrency, settings.rate_limit)
             if limits.interval_us:
-                whole = self._touch(part, b"")
-            next_start_us = whole.next_start_us if whole is not None else 0
-            if limits.room(self._leased(part), next_start_us, stamp_us) <= 0:
+                namespace_lane = self._touch(ns_prefix, b"")
+            next_start_us = namespace_lane.next_start_us if namespace_lane is not None else 0
+            if limits.capacity(self._leased(ns_prefix), next_start_us, stamp_us) <= 0:
                 return False
         if name.startswith(_GROUP):
-            if not self._start_group(part, place[-SUFFIX_BYTES:], name):
+            if not self._start_group(ns_prefix, task_key[-SUFFIX_BYTES:], name):
                 return False
             if record[EXPIRES_AT] != NEVER:
-                self._expires_no_more(part, place[-SUFFIX_BYTES:], waits_for(record)[2])
-        elif name and not self._start_under_key(part, name, settings):
+                self._remove_expiry(ns_prefix, task_key[-SUFFIX_BYTES:], read_wait_times(record)[2])
+        elif name and not self._start_with_limit_key(ns_prefix, name, settings):
             return False
         elif order:
-            self._leave(place, order, *waits_for(record))
-        if whole is not None:
-            whole.next_start_us = limits.after_start_us(whole.next_start_us, stamp_us)
+            self._dequeue(task_key, order, *read_wait_times(record))
+        if namespace_lane is not None:
+            namespace_lane.next_start_us = limits.after_start_us(namespace_lane.next_start_us, stamp_us)
         return True
 
-    def _start_group(self, part: bytes, suffix: bytes, name: bytes) -> bool:
+    def _start_group(self, ns_prefix: bytes, suffix: bytes, name: bytes) -> bool:
         """Start a task if it is the head of an idle group, and return True if it was started.
 
-        This also does the work of `put_right`, which is simple because one running task fills a group.
+        This also does the work of `reindex`, which is simple because one running task fills a group.
         """
-        lane = self._changing(part, name)
+        lane = self._mark_changed(ns_prefix, name)
         queue = lane.queue(0, by_clock=False)
         if lane.running or queue.head is None or not queue.head[0].endswith(suffix):
             self._touched[lane] = None
             return False
         key = queue.head[0]
-        if queue.stands:
-            self._hide(queue)
+        if queue.index_entry:
+            self._unindex_head(queue)
         self._batch.delete(key)
         queue.remove(key)
         queue.head, queue.encoded = queue.ahead[0] if queue.ahead else queue.first(self._store), None
         lane.running = 1
-        lane.count_out()
+        lane.decrement_waiting()
         return True
 
-    def _start_under_key(self, part: bytes, name: bytes, settings: NamespaceSettings | None) -> bool:
+    def _start_with_limit_key(
+        self, ns_prefix: bytes, name: bytes, settings: NamespaceSettings | None
+    ) -> bool:
         """Count one more running task under a limit key and return True, or return False at its limit."""
-        lane, stamp_us = self._touch(part, name), self.now.count_us
+        lane, stamp_us = self._touch(ns_prefix, name), self.now.count_us
         limits = lane.limits(settings)
-        if limits.room(lane.running, lane.next_start_us, stamp_us) <= 0:
+        if limits.capacity(lane.running, lane.next_start_us, stamp_us) <= 0:
             return False
         lane.running += 1
         if limits.interval_us:
             lane.next_start_us = limits.after_start_us(lane.next_start_us, stamp_us)
         return True
 
-    def look_again(self, place: bytes, order: Order) -> None:
+    def mark_for_reindex(self, task_key: bytes, order: Order) -> None:
         """Mark a task's lane for reindexing because the task was indexed as due but could not be leased."""
         if name := order[1:]:
-            self._touch(place[:-SUFFIX_BYTES], name)
+            self._touch(task_key[:-SUFFIX_BYTES], name)
 
     def set_limits(
-        self, part: bytes, name: bytes, max_concurrency: int | None, rate_limit: float | None
+        self, ns_prefix: bytes, name: bytes, max_concurrency: int | None, rate_limit: float | None
     ) -> None:
         """Set a lane's own limits.
 
         None leaves a limit unchanged. A ``max_concurrency`` of -1 or a ``rate_limit`` of 0 restores the
         namespace's default.
         """
-        lane = self._touch(part, name)
+        lane = self._touch(ns_prefix, name)
         if max_concurrency is not None:
             lane.max_concurrency = None if max_concurrency < 0 else max_concurrency
         if rate_limit is not None:
             lane.rate_limit = rate_limit or None
 
-    def forget(self, part: bytes, max_count: int | None) -> bool:
+    def forget(self, ns_prefix: bytes, max_count: int | None) -> bool:
         """Delete the limits of up to ``max_count`` stored keys of an empty namespace, or of all if None.
 
         Returns:
             True if no keys remain.
         """
-        names = {lane.name for lane in islice(lanes_in(self._store, part), max_count)}
+        names = {lane.name for lane in islice(lanes_in(self._store, ns_prefix), max_count)}
         is_complete = max_count is None or len(names) < max_count
-        names |= {lane.name for lane in self._changed if lane.part == part}
+        names |= {lane.name for lane in self._changed if lane.ns_prefix == ns_prefix}
         for name in sorted(names):
-            lane = self._touch(part, name)
+            lane = self._touch(ns_prefix, name)
             lane.max_concurrency = lane.rate_limit = None
             lane.next_start_us = 0
         return is_complete
@@ -754,38 +785,38 @@ class LaneTable:
         at = 1 + key[0]
         self._touch(key[:at], key[at:])
 
-    def put_right(self) -> None:
+    def reindex(self) -> None:
         """Update the queue heads and due index entries of all marked lanes. Call this after each command."""
         wanted: list[tuple[Lane, _Queue, _Item, Limits]] = []
         for lane in self._touched:
-            limits = lane.limits(self.limited.get(lane.part))
+            limits = lane.limits(self.limited.get(lane.ns_prefix))
             if lane.next_start_us:
                 lane.next_start_us = limits.next_start_us(lane.next_start_us, self.now.count_us)
             is_full = lane.running >= limits.max_concurrency
             for queue in lane.queues.values():
                 first = queue.ahead[0] if queue.ahead else queue.first(self._store)
-                if queue.stands and (
-                    is_full or first != queue.head or not lane.stands_right(queue, limits, self.now)
+                if queue.index_entry and (
+                    is_full or first != queue.head or not lane.is_correctly_indexed(queue, limits, self.now)
                 ):
                     # The index entry is obsolete: the lane is full, or the head or its time has changed.
-                    self._hide(queue)
+                    self._unindex_head(queue)
                 queue.head = first
                 queue.encoded = None
-                if first is not None and not is_full and not queue.stands:
+                if first is not None and not is_full and not queue.index_entry:
                     wanted.append((lane, queue, first, limits))
         self._touched.clear()
         # Insert after all deletions, because a task that moved to another queue may reuse its index key.
-        for one in wanted:
-            self._show(*one)
+        for arguments in wanted:
+            self._index_head(*arguments)
 
-    def take_arrived(self) -> dict[bytes, bytes]:
-        """Return and reset `arrived`, the cursors before newly inserted index entries."""
-        arrived, self.arrived = self.arrived, {}
-        return arrived
+    def take_insertions(self) -> dict[bytes, bytes]:
+        """Return and reset `insertions`, the cursors before newly inserted index entries."""
+        insertions, self.insertions = self.insertions, {}
+        return insertions
 
     @property
-    def is_touched(self) -> bool:
-        """True if any lane is marked for reindexing by `put_right`."""
+    def needs_reindex(self) -> bool:
+        """True if any lane is marked for reindexing by `reindex`."""
         return bool(self._touched)
 
     def write(self, batch: Batch) -> None:
@@ -802,30 +833,30 @@ class LaneTable:
             if queue.unwritten or len(queue.ahead) > _READ_AHEAD:
                 queue.written()
 
-    def _stored(self, part: bytes, name: bytes) -> Lane:
+    def _load(self, ns_prefix: bytes, name: bytes) -> Lane:
         """Load a lane from the store into the cache, and return it."""
-        lane = self._kept[part + name] = Lane(part, name, self._store.get(LANE + part + name))
+        lane = self._cache[ns_prefix + name] = Lane(ns_prefix, name, self._store.get(LANE + ns_prefix + name))
         lane.read_latest(self._store)
         return lane
 
-    def _changing(self, part: bytes, name: bytes) -> Lane:
+    def _mark_changed(self, ns_prefix: bytes, name: bytes) -> Lane:
         """Return a lane and mark it to be written."""
-        lane = self._kept.get(part + name) or self._stored(part, name)
+        lane = self._cache.get(ns_prefix + name) or self._load(ns_prefix, name)
         self._changed[lane] = None
         if lane.latest:
             lane.count_latest()
         return lane
 
-    def _touch(self, part: bytes, name: bytes) -> Lane:
+    def _touch(self, ns_prefix: bytes, name: bytes) -> Lane:
         """Return a lane, and mark it to be written and to be reindexed at the end of the command."""
-        lane = self._changing(part, name)
+        lane = self._mark_changed(ns_prefix, name)
         self._touched[lane] = None
         return lane
 
-    def _show(self, lane: Lane, queue: _Queue, head: _Item, limits: Limits) -> None:
+    def _index_head(self, lane: Lane, queue: _Queue, head: _Item, limits: Limits) -> None:
         """Insert a queue's head into the due index at its earliest start, after all entries already due."""
         stamp_us, clock_us = self.now
-        level, by_clock, at_us, _ = _PLACE.unpack(head[1])
+        level, by_clock, at_us, _ = _WAITING_VALUE.unpack(head[1])
         due_us = at_us - clock_us + stamp_us if by_clock else at_us
         from_us = lane.starts_from_us(due_us, limits, stamp_us) if limits.interval_us else due_us
         if by_clock and stamp_us < from_us == due_us:
@@ -833,14 +864,16 @@ class LaneTable:
         else:
             index, time = DUE, time_bytes(from_us if from_us > stamp_us else stamp_us)
         queue.encoded = None
-        queue.stands = self._stand(index, level_part(lane.part, level), time, head[0][-SUFFIX_BYTES:])
+        queue.index_entry = self._insert_index_entry(
+            index, level_prefix(lane.ns_prefix, level), time, head[0][-SUFFIX_BYTES:]
+        )
 
-    def _hide(self, queue: _Queue) -> None:
+    def _unindex_head(self, queue: _Queue) -> None:
         if self._indexed:
-            self._batch.delete(queue.stands)
-        queue.stands, queue.encoded = b"", None
+            self._batch.delete(queue.index_entry)
+        queue.index_entry, queue.encoded = b"", None
 
-    def _stand(self, index: bytes, level: bytes, time: bytes, suffix: bytes) -> bytes:
+    def _insert_index_entry(self, index: bytes, level: bytes, time: bytes, suffix: bytes) -> bytes:
         """Insert an entry into the monotonic or wall-clock due index, and return its key."""
         key = index + level + time + suffix
         if not self._indexed:
@@ -851,7 +884,7 @@ class LaneTable:
         if index == AT_TIME and (ahead_us := self.now.clock_us - self.now.count_us):
             at_us = int.from_bytes(time, "big") - BIAS - ahead_us
             cursor = level + time_bytes(at_us) + suffix[:-1]
-        known = self.arrived.get(level)
+        known = self.insertions.get(level)
         if known is None or cursor < known:
-            self.arrived[level] = cursor
+            self.insertions[level] = cursor
         return key

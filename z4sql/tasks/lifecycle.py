@@ -21,33 +21,33 @@ from typing import Final, NamedTuple, TypeVar, assert_never
 from raftcore import require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
-from z4sql.tasks.errors import NewerCommand, QuotaExceeded
-from z4sql.tasks.events import EventKind, clipped
+from z4sql.tasks.errors import QuotaExceeded, UnsupportedCommand
+from z4sql.tasks.events import EventKind, truncate_utf8
 from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, index_key, time_bytes
 from z4sql.tasks.quotas import find_violation
 from z4sql.tasks.record import (
     FINISHED,
     FLAG_BY_CLOCK,
     FLAGS_AT,
-    LAST_ERROR_BYTES_MAX,
-    LEASE_OWNER_BYTES_MAX,
+    MAX_LAST_ERROR_BYTES,
+    MAX_LEASE_OWNER_BYTES,
     NONE,
     STATE_AT,
     Extra,
     Record,
     State,
-    acknowledged,
+    apply_ack,
+    apply_lease,
     etag,
-    leased,
     order_of,
     token_of,
 )
-from z4sql.tasks.table import TaskTable, id_place_of, index_of
+from z4sql.tasks.table import TaskTable, get_id_key, index_of
 from z4sql.tasks.unique_keys import KeyHolder
 
-RANGE_LIMIT_MAX: Final = 1_000
+MAX_RANGE_LIMIT: Final = 1_000
 """The maximum number of tasks that one range command examines, regardless of the requested limit."""
-RETIRED_MAX: Final = 1_000
+MAX_RETIRED: Final = 1_000
 """The maximum number of task keys in one `Retire` command."""
 _MAX_COPIED_BYTES: Final = 4 << 20
 """The size of archive copies at which the redrive of a range stops. It must be the same on all replicas."""
@@ -55,11 +55,11 @@ _MAX_COPIED_BYTES: Final = 4 << 20
 K = TypeVar("K", bound=IntEnum)
 
 _CHANGED_RANGE = struct.Struct("<II")
-_UNANSWERED: Final = b"the lease ended without an answer"
+_DEFAULT_EXPIRY_ERROR: Final = b"the lease ended without an answer"
 """The error for an expired lease if the command has none. It is replicated state and must not change."""
 _SCHEDULED, _LEASED, _DONE = int(State.SCHEDULED), int(State.LEASED), int(State.DONE)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_NOTHING_ASKED: Final = pb.ChangeTask()
+_EMPTY_CHANGE: Final = pb.ChangeTask()
 OVER_QUOTA_RESULT: Final = b"\xff"
 """The first byte of the result of a change that exceeded a quota. The figures follow as JSON."""
 _RANGE_OVER_QUOTA: Final = OVER_QUOTA_RESULT * 4
@@ -89,9 +89,9 @@ class SettleKind(IntEnum):
 
 
 class Settlement(NamedTuple):
-    """A request to settle or extend the lease ``token`` of the task with the key ``place``."""
+    """A request to settle or extend the lease ``token`` of the task with the key ``task_key``."""
 
-    place: bytes
+    task_key: bytes
     token: int
     kind: SettleKind
     at_us: int = 0
@@ -178,7 +178,7 @@ class TaskChange:
     """A request to change one task.
 
     Attributes:
-        id_place: The task key that its ID encodes, as returned by `id_place`.
+        id_key: The task key that its ID encodes, as returned by `id_key`.
         kind: The change to apply.
         etag: If given, the change is applied only if the task has this etag.
         deliver_at_us: The new delivery time for RESCHEDULE.
@@ -186,7 +186,7 @@ class TaskChange:
         payload: The new payload for UPDATE, or None to leave it unchanged.
     """
 
-    id_place: bytes
+    id_key: bytes
     kind: ChangeKind
     etag: str = ""
     deliver_at_us: int = 0
@@ -196,50 +196,50 @@ class TaskChange:
 
 @dataclass(slots=True, frozen=True)
 class RangeChange:
-    """A request to change the tasks with keys in ``[from_place, to_place)`` (see `range_places`).
+    """A request to change the tasks with keys in ``[from_key, to_key)`` (see `task_key_range`).
 
     At most ``limit`` tasks are examined, and only those in one of ``states`` are changed. If ``states`` is
     empty, all states that allow the change are included.
     """
 
-    from_place: bytes
-    to_place: bytes
+    from_key: bytes
+    to_key: bytes
     kind: RangeKind
     states: frozenset[State] = frozenset()
-    limit: int = RANGE_LIMIT_MAX
+    limit: int = MAX_RANGE_LIMIT
 
 
 @dataclass(slots=True, frozen=True)
-class Changed:
+class ChangeResult:
     """The result of a change to one task.
 
     Attributes:
-        place: The task's key after the change, or its last key if it was removed. For a unique key conflict,
-            it is the key encoded in the ID of the conflicting task. For other problems, it is None.
+        task_key: The task's key after the change, or its last key if it was removed. For a unique key
+            conflict, it is the key encoded in the ID of the conflicting task. For other problems, it is None.
         problem: The reason why the change was rejected, or None on success.
     """
 
-    place: bytes | None
+    task_key: bytes | None
     problem: ChangeProblem | None
 
 
 @dataclass(slots=True, frozen=True)
-class RangeChanged:
+class RangeChangeResult:
     """The result of one step of a range change.
 
-    ``next_place`` is the `RangeChange.from_place` for the next step, or None at the end of the range.
+    ``next_key`` is the `RangeChange.from_key` for the next step, or None at the end of the range.
     """
 
     changed: int
     examined: int
-    next_place: bytes | None
+    next_key: bytes | None
 
 
 @dataclass(slots=True, frozen=True)
-class Retired:
+class RetireResult:
     """The numbers of tasks that a `Retire` command deleted and expired."""
 
-    forgotten: int
+    deleted: int
     expired: int
 
 
@@ -247,12 +247,12 @@ def known_kind(kinds: type[K], number: int) -> K:
     """Convert a number from the log to a member of the enumeration ``kinds``.
 
     Raises:
-        NewerCommand: If the number is unknown, which means that a newer version wrote it.
+        UnsupportedCommand: If the number is unknown, which means that a newer version wrote it.
     """
     try:
         return kinds(number)
     except ValueError:
-        raise NewerCommand(f"unknown {kinds.__name__} value {number}") from None
+        raise UnsupportedCommand(f"unknown {kinds.__name__} value {number}") from None
 
 
 def lease_result(tokens: Sequence[int]) -> bytes:
@@ -269,12 +269,12 @@ def settle_outcome(result: bytes) -> list[SettleOutcome]:
     return [_OUTCOMES[outcome] for outcome in result]
 
 
-def change_result(changed: Changed) -> bytes:
+def change_result(changed: ChangeResult) -> bytes:
     """Encode the result of a change as the problem number (0 on success) followed by the task key."""
-    return bytes((changed.problem or 0,)) + (changed.place or b"")
+    return bytes((changed.problem or 0,)) + (changed.task_key or b"")
 
 
-def change_outcome(result: bytes) -> Changed:
+def change_outcome(result: bytes) -> ChangeResult:
     """Decode the result of a change.
 
     Raises:
@@ -283,15 +283,15 @@ def change_outcome(result: bytes) -> Changed:
     if result.startswith(OVER_QUOTA_RESULT):
         raise QuotaExceeded(*json.loads(result[1:]))
     if result[0]:
-        return Changed(result[1:] or None, ChangeProblem(result[0]))
-    return Changed(result[1:], None)
+        return ChangeResult(result[1:] or None, ChangeProblem(result[0]))
+    return ChangeResult(result[1:], None)
 
 
-def range_result(changed: RangeChanged) -> bytes:
-    return _CHANGED_RANGE.pack(changed.changed, changed.examined) + (changed.next_place or b"")
+def range_result(changed: RangeChangeResult) -> bytes:
+    return _CHANGED_RANGE.pack(changed.changed, changed.examined) + (changed.next_key or b"")
 
 
-def range_outcome(result: bytes) -> RangeChanged:
+def range_outcome(result: bytes) -> RangeChangeResult:
     """Decode the result of a change of a range.
 
     Raises:
@@ -300,15 +300,15 @@ def range_outcome(result: bytes) -> RangeChanged:
     if result.startswith(_RANGE_OVER_QUOTA):
         raise QuotaExceeded(*json.loads(result.removeprefix(_RANGE_OVER_QUOTA)))
     changed, examined = _CHANGED_RANGE.unpack_from(result)
-    return RangeChanged(changed, examined, result[_CHANGED_RANGE.size :] or None)
+    return RangeChangeResult(changed, examined, result[_CHANGED_RANGE.size :] or None)
 
 
-def retire_result(retired: Retired) -> bytes:
-    return _RETIRED.pack(retired.forgotten, retired.expired)
+def retire_result(retired: RetireResult) -> bytes:
+    return _RETIRED.pack(retired.deleted, retired.expired)
 
 
-def retire_outcome(result: bytes) -> Retired:
-    return Retired(*_RETIRED.unpack(result))
+def retire_outcome(result: bytes) -> RetireResult:
+    return RetireResult(*_RETIRED.unpack(result))
 
 
 def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -> bytes:
@@ -317,18 +317,18 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
     A task is leased only if it is still scheduled for the time in the command and that time has come.
     ``token`` is the token of the first item. Every item uses one consecutive token, even if it is not leased.
     """
-    owner, until_us = clipped(command.owner, LEASE_OWNER_BYTES_MAX), command.lease_until_us
-    places, until = list(command.places), time_bytes(until_us)
-    tokens = [0] * len(places)
+    owner, until_us = truncate_utf8(command.owner, MAX_LEASE_OWNER_BYTES), command.lease_until_us
+    task_keys, until = list(command.task_keys), time_bytes(until_us)
+    tokens = [0] * len(task_keys)
     taken: set[bytes] = set()
     expired: set[bytes] = set()
     counted: set[bytes] = set()
     limited = table.lanes.limited
-    items = zip(places, table.find_many(places), command.next_attempt_at_us, strict=True)
-    for ordinal, (place, data, next_attempt_at_us) in enumerate(items):
-        if data is None or place in taken or place in expired:
+    items = zip(task_keys, table.find_many(task_keys), command.next_attempt_at_us, strict=True)
+    for ordinal, (task_key, data, next_attempt_at_us) in enumerate(items):
+        if data is None or task_key in taken or task_key in expired:
             continue
-        record = leased(
+        record = apply_lease(
             data,
             next_attempt_at_us,
             token + ordinal,
@@ -339,24 +339,24 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
         )
         order = order_of(data)
         if record is None:
-            if order and _expire(table, place, Record(data), now):
-                expired.add(place)
+            if order and _expire(table, task_key, Record(data), now):
+                expired.add(task_key)
             elif order:
-                table.lanes.look_again(place, order)
+                table.lanes.mark_for_reindex(task_key, order)
             continue
-        is_limited = bool(limited) and place[:-SUFFIX_BYTES] in limited
-        if (is_limited or order) and not table.lanes.start(place, data, order):
+        is_limited = bool(limited) and task_key[:-SUFFIX_BYTES] in limited
+        if (is_limited or order) and not table.lanes.start(task_key, data, order):
             continue
         if is_limited:
             # Update the count now, because the limit check for the next task depends on it.
-            table.count([place], State.SCHEDULED, State.LEASED)
-            counted.add(place)
-        taken.add(place)
+            table.count([task_key], State.SCHEDULED, State.LEASED)
+            counted.add(task_key)
+        taken.add(task_key)
         tokens[ordinal] = token + ordinal
-        stood = b""
+        old_index_entry = b""
         if not order:
-            stood = index_key(index_of(_SCHEDULED, record[FLAGS_AT]), place, next_attempt_at_us)
-        table.put_handed(place, record, stood, DUE, until)
+            old_index_entry = index_key(index_of(_SCHEDULED, record[FLAGS_AT]), task_key, next_attempt_at_us)
+        table.put_encoded(task_key, record, old_index_entry, DUE, until)
     table.count([*(taken - counted)], State.SCHEDULED, State.LEASED)
     return lease_result(tokens)
 
@@ -366,37 +366,39 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
 
     An item has no effect unless its token matches the task's current lease.
     """
-    places, finished = list(command.places), time_bytes(stamp_us)
-    outcomes = bytearray([SettleOutcome.STALE]) * len(places)
+    task_keys, finished = list(command.task_keys), time_bytes(stamp_us)
+    outcomes = bytearray([SettleOutcome.STALE]) * len(task_keys)
     seen: set[bytes] = set()
     done: list[bytes] = []
     errors, results = dict(command.errors), dict(command.results)
-    items = zip(places, table.find_many(places), command.tokens, command.kinds, command.at_us, strict=True)
-    for position, (place, found, token, number, at_us) in enumerate(items):
-        data = table.find(place) if place in seen else found
-        seen.add(place)
+    items = zip(
+        task_keys, table.find_many(task_keys), command.tokens, command.kinds, command.at_us, strict=True
+    )
+    for position, (task_key, found, token, number, at_us) in enumerate(items):
+        data = table.find(task_key) if task_key in seen else found
+        seen.add(task_key)
         if data is None:
             continue
         if number == _ACK and data[STATE_AT] == _DONE and token_of(data) == token:
             outcomes[position] = SettleOutcome.REPEATED
             continue
         if number == _ACK and position not in errors and position not in results:
-            acked = acknowledged(data, token, stamp_us)
+            acked = apply_ack(data, token, stamp_us)
             if acked is not None:
-                table.put_handed(place, acked[0], index_key(DUE, place, acked[1]), FINISH, finished)
+                table.put_encoded(task_key, acked[0], index_key(DUE, task_key, acked[1]), FINISH, finished)
                 if order := order_of(data):
-                    table.lanes.ended(place, order)
-                done.append(place)
+                    table.lanes.ended(task_key, order)
+                done.append(task_key)
                 outcomes[position] = _OUTCOME_DONE
             continue
         record = Record(data)
         if record.state != _LEASED or record.lease_token != token:
             continue
-        error = clipped(errors.get(position, b""), LAST_ERROR_BYTES_MAX)
+        error = truncate_utf8(errors.get(position, b""), MAX_LAST_ERROR_BYTES)
         if position in results:
             record.extras[Extra.RESULT] = results[position]
         if _settle(record, known_kind(SettleKind, number), stamp_us, at_us, error):
-            table.put(place, record)
+            table.put(task_key, record)
             outcomes[position] = _OUTCOME_DONE
     table.count(done, State.LEASED, State.DONE)
     return bytes(outcomes)
@@ -442,31 +444,31 @@ def _settle(record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: 
             record.wait_until(at_us)
         case SettleKind.NACK:
             record.add_event(EventKind.NACKED, stamp_us, error)
-            _try_again(record, at_us, error)
+            _schedule_retry(record, at_us, error)
         case SettleKind.DEAD:
             record.add_event(EventKind.DEAD, stamp_us, error)
-            _give_up(record, stamp_us, error)
+            _mark_dead(record, stamp_us, error)
         case _ if record.lease_until_us > stamp_us:
             # The lease was extended first, and the consumer may rely on that extension.
             return False
         case SettleKind.LEASE_EXPIRED:
-            record.add_event(EventKind.LEASE_EXPIRED, stamp_us, error or _UNANSWERED)
-            _try_again(record, at_us, error or _UNANSWERED)
+            record.add_event(EventKind.LEASE_EXPIRED, stamp_us, error or _DEFAULT_EXPIRY_ERROR)
+            _schedule_retry(record, at_us, error or _DEFAULT_EXPIRY_ERROR)
         case SettleKind.LEASE_EXPIRED_DEAD:
-            record.add_event(EventKind.LEASE_EXPIRED, stamp_us, error or _UNANSWERED)
-            _give_up(record, stamp_us, error or _UNANSWERED)
+            record.add_event(EventKind.LEASE_EXPIRED, stamp_us, error or _DEFAULT_EXPIRY_ERROR)
+            _mark_dead(record, stamp_us, error or _DEFAULT_EXPIRY_ERROR)
             record.add_event(EventKind.DEAD, stamp_us)
     return True
 
 
-def _try_again(record: Record, at_us: int, error: bytes) -> None:
+def _schedule_retry(record: Record, at_us: int, error: bytes) -> None:
     end_lease(record)
     record.state = _SCHEDULED
     record.wait_until(at_us)
     record.last_error = error
 
 
-def _give_up(record: Record, stamp_us: int, error: bytes) -> None:
+def _mark_dead(record: Record, stamp_us: int, error: bytes) -> None:
     finish(record, State.DEAD, stamp_us)
     record.last_error = error
 
@@ -476,42 +478,47 @@ def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *,
 
     If ``by_clock`` is set, a rescheduled task is scheduled in wall-clock time instead of monotonic time.
     """
-    place = table.located(command.id_place)
-    data = table.find(place)
+    task_key = table.resolve_key(command.id_key)
+    data = table.find(task_key)
     record = None if data is None else Record(data)
     # The key that a task was moved to is not a valid ID for it.
-    if data is None or record is None or id_place_of(place, record) != command.id_place:
-        return _refused(ChangeProblem.NOT_FOUND)
+    if data is None or record is None or get_id_key(task_key, record) != command.id_key:
+        return _rejection_result(ChangeProblem.NOT_FOUND)
     if command.etag and command.etag != etag(data):
-        return _refused(ChangeProblem.WRONG_ETAG)
+        return _rejection_result(ChangeProblem.WRONG_ETAG)
     kind = known_kind(ChangeKind, command.kind)
     if record.state not in ALLOWED_STATES[kind]:
-        return _refused(ChangeProblem.WRONG_STATE)
-    if kind is ChangeKind.REDRIVE and (rival := _rival(table, place, record, now)) is not None:
-        return change_result(Changed(rival, ChangeProblem.UNIQUE_KEY_HELD))
-    if _makes_counted_copy(table, place, record, kind) and (violation := _check_copy(table, place, record)):
+        return _rejection_result(ChangeProblem.WRONG_STATE)
+    if (
+        kind is ChangeKind.REDRIVE
+        and (holder := _find_conflicting_holder(table, task_key, record, now)) is not None
+    ):
+        return change_result(ChangeResult(holder, ChangeProblem.UNIQUE_KEY_HELD))
+    if _makes_counted_copy(table, task_key, record, kind) and (
+        violation := _check_copy(table, task_key, record)
+    ):
         return OVER_QUOTA_RESULT + json.dumps(violation.args).encode()
     if kind is ChangeKind.UPDATE:
         added_bytes = _added_bytes(record, command)
-        if violation := find_violation(table.quotas.covering(place[:-SUFFIX_BYTES]), 0, added_bytes):
+        if violation := find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 0, added_bytes):
             return OVER_QUOTA_RESULT + json.dumps(violation.args).encode()
-        table.quotas.count(place, 0, added_bytes)
-    changed = _change(table, place, record, kind, now, asked=command, by_clock=by_clock)
-    return change_result(Changed(changed, None))
+        table.quotas.count(task_key, 0, added_bytes)
+    changed = _change(table, task_key, record, kind, now, requested=command, by_clock=by_clock)
+    return change_result(ChangeResult(changed, None))
 
 
-def _makes_counted_copy(table: TaskTable, place: bytes, record: Record, kind: ChangeKind) -> bool:
+def _makes_counted_copy(table: TaskTable, task_key: bytes, record: Record, kind: ChangeKind) -> bool:
     """Return True if a change retains a copy of the task for the archive, and quotas count that copy."""
     return (
         kind is ChangeKind.REDRIVE
         and table.archives.counts_copies
-        and table.archives.needs_copy(place, record)
+        and table.archives.needs_copy(task_key, record)
     )
 
 
-def _check_copy(table: TaskTable, place: bytes, record: Record) -> QuotaExceeded | None:
+def _check_copy(table: TaskTable, task_key: bytes, record: Record) -> QuotaExceeded | None:
     """Return the error for retaining a copy of a task, or None if the copy fits into all quotas."""
-    return find_violation(table.quotas.covering(place[:-SUFFIX_BYTES]), 1, record.size_bytes)
+    return find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 1, record.size_bytes)
 
 
 def _added_bytes(record: Record, update: pb.ChangeTask) -> int:
@@ -524,53 +531,53 @@ def _added_bytes(record: Record, update: pb.ChangeTask) -> int:
 def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) -> bytes:
     """Apply one step of a range change, and return a result that `range_outcome` decodes."""
     kind = CHANGE_OF_RANGE[known_kind(RangeKind, command.kind)]
-    wanted = {state for state in ALLOWED_STATES[kind] if not command.states or command.states >> state & 1}
-    limit = max(1, min(command.limit, RANGE_LIMIT_MAX))
-    found = table.walk(command.from_place, command.to_place, limit + 1)
+    states = {state for state in ALLOWED_STATES[kind] if not command.states or command.states >> state & 1}
+    limit = max(1, min(command.limit, MAX_RANGE_LIMIT))
+    found = table.walk(command.from_key, command.to_key, limit + 1)
     changed = copied_bytes = 0
-    for examined, (place, data) in enumerate(found[:limit]):
+    for examined, (task_key, data) in enumerate(found[:limit]):
         record = Record(data)
-        if record.state not in wanted:
+        if record.state not in states:
             continue
-        if kind is ChangeKind.REDRIVE and _rival(table, place, record, now) is not None:
+        if kind is ChangeKind.REDRIVE and _find_conflicting_holder(table, task_key, record, now) is not None:
             continue
-        if _makes_counted_copy(table, place, record, kind):
-            violation = _check_copy(table, place, record)
+        if _makes_counted_copy(table, task_key, record, kind):
+            violation = _check_copy(table, task_key, record)
             if violation and not changed:
                 return _RANGE_OVER_QUOTA + json.dumps(violation.args).encode()
             if violation or copied_bytes >= _MAX_COPIED_BYTES:
                 # The next command starts with this task, and reports a violation that remains.
-                return range_result(RangeChanged(changed, examined, place))
+                return range_result(RangeChangeResult(changed, examined, task_key))
             copied_bytes += record.size_bytes
-        _change(table, place, record, kind, now, asked=_NOTHING_ASKED)
+        _change(table, task_key, record, kind, now, requested=_EMPTY_CHANGE)
         changed += 1
-    next_place = found[limit][0] if len(found) > limit else None
-    return range_result(RangeChanged(changed, min(len(found), limit), next_place))
+    next_key = found[limit][0] if len(found) > limit else None
+    return range_result(RangeChangeResult(changed, min(len(found), limit), next_key))
 
 
 def _change(
     table: TaskTable,
-    place: bytes,
+    task_key: bytes,
     record: Record,
     kind: ChangeKind,
     now: ClusterMoment,
     *,
-    asked: pb.ChangeTask,
+    requested: pb.ChangeTask,
     by_clock: bool = False,
 ) -> bytes:
     """Apply a change that the task's state allows, and return the task's new or last key."""
     stamp_us = now.count_us
     match kind:
         case ChangeKind.REMOVE:
-            table.remove(place, record)
-            return place
+            table.remove(task_key, record)
+            return task_key
         case ChangeKind.CANCEL:
             record.add_event(EventKind.CANCELED, stamp_us)
             finish(record, State.CANCELED, stamp_us)
         case ChangeKind.RESCHEDULE:
-            record.add_event(EventKind.RESCHEDULED, stamp_us, _printed(asked.deliver_at_us))
-            record.wait_until(asked.deliver_at_us, by_clock=by_clock)
-            return table.move(place, record, asked.deliver_at_us)
+            record.add_event(EventKind.RESCHEDULED, stamp_us, _format_timestamp(requested.deliver_at_us))
+            record.wait_until(requested.deliver_at_us, by_clock=by_clock)
+            return table.move(task_key, record, requested.deliver_at_us)
         case ChangeKind.RUN_NOW:
             record.add_event(EventKind.RUN_NOW, stamp_us)
             if record.flags & FLAG_BY_CLOCK:
@@ -578,14 +585,14 @@ def _change(
             else:
                 record.wait_until(min(record.next_attempt_at_us, stamp_us))
         case ChangeKind.UPDATE:
-            given = [name for name in ("metadata", "payload") if asked.HasField(name)]
-            record.add_event(EventKind.UPDATED, stamp_us, ", ".join(given).encode())
-            if asked.HasField("metadata"):
-                record.metadata = asked.metadata
-            if asked.HasField("payload"):
-                table.put_payload(place, record, asked.payload)
+            fields = [name for name in ("metadata", "payload") if requested.HasField(name)]
+            record.add_event(EventKind.UPDATED, stamp_us, ", ".join(fields).encode())
+            if requested.HasField("metadata"):
+                record.metadata = requested.metadata
+            if requested.HasField("payload"):
+                table.put_payload(task_key, record, requested.payload)
         case ChangeKind.REDRIVE:
-            table.keep_for_archive(place, record)
+            table.retain_for_archive(task_key, record)
             record.attempts = 0
             record.add_event(EventKind.REDRIVEN, stamp_us)
             record.state = int(State.SCHEDULED)
@@ -594,39 +601,41 @@ def _change(
             if record.expire_at_us != NONE and record.expire_at_us <= now.clock_us:
                 record.expire_at_us = NONE
             if (name := record.extras.get(Extra.UNIQUE_KEY)) is not None:
-                origin = id_place_of(place, record)
-                table.unique_keys.take_again(origin[:-SUFFIX_BYTES], name, origin[-SUFFIX_BYTES:])
+                origin = get_id_key(task_key, record)
+                table.unique_keys.reassign(origin[:-SUFFIX_BYTES], name, origin[-SUFFIX_BYTES:])
         case _:
             assert_never(kind)
-    table.put(place, record)
-    return place
+    table.put(task_key, record)
+    return task_key
 
 
-def _rival(table: TaskTable, place: bytes, record: Record, now: ClusterMoment) -> bytes | None:
+def _find_conflicting_holder(
+    table: TaskTable, task_key: bytes, record: Record, now: ClusterMoment
+) -> bytes | None:
     """Return the ID key of another unfinished task that holds this task's unique key, or None."""
     if (name := record.extras.get(Extra.UNIQUE_KEY)) is None:
         return None
-    holder = key_holder(table, place[:-SUFFIX_BYTES], name, now)
-    if holder is None or not holder.is_unfinished or holder.id_place == id_place_of(place, record):
+    holder = key_holder(table, task_key[:-SUFFIX_BYTES], name, now)
+    if holder is None or not holder.is_unfinished or holder.id_key == get_id_key(task_key, record):
         return None
-    return holder.id_place
+    return holder.id_key
 
 
-def key_holder(table: TaskTable, part: bytes, name: bytes, now: ClusterMoment) -> KeyHolder | None:
+def key_holder(table: TaskTable, ns_prefix: bytes, name: bytes, now: ClusterMoment) -> KeyHolder | None:
     """Return the task that holds a unique key, or None if the key is free.
 
     If the holder is scheduled (for a retry, for example) and is past its expire_at, it can never run. This
     function then expires it, which frees the key.
     """
-    holder = table.unique_keys.holder(part, name, now.count_us)
+    holder = table.unique_keys.holder(ns_prefix, name, now.count_us)
     if holder is None or holder.record is None:
         return holder
-    return None if _expire(table, table.located(holder.id_place), Record(holder.record), now) else holder
+    return None if _expire(table, table.resolve_key(holder.id_key), Record(holder.record), now) else holder
 
 
 def replace_waiting(
     table: TaskTable,
-    id_place: bytes,
+    id_key: bytes,
     data: bytes,
     *,
     deliver_at_us: int,
@@ -637,45 +646,45 @@ def replace_waiting(
 
     ``payload`` is the new payload if it is stored separately from the record, otherwise None.
     """
-    place = table.located(id_place)
-    found = table.find(place)
+    task_key = table.resolve_key(id_key)
+    found = table.find(task_key)
     require(found is not None, "the task to replace must exist")
     assert found is not None
-    former, record = Record(found), Record(data)
-    record.created_at_us, record.events = former.created_at_us, former.events
+    previous, record = Record(found), Record(data)
+    record.created_at_us, record.events = previous.created_at_us, previous.events
     record.add_event(EventKind.UPDATED, stamp_us, b"replaced")
-    table.replace(place, former, record, deliver_at_us, payload)
+    table.replace(task_key, previous, record, deliver_at_us, payload)
 
 
-def _printed(instant_us: int) -> bytes:
-    return (_EPOCH + timedelta(microseconds=instant_us)).strftime("%Y-%m-%d %H:%M:%S.%f").encode()
+def _format_timestamp(timestamp_us: int) -> bytes:
+    return (_EPOCH + timedelta(microseconds=timestamp_us)).strftime("%Y-%m-%d %H:%M:%S.%f").encode()
 
 
-def _refused(problem: ChangeProblem) -> bytes:
-    return change_result(Changed(None, problem))
+def _rejection_result(problem: ChangeProblem) -> bytes:
+    return change_result(ChangeResult(None, problem))
 
 
 def retire(table: TaskTable, command: pb.Retire, now: ClusterMoment) -> bytes:
     """Apply a `Retire` command. Tasks that are no longer eligible for deletion or expiry are skipped."""
-    forgotten = expired = 0
+    deleted = expired = 0
     forget = dict.fromkeys(command.forget)
-    for place, data in zip(forget, table.find_many(list(forget)), strict=True):
+    for task_key, data in zip(forget, table.find_many(list(forget)), strict=True):
         record = None if data is None else Record(data)
         if record is not None and record.state in FINISHED:
-            table.remove(place, record, is_retired=True)
-            forgotten += 1
+            table.remove(task_key, record, is_retired=True)
+            deleted += 1
     expire = dict.fromkeys(command.expire)
-    for place, data in zip(expire, table.find_many(list(expire)), strict=True):
+    for task_key, data in zip(expire, table.find_many(list(expire)), strict=True):
         if data is not None:
-            expired += _expire(table, place, Record(data), now)
-    return retire_result(Retired(forgotten, expired))
+            expired += _expire(table, task_key, Record(data), now)
+    return retire_result(RetireResult(deleted, expired))
 
 
-def _expire(table: TaskTable, place: bytes, record: Record, now: ClusterMoment) -> bool:
+def _expire(table: TaskTable, task_key: bytes, record: Record, now: ClusterMoment) -> bool:
     """Expire a task if it is scheduled and past its expire_at, and return True if it was expired."""
     if record.state != State.SCHEDULED or not NONE < record.expire_at_us <= now.clock_us:
         return False
     record.add_event(EventKind.EXPIRED, now.count_us)
     finish(record, State.EXPIRED, now.count_us)
-    table.put(place, record)
+    table.put(task_key, record)
     return True

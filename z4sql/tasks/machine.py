@@ -54,7 +54,7 @@ from z4sql.tasks.commands import (
     settings_result,
 )
 from z4sql.tasks.costs import estimate_cost_us
-from z4sql.tasks.errors import InvalidTask, NewerCommand, QuotaExceeded
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand
 from z4sql.tasks.keys import (
     AT_TIME,
     DUE,
@@ -62,15 +62,15 @@ from z4sql.tasks.keys import (
     SUFFIX_BYTES,
     TASK,
     UNIQUE,
-    namespace_part,
+    decode_suffix,
+    namespace_prefix,
     sequence_of,
-    unpack_place,
 )
 from z4sql.tasks.lanes import LaneTable, limit_key_lane
 from z4sql.tasks.lifecycle import (
     OVER_QUOTA_RESULT,
-    Changed,
     ChangeProblem,
+    ChangeResult,
     change_result,
     change_task,
     change_tasks,
@@ -81,7 +81,7 @@ from z4sql.tasks.lifecycle import (
     retire,
     settle,
 )
-from z4sql.tasks.model import checked_namespace
+from z4sql.tasks.model import validate_namespace
 from z4sql.tasks.namespaces import NamespaceTable
 from z4sql.tasks.quotas import Quota, QuotaTable, find_violation, task_size
 from z4sql.tasks.reader import APPLIED_KEY, FORMAT_KEY, MEMBER_PREFIX, POSITION, SHARD_PREFIX
@@ -98,27 +98,27 @@ from z4sql.tasks.record import (
 )
 from z4sql.tasks.requests import KnownRequest, RequestTable
 from z4sql.tasks.schedules import ScheduleTable
-from z4sql.tasks.table import CounterTable, TaskTable, first_standing
+from z4sql.tasks.table import CounterTable, TaskTable, initial_index_key
 from z4sql.tasks.unique_keys import OnExisting, UniqueKeys
-from z4sql.versions import NEWEST, OLDEST, OLDEST_REPLAYED, who_reads
+from z4sql.versions import NEWEST, OLDEST, OLDEST_REPLAYED, describe_required_release
 
 _SEQUENCE = struct.Struct(">Q")
-_TASKS_MAX = 1 << SEQUENCE_BITS
+_MAX_TASKS = 1 << SEQUENCE_BITS
 _OVER_QUOTA = frozenset({ItemOutcome.OVER_QUOTA})
 _COMMANDS = int(EntryKind.COMMANDS)
-_LOOKING_UP = frozenset({"lease", "settle", "change_task", "change_tasks", "retire", "set_quota"})
+_LOOKUP_COMMANDS = frozenset({"lease", "settle", "change_task", "change_tasks", "retire", "set_quota"})
 """The kinds of commands that look up existing tasks. Creates with unique keys do so as well."""
 _NOT_SETTINGS = ("namespace", "targets")
-_FORGOTTEN_AT_ONCE_MAX = 1_000
+_MAX_DELETED_KEYS = 1_000
 """The number of unique keys, and of limit keys, that one command deletes with a namespace."""
-_UNWRITTEN_BYTES_MAX = 16 << 20
+_MAX_UNWRITTEN_BYTES = 16 << 20
 """The size of changed tasks in memory, in bytes, above which the batch is written between entries."""
 
 
 class ChangeObserver(Protocol):
     """An observer that is notified of task changes before readers can see them."""
 
-    def changing(self, places: Collection[bytes]) -> AbstractContextManager[None]:
+    def changing(self, task_keys: Collection[bytes]) -> AbstractContextManager[None]:
         """Return a context manager that is entered while the tasks with these keys are written.
 
         It exits when the write has completed or failed.
@@ -137,7 +137,7 @@ class ChangeObserver(Protocol):
         ...
 
 
-_SCANS_END_S = 10.0
+_SCAN_DRAIN_TIMEOUT_S = 10.0
 """How long to wait for running scans to release a state that was replaced, in seconds."""
 
 
@@ -226,19 +226,19 @@ class TaskMachine:
 
         Raises:
             Stalled: If the store temporarily rejects writes and no entry was written.
-            NewerCommand: If the log has a command of a newer version. The replica must halt.
+            UnsupportedCommand: If the log has a command of a newer version. The replica must halt.
         """
-        former, results = self.applied_index, []
+        previous, results = self.applied_index, []
         try:
-            application = _Slice(self)
+            application = _ApplyBatch(self)
             for entry in entries:
                 results.append(application.entry(entry))
             application.write()
         except BaseException as error:
             # The failed batch was not written, so the in-memory state is ahead of the store. Reload it.
             self._read_position()
-            if isinstance(error, Stalled) and self.applied_index > former:
-                return results[: self.applied_index - former]
+            if isinstance(error, Stalled) and self.applied_index > previous:
+                return results[: self.applied_index - previous]
             raise
         return results
 
@@ -248,9 +248,9 @@ class TaskMachine:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        return self.counters.counts(namespace_part(checked_namespace(namespace)))
+        return self.counters.counts(namespace_prefix(validate_namespace(namespace)))
 
-    def let_found(self, node: NodeId, index: Index) -> None:
+    def prepare_bootstrap(self, node: NodeId, index: Index) -> None:
         """Prepare this state to found a new cluster whose log starts after ``index``.
 
         ``node`` becomes the only initial member of the other shards.
@@ -296,7 +296,7 @@ class TaskMachine:
         self.close()
         replace_directory(path, self.directory)
         self.snapshot_at_s = time.time()
-        return self.open(patience_s=_SCANS_END_S)
+        return self.open(patience_s=_SCAN_DRAIN_TIMEOUT_S)
 
     def close(self) -> None:
         store, self._store = self._store, None
@@ -306,7 +306,7 @@ class TaskMachine:
     def _read_position(self) -> None:
         """Reload all in-memory state from the store."""
         position = self.store.get(APPLIED_KEY)
-        self.command_version = 0 if position is None else self._checked_format()
+        self.command_version = 0 if position is None else self._read_format_version()
         index, self.applied_term, self.clock_us = POSITION.unpack(position) if position else (0, 0, 0)
         self.applied_index = Index(index)
         self.clock = read_clock(self.store)
@@ -322,7 +322,7 @@ class TaskMachine:
             self.store, self.namespaces.limited, self.counters.leased, indexed=self.with_due_index
         )
 
-    def _checked_format(self) -> int:
+    def _read_format_version(self) -> int:
         """Return the cluster version that is recorded in the store.
 
         Raises:
@@ -331,16 +331,17 @@ class TaskMachine:
         stored = self.store.get(FORMAT_KEY) or b"1"
         version = int(stored) if stored.isdigit() else NEWEST + 1
         if version and not OLDEST <= version <= NEWEST:
-            raise OtherFormat(f"{self.directory} has cluster version {version}; {who_reads(version)}")
+            raise OtherFormat(
+                f"{self.directory} has cluster version {version}; {describe_required_release(version)}"
+            )
         return version
 
 
-class _Slice:
+class _ApplyBatch:
     """The entries of one `TaskMachine.apply` call, with their write batch and the resulting position."""
 
     __slots__ = (
         "_batch",
-        "_blind",
         "_clock",
         "_clock_us",
         "_cluster_version",
@@ -349,17 +350,18 @@ class _Slice:
         "_created_shards",
         "_entry",
         "_has_expired",
+        "_has_unreadable_tasks",
         "_index",
         "_lanes",
         "_looked_up",
         "_machine",
-        "_made",
         "_namespaces",
         "_quotas",
         "_requests",
         "_schedules",
         "_tasks",
         "_term",
+        "_used_sequences",
     )
 
     def __init__(self, machine: TaskMachine) -> None:
@@ -381,7 +383,7 @@ class _Slice:
         )
         self._index = machine.applied_index
         self._term = machine.applied_term
-        self._made = 0
+        self._used_sequences = 0
         self._clock_us = machine.clock_us
         self._cluster_version = machine.command_version
         self._clock = machine.clock
@@ -395,7 +397,7 @@ class _Slice:
         self._tasks.begin(self._batch)
         self._schedules.begin(self._batch)
         self._lanes.begin(self._batch)
-        self._blind = False
+        self._has_unreadable_tasks = False
         """True if the batch contains new tasks that cannot be looked up until it is written."""
         self._looked_up = False
         """True if the current entry looks up tasks, so the tasks that it creates must be held in memory."""
@@ -413,17 +415,17 @@ class _Slice:
         if entry.kind == _COMMANDS:
             commands = [_parse(bytes(data)) for data in decode_group(entry.data)]
             kinds = [command.WhichOneof("kind") for command in commands]
-            looked_up = not _LOOKING_UP.isdisjoint(kinds) or any(
+            looked_up = not _LOOKUP_COMMANDS.isdisjoint(kinds) or any(
                 command.create_tasks.unique_tasks for command in commands
             )
             # Request expiry scans the store, so earlier entries must be written first. Otherwise, the result
             # would depend on how entries were batched.
             newest_us = max((command.stamp_us for command in commands), default=0)
             if self._pending and (
-                (looked_up and self._blind)
+                (looked_up and self._has_unreadable_tasks)
                 # Measuring reads many key ranges, and each read filters all unwritten tasks.
                 or "set_quota" in kinds
-                or self._tasks.unwritten_bytes > _UNWRITTEN_BYTES_MAX
+                or self._tasks.unwritten_bytes > _MAX_UNWRITTEN_BYTES
                 # Deleting a namespace walks its stored lanes in steps.
                 or "delete_namespace" in kinds
                 or self._requests.due(max(self._clock_us, newest_us))
@@ -432,12 +434,12 @@ class _Slice:
                 self._begin()
             self._looked_up = looked_up
             self._has_expired = False
-            self._made = 0
+            self._used_sequences = 0
             first = sequence_of(entry.index, 0)
             for command, kind in zip(commands, kinds, strict=True):
                 results.append(self._command(command, kind, first))
-                if self._lanes.is_touched:
-                    self._lanes.put_right()
+                if self._lanes.needs_reindex:
+                    self._lanes.reindex()
         self._index = entry.index
         self._term = entry.term
         return results
@@ -478,7 +480,7 @@ class _Slice:
     def _command(self, command: pb.Command, kind: str | None, first: int) -> bytes:
         clock_us = self._clock_us = max(self._clock_us, command.stamp_us)
         self._cluster_version = max(self._cluster_version, command.version)
-        self._namespaces.heeds_patterns = self._cluster_version >= 3
+        self._namespaces.applies_patterns = self._cluster_version >= 3
         self._tasks.archives.counts_copies = self._cluster_version >= 4
         if self._requests.due(clock_us):
             self._expire_requests(command)
@@ -487,7 +489,7 @@ class _Slice:
             case "create_tasks":
                 return self._create_once(command, first)
             case "lease":
-                token = first + self._take_sequences(len(command.lease.places))
+                token = first + self._take_sequences(len(command.lease.task_keys))
                 return lease(self._tasks, command.lease, now, token)
             case "settle":
                 return settle(self._tasks, command.settle, clock_us)
@@ -516,15 +518,15 @@ class _Slice:
             case "set_quota":
                 return self._set_quota(command.set_quota, first)
             case "set_schedule":
-                name = namespace_part(command.set_schedule.namespace.encode())
-                self._namespaces.know(self._batch, {name}, now.count_us)
+                name = namespace_prefix(command.set_schedule.namespace.encode())
+                self._namespaces.ensure_exist(self._batch, {name}, now.count_us)
                 self._schedules.set(command.set_schedule)
                 return b""
             case "delete_namespace":
-                return self._delete_namespace(namespace_part(command.delete_namespace.namespace.encode()))
+                return self._delete_namespace(namespace_prefix(command.delete_namespace.namespace.encode()))
             case "set_archive":
-                part = namespace_part(command.set_archive.namespace.encode())
-                return self._tasks.archives.set(part, command.set_archive, self._entry.index)
+                ns_prefix = namespace_prefix(command.set_archive.namespace.encode())
+                return self._tasks.archives.set(ns_prefix, command.set_archive, self._entry.index)
             case "raise_cluster_version":
                 return b""
             case "create_shard":
@@ -533,11 +535,11 @@ class _Slice:
             case "set_clock":
                 # Advance by one microsecond, so that earlier commands are displayed with the old offset.
                 self._clock_us += 1
-                self._clock = self._clock.stepped(self._clock_us, command.set_clock.offset_us)
+                self._clock = self._clock.with_step(self._clock_us, command.set_clock.offset_us)
                 self._batch.put(CLOCK_KEY, self._clock.encode())
                 return b""
             case _:
-                raise NewerCommand("unknown command kind")
+                raise UnsupportedCommand("unknown command kind")
 
     def _refresh_lanes(self, command: pb.RefreshLanes) -> bytes:
         for lane in command.lanes:
@@ -549,7 +551,7 @@ class _Slice:
         name = command.namespace.encode()
         quota = self._quotas.by_name.get(name)
         if quota is None:
-            quota = Quota(name, first_sequence=first + self._made)
+            quota = Quota(name, first_sequence=first + self._used_sequences)
             quota.used_tasks = self._counters.total(quota)
             self._tasks.archives.add_copies_to(quota)
         if command.HasField("max_tasks"):
@@ -583,10 +585,10 @@ class _Slice:
         create = command.create_tasks
         if self._has_expired and self._cluster_version >= 4:
             # The minimum applies once per entry, because an entry can hold a thousand small commands.
-            added = 1 + len(create.requests) + len(create.unique_tasks) + len(command.settle.places)
+            added = 1 + len(create.requests) + len(create.unique_tasks) + len(command.settle.task_keys)
             count = requests.EXPIRED_PER_REQUEST * added
         else:
-            count = max(requests.EXPIRED_PER_COMMAND_MIN, requests.EXPIRED_PER_REQUEST * len(create.requests))
+            count = max(requests.MIN_EXPIRED_PER_COMMAND, requests.EXPIRED_PER_REQUEST * len(create.requests))
         self._has_expired = True
         self._requests.expire(self._batch, self._clock_us, count)
 
@@ -604,8 +606,8 @@ class _Slice:
             return self._set_namespace(command, now)
         known = self._find_request(command)
         if known is not None:
-            same = known.fingerprint == command.fingerprint
-            return known.result if same else settings_result(None)
+            is_retry = known.fingerprint == command.fingerprint
+            return known.result if is_retry else settings_result(None)
         result = self._set_namespace(command, now)
         self._remember_request(command, result)
         return result
@@ -615,35 +617,35 @@ class _Slice:
         change = {
             field.name: value for field, value in message.ListFields() if field.name not in _NOT_SETTINGS
         }
-        name = namespace_part(message.namespace.encode())
-        targets = [namespace_part(target.encode()) for target in message.targets]
+        name = namespace_prefix(message.namespace.encode())
+        targets = [namespace_prefix(target.encode()) for target in message.targets]
         try:
             return settings_result(self._namespaces.change(self._batch, name, change, now, targets))
         except InvalidTask as problem:
             return settings_result(problem)
 
-    def _delete_namespace(self, part: bytes) -> bytes:
+    def _delete_namespace(self, ns_prefix: bytes) -> bytes:
         """Delete a namespace. Return 1 when done, 2 if schedules remain, and 0 if tasks or unique keys do."""
         # Schedules are deleted first, so that they create no more tasks.
-        if not self._schedules.clear(part, is_bounded=self._cluster_version >= 4):
+        if not self._schedules.clear(ns_prefix, is_bounded=self._cluster_version >= 4):
             return b"\2"
-        if any(self._counters.counts(part).values()):
+        if any(self._counters.counts(ns_prefix).values()):
             return b"\0"
-        if not self._requests.clear(self._batch, UNIQUE + part, _FORGOTTEN_AT_ONCE_MAX):
+        if not self._requests.clear(self._batch, UNIQUE + ns_prefix, _MAX_DELETED_KEYS):
             return b"\0"
-        if not self._lanes.forget(part, _FORGOTTEN_AT_ONCE_MAX if self._cluster_version >= 4 else None):
+        if not self._lanes.forget(ns_prefix, _MAX_DELETED_KEYS if self._cluster_version >= 4 else None):
             return b"\0"
-        self._tasks.archives.forget(part)
-        self._counters.forget(self._batch, part)
-        self._namespaces.forget(self._batch, part)
+        self._tasks.archives.forget(ns_prefix)
+        self._counters.forget(self._batch, ns_prefix)
+        self._namespaces.forget(self._batch, ns_prefix)
         return b"\1"
 
     def _set_limit(self, limit: pb.SetLimit) -> bytes:
         """Set the limits of a limit key, which does not need to have any tasks yet."""
-        part = namespace_part(limit.namespace.encode())
-        self._namespaces.know(self._batch, {part}, self._clock_us)
+        ns_prefix = namespace_prefix(limit.namespace.encode())
+        self._namespaces.ensure_exist(self._batch, {ns_prefix}, self._clock_us)
         self._lanes.set_limits(
-            part,
+            ns_prefix,
             limit_key_lane(limit.limit_key),
             limit.max_concurrency if limit.HasField("max_concurrency") else None,
             limit.rate_limit if limit.HasField("rate_limit") else None,
@@ -659,7 +661,7 @@ class _Slice:
         known = self._find_request(command)
         if known is not None:
             if known.fingerprint != command.fingerprint:
-                return CREATED.pack(CreateOutcome.CONFLICT, 0, _reckoned_from(command))
+                return CREATED.pack(CreateOutcome.CONFLICT, 0, _delay_base_us(command))
             return known.result
         result = self._create(command, first)
         # A batch that a quota rejected entirely changed nothing, so it may be sent again later.
@@ -670,14 +672,14 @@ class _Slice:
     def _create_occurrence(self, command: pb.Command, first: int) -> bytes:
         """Create the tasks of an occurrence and advance its schedule, unless the occurrence is stale."""
         occurrence = command.create_tasks.occurrence
-        if not self._schedules.waits_for(occurrence):
-            return CREATED.pack(CreateOutcome.STALE, 0, _reckoned_from(command))
+        if not self._schedules.is_next(occurrence):
+            return CREATED.pack(CreateOutcome.STALE, 0, _delay_base_us(command))
         records = command.create_tasks.records
-        quotas = self._quotas.covering(namespace_part(occurrence.namespace.encode()))
+        quotas = self._quotas.covering(namespace_prefix(occurrence.namespace.encode()))
         if quotas and find_violation(quotas, len(records), sum(map(task_size, records))):
-            return CREATED.pack(CreateOutcome.OVER_QUOTA, 0, _reckoned_from(command))
+            return CREATED.pack(CreateOutcome.OVER_QUOTA, 0, _delay_base_us(command))
         result = self._create(command, first)
-        self._schedules.go_on(occurrence, created_count(command.create_tasks, result))
+        self._schedules.advance(occurrence, created_count(command.create_tasks, result))
         return result
 
     def _change_once(self, command: pb.Command, now: ClusterMoment) -> bytes:
@@ -687,8 +689,8 @@ class _Slice:
             return change_task(self._tasks, command.change_task, now, by_clock=by_clock)
         known = self._find_request(command)
         if known is not None:
-            same = known.fingerprint == command.fingerprint
-            return known.result if same else change_result(Changed(None, ChangeProblem.CONFLICT))
+            is_retry = known.fingerprint == command.fingerprint
+            return known.result if is_retry else change_result(ChangeResult(None, ChangeProblem.CONFLICT))
         result = change_task(self._tasks, command.change_task, now, by_clock=by_clock)
         if not result.startswith(OVER_QUOTA_RESULT):
             self._remember_request(command, result)
@@ -696,30 +698,30 @@ class _Slice:
 
     def _take_sequences(self, count: int) -> int:
         """Reserve ``count`` ordinals in the current entry for tasks or leases, and return the first."""
-        require(self._made + count < _TASKS_MAX, "too many tasks or leases in one log entry")
-        first = self._made
-        self._made += count
+        require(self._used_sequences + count < _MAX_TASKS, "too many tasks or leases in one log entry")
+        first = self._used_sequences
+        self._used_sequences += count
         return first
 
     def _create(self, command: pb.Command, first: int) -> bytes:
         create = command.create_tasks
-        places, records = list(create.places), list(create.records)
-        count = len(places)
+        task_keys, records = list(create.task_keys), list(create.records)
+        count = len(task_keys)
         first += self._take_sequences(count)
         if create.requests or create.unique_tasks:
             return self._create_each_once(command, first)
-        names = [place[:-8] for place in places]
+        names = [task_key[:-8] for task_key in task_keys]
         # Hashing each of them costs more than comparing them with the first.
-        one = count > 0 and names.count(names[0]) == count
-        counts = {names[0]: count} if one else Counter(names)
+        is_single_namespace = count > 0 and names.count(names[0]) == count
+        counts = {names[0]: count} if is_single_namespace else Counter(names)
         if self._quotas.by_name and any(map(self._quotas.covering, counts)):
             size_bytes = sum(map(task_size, records))
             # Checking each task is several times slower, so avoid it if the whole batch fits.
-            if not one or find_violation(self._quotas.covering(names[0]), count, size_bytes):
+            if not is_single_namespace or find_violation(self._quotas.covering(names[0]), count, size_bytes):
                 return self._create_each_once(command, first)
-            self._quotas.count(places[0] + _SEQUENCE.pack(first), count, size_bytes)
+            self._quotas.count(task_keys[0] + _SEQUENCE.pack(first), count, size_bytes)
         pack = _SEQUENCE.pack
-        keys = [place + pack(sequence) for sequence, place in enumerate(places, first)]
+        keys = [task_key + pack(sequence) for sequence, task_key in enumerate(task_keys, first)]
         if create.orders:
             self._tasks.put_new(keys, records, list(create.orders))
         else:
@@ -729,11 +731,11 @@ class _Slice:
         if self._machine.observer is not None:
             self._created += keys
         if self._looked_up:
-            self._tasks.know(keys, records)
+            self._tasks.cache_new(keys, records)
         else:
-            self._blind = True
+            self._has_unreadable_tasks = True
         self._count(counts, command.stamp_us)
-        return CREATED.pack(CreateOutcome.DONE, first, _reckoned_from(command))
+        return CREATED.pack(CreateOutcome.DONE, first, _delay_base_us(command))
 
     def _put_plain(self, create: pb.CreateTasks, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
         """Add tasks that have no priority or lane to the batch. This is a faster `TaskTable.put_new`."""
@@ -744,7 +746,7 @@ class _Slice:
             return
         if create.clock_us:
             for key, record in zip(keys, records, strict=True):
-                put(first_standing(key, record), due_value(record))
+                put(initial_index_key(key, record), due_value(record))
         else:
             # Without a clock offset, the due time equals deliver_at, so the index key repeats that time.
             for key, record in zip(keys, records, strict=True):
@@ -755,56 +757,56 @@ class _Slice:
     def _create_each_once(self, command: pb.Command, first: int) -> bytes:
         """Create tasks one by one, checking each task's request ID, unique key and quotas."""
         create, table, batch = command.create_tasks, self._requests, self._batch
-        parts = [CREATED.pack(CreateOutcome.MIXED, first, _reckoned_from(command))]
+        parts = [CREATED.pack(CreateOutcome.MIXED, first, _delay_base_us(command))]
         created: Counter[bytes] = Counter()
         has_quotas, exceeded = bool(self._quotas.by_name), ExceededLimits()
-        for position, (place, record) in enumerate(zip(create.places, create.records, strict=True)):
+        for position, (task_key, record) in enumerate(zip(create.task_keys, create.records, strict=True)):
             suffix = _SEQUENCE.pack(first + position)
-            made = place[-8:] + suffix
+            result_id = task_key[-8:] + suffix
             outcome, key = ItemOutcome.CREATED, b""
             if position in create.requests:
                 request = create.requests[position]
-                key = requests.task_key(place[:-8], request.id)
+                key = requests.task_request_key(task_key[:-8], request.id)
                 known = table.find(key, self._clock_us)
                 if known is not None:
-                    same = known.fingerprint == request.fingerprint
-                    outcome = ItemOutcome.KNOWN if same else ItemOutcome.CONFLICT
-                    made, key = known.result, b""
+                    is_retry = known.fingerprint == request.fingerprint
+                    outcome = ItemOutcome.KNOWN if is_retry else ItemOutcome.CONFLICT
+                    result_id, key = known.result, b""
             try:
                 if outcome is ItemOutcome.CREATED and position in create.unique_tasks:
-                    outcome, made = self._take_unique_key(create, position, made)
+                    outcome, result_id = self._take_unique_key(create, position, result_id)
                 elif outcome is ItemOutcome.CREATED and has_quotas:
-                    self._check_quotas(place[:-8], 1, task_size(record))
+                    self._check_quotas(task_key[:-8], 1, task_size(record))
             except QuotaExceeded as violation:
-                outcome, made, key = ItemOutcome.OVER_QUOTA, exceeded.encode_item(violation), b""
+                outcome, result_id, key = ItemOutcome.OVER_QUOTA, exceeded.encode_item(violation), b""
             if key and outcome is not ItemOutcome.HELD:
-                table.remember(batch, key, self._clock_us, create.requests[position].fingerprint, made)
-            parts += (bytes((outcome,)), made)
+                table.remember(batch, key, self._clock_us, create.requests[position].fingerprint, result_id)
+            parts += (bytes((outcome,)), result_id)
             if outcome is not ItemOutcome.CREATED:
                 continue
-            created[place[:-8]] += 1
+            created[task_key[:-8]] += 1
             if has_quotas:
-                self._quotas.count(place + suffix, 1, task_size(record))
-            self._created.append(place + suffix)
+                self._quotas.count(task_key + suffix, 1, task_size(record))
+            self._created.append(task_key + suffix)
             order = create.orders[position] if create.orders else b""
-            self._tasks.put_new([place + suffix], [record], [order])
+            self._tasks.put_new([task_key + suffix], [record], [order])
             if position in create.payloads:
-                self._tasks.put_large_payload(place + suffix, create.payloads[position])
+                self._tasks.put_large_payload(task_key + suffix, create.payloads[position])
             if self._looked_up:
-                self._tasks.know([place + suffix], [record])
-        self._blind = self._blind or not self._looked_up
+                self._tasks.cache_new([task_key + suffix], [record])
+        self._has_unreadable_tasks = self._has_unreadable_tasks or not self._looked_up
         self._count(created, command.stamp_us)
         return b"".join(parts) + exceeded.encode_list()
 
-    def _check_quotas(self, part: bytes, tasks: int, size_bytes: int) -> None:
+    def _check_quotas(self, ns_prefix: bytes, tasks: int, size_bytes: int) -> None:
         """Raise `QuotaExceeded` if a namespace cannot grow by ``tasks`` tasks and ``size_bytes`` bytes."""
-        if violation := find_violation(self._quotas.covering(part), tasks, size_bytes):
+        if violation := find_violation(self._quotas.covering(ns_prefix), tasks, size_bytes):
             raise violation
 
     def _take_unique_key(
-        self, create: pb.CreateTasks, position: int, made: bytes
+        self, create: pb.CreateTasks, position: int, result_id: bytes
     ) -> tuple[ItemOutcome, bytes]:
-        """Try to acquire the unique key for a new task, whose 16-byte ID is ``made``.
+        """Try to acquire the unique key for a new task, whose 16-byte ID is ``result_id``.
 
         Returns:
             The outcome for the task, and the 16-byte ID of the task that holds the key afterward.
@@ -812,14 +814,18 @@ class _Slice:
         Raises:
             QuotaExceeded: If the new or the replacing task does not fit into a quota.
         """
-        place, data, asked = create.places[position], create.records[position], create.unique_tasks[position]
-        part, name, now_us = place[:-8], Record(data).extras[Extra.UNIQUE_KEY], self._clock_us
-        until_us = now_us + asked.period_us if asked.period_us else 0
+        task_key, data, requested = (
+            create.task_keys[position],
+            create.records[position],
+            create.unique_tasks[position],
+        )
+        ns_prefix, name, now_us = task_key[:-8], Record(data).extras[Extra.UNIQUE_KEY], self._clock_us
+        until_us = now_us + requested.period_us if requested.period_us else 0
         unique_keys = self._tasks.unique_keys
-        on_existing = known_kind(OnExisting, asked.on_existing)
-        holder = key_holder(self._tasks, part, name, self._lanes.now)
+        on_existing = known_kind(OnExisting, requested.on_existing)
+        holder = key_holder(self._tasks, ns_prefix, name, self._lanes.now)
         if holder is not None:
-            found = holder.id_place[-SUFFIX_BYTES:]
+            found = holder.id_key[-SUFFIX_BYTES:]
             match on_existing:
                 case OnExisting.SKIP:
                     return ItemOutcome.KNOWN, found
@@ -827,33 +833,33 @@ class _Slice:
                     return ItemOutcome.HELD, found
                 case OnExisting.REPLACE if holder.waits:
                     assert holder.record is not None
-                    self._check_quotas(part, 0, task_size(data) - task_size(holder.record))
-                    deliver_at_us, _ = unpack_place(made)
+                    self._check_quotas(ns_prefix, 0, task_size(data) - task_size(holder.record))
+                    deliver_at_us, _ = decode_suffix(result_id)
                     payload = create.payloads.get(position)
                     replace_waiting(
-                        *(self._tasks, holder.id_place, data),
+                        *(self._tasks, holder.id_key, data),
                         deliver_at_us=deliver_at_us,
                         payload=payload,
                         stamp_us=now_us,
                     )
-                    unique_keys.take(part, name, found, until_us)
+                    unique_keys.take(ns_prefix, name, found, until_us)
                     return ItemOutcome.KNOWN, found
                 case OnExisting.REPLACE:
                     pass
                 case _:
                     assert_never(on_existing)
-        self._check_quotas(part, 1, task_size(data))
-        unique_keys.take(part, name, made, until_us)
-        return ItemOutcome.CREATED, made
+        self._check_quotas(ns_prefix, 1, task_size(data))
+        unique_keys.take(ns_prefix, name, result_id, until_us)
+        return ItemOutcome.CREATED, result_id
 
     def _count(self, created: Mapping[bytes, int], stamp_us: int) -> None:
         """Add new tasks to the counters of their namespaces, and create namespaces that do not exist."""
-        self._namespaces.know(self._batch, created.keys(), stamp_us)
+        self._namespaces.ensure_exist(self._batch, created.keys(), stamp_us)
         for name, count in created.items():
             self._counters.created(name, count)
 
 
-def _reckoned_from(command: pb.Command) -> int:
+def _delay_base_us(command: pb.Command) -> int:
     """Return the wall-clock time from which the delays of a create command were measured."""
     return command.create_tasks.clock_us or command.stamp_us
 
@@ -862,7 +868,9 @@ def _parse(data: bytes) -> pb.Command:
     try:
         command = pb.Command.FromString(data)
     except DecodeError as error:
-        raise NewerCommand(f"cannot decode command: {error}") from error
+        raise UnsupportedCommand(f"cannot decode command: {error}") from error
     if not OLDEST_REPLAYED <= command.version <= NEWEST:
-        raise NewerCommand(f"the log has cluster version {command.version}; {who_reads(command.version)}")
+        raise UnsupportedCommand(
+            f"the log has cluster version {command.version}; {describe_required_release(command.version)}"
+        )
     return command

@@ -14,30 +14,30 @@ from z4sql.tasks.events import EventKind, TaskEvent, decode_events
 from z4sql.tasks.keys import (
     BIAS,
     SUFFIX_BYTES,
+    decode_suffix,
+    encode_suffix,
     format_id,
-    namespace_part,
+    key_range,
+    namespace_prefix,
     parse_id,
-    place,
-    places_between,
-    unpack_place,
 )
 from z4sql.tasks.record import NONE, Extra, Record, State, etag, metadata_json
 
-NAMESPACE_BYTES_MAX: Final = 255
-REQUEST_ID_BYTES_MAX: Final = 255
-NAME_BYTES_MAX: Final = 255
+MAX_NAMESPACE_BYTES: Final = 255
+MAX_REQUEST_ID_BYTES: Final = 255
+MAX_NAME_BYTES: Final = 255
 """The maximum size of a group name, a limit key or a unique key, in bytes."""
-UNIQUE_FOR_MS_MAX: Final = 10 * 366 * 86_400_000
-PRIORITY_MAX: Final = 9
-METADATA_PAIRS_MAX: Final = 64
-METADATA_BYTES_MAX: Final = 16 << 10
-PAYLOAD_BYTES_MAX: Final = 1 << 20
-DELIVER_AT_MIN_US: Final = 0
-DELIVER_AT_MAX_US: Final = 253_402_300_799_999_999
+MAX_UNIQUE_FOR_MS: Final = 10 * 366 * 86_400_000
+MAX_PRIORITY: Final = 9
+MAX_METADATA_PAIRS: Final = 64
+MAX_METADATA_BYTES: Final = 16 << 10
+MAX_PAYLOAD_BYTES: Final = 1 << 20
+MIN_DELIVER_AT_US: Final = 0
+MAX_DELIVER_AT_US: Final = 253_402_300_799_999_999
 """The latest delivery time, 9999-12-31 23:59:59.999999 UTC, in microseconds since the epoch."""
-NANOS_WRONG_US: Final = 1 << 62
+INVALID_NANOS_US: Final = 1 << 62
 """A sentinel for a timestamp whose nanoseconds field was out of range."""
-TTS_SECONDS_MAX: Final = 7_000 * 365 * 86_400
+MAX_TTS_SECONDS: Final = 7_000 * 365 * 86_400
 """The maximum delay in seconds (7,000 years).
 
 The limit does not depend on the current time, so a valid request is still valid when it is retried.
@@ -89,7 +89,7 @@ class NewTask:
         return now_us if self.deliver_at_us is None else self.deliver_at_us
 
 
-def encoded(field_name: str, text: str) -> bytes:
+def encode_field(field_name: str, text: str) -> bytes:
     """Encode the value of the request field ``field_name`` as UTF-8.
 
     Raises:
@@ -101,33 +101,33 @@ def encoded(field_name: str, text: str) -> bytes:
         raise InvalidTask(field_name, "is not valid Unicode") from None
 
 
-def checked_namespace(name: str) -> bytes:
+def validate_namespace(name: str) -> bytes:
     """Validate a namespace name and return it as UTF-8.
 
     Raises:
         InvalidTask: If the name is empty, too long, not valid Unicode, or contains a NUL character.
     """
-    namespace = encoded("namespace", name)
+    namespace = encode_field("namespace", name)
     if not namespace:
         raise InvalidTask("namespace", "is required")
-    if len(namespace) > NAMESPACE_BYTES_MAX:
-        raise InvalidTask("namespace", f"has {len(namespace)} bytes; the limit is {NAMESPACE_BYTES_MAX}")
+    if len(namespace) > MAX_NAMESPACE_BYTES:
+        raise InvalidTask("namespace", f"has {len(namespace)} bytes; the limit is {MAX_NAMESPACE_BYTES}")
     if 0 in namespace:
         raise InvalidTask("namespace", "must not contain a NUL character")
     return namespace
 
 
-def new_namespace(name: str, *, may_be_pattern: bool = False) -> bytes:
+def validate_new_namespace(name: str, *, may_be_pattern: bool = False) -> bytes:
     """Validate a name for a request that may create the namespace, and return it as UTF-8.
 
     A pattern such as ``mail.*`` can have settings but no tasks, so it is accepted only if ``may_be_pattern``
     is set.
 
     Raises:
-        InvalidTask: If `checked_namespace` rejects the name, or if it contains control characters or is a
+        InvalidTask: If `validate_namespace` rejects the name, or if it contains control characters or is a
             pattern that is not allowed.
     """
-    namespace = checked_namespace(name)
+    namespace = validate_namespace(name)
     if _CONTROL.search(name):
         raise InvalidTask("namespace", "must not contain control characters")
     if name.endswith("*") and not may_be_pattern:
@@ -135,48 +135,48 @@ def new_namespace(name: str, *, may_be_pattern: bool = False) -> bytes:
     return namespace
 
 
-def checked_request_id(request_id: str) -> bytes:
+def validate_request_id(request_id: str) -> bytes:
     """Validate a request ID and return it as UTF-8.
 
     Raises:
         InvalidTask: If the ID is too long or not valid Unicode.
     """
-    request = encoded("request_id", request_id)
-    if len(request) > REQUEST_ID_BYTES_MAX:
-        raise InvalidTask("request_id", f"has {len(request)} bytes; the limit is {REQUEST_ID_BYTES_MAX}")
+    request = encode_field("request_id", request_id)
+    if len(request) > MAX_REQUEST_ID_BYTES:
+        raise InvalidTask("request_id", f"has {len(request)} bytes; the limit is {MAX_REQUEST_ID_BYTES}")
     return request
 
 
-def id_place(namespace: str, task_id: str) -> bytes:
+def id_key(namespace: str, task_id: str) -> bytes:
     """Return the task key that an ID encodes. The task is stored there unless it was rescheduled.
 
     Raises:
         InvalidTask: If the namespace or the ID is invalid.
     """
-    part = namespace_part(checked_namespace(namespace))
+    ns_prefix = namespace_prefix(validate_namespace(namespace))
     deliver_at_us, sequence = parse_id(task_id)
     if not -BIAS <= deliver_at_us < BIAS:
         raise InvalidTask("task_id", "encodes a timestamp that is out of range")
-    return part + place(deliver_at_us, sequence)
+    return ns_prefix + encode_suffix(deliver_at_us, sequence)
 
 
-def range_places(namespace: str, from_us: int, to_us: int) -> tuple[bytes, bytes]:
+def task_key_range(namespace: str, from_us: int, to_us: int) -> tuple[bytes, bytes]:
     """Return the key range ``[lo, hi)`` of a namespace's tasks with deliver_at in ``[from_us, to_us)``.
 
     Raises:
         InvalidTask: If the namespace is invalid.
     """
-    return places_between(namespace_part(checked_namespace(namespace)), from_us, to_us)
+    return key_range(namespace_prefix(validate_namespace(namespace)), from_us, to_us)
 
 
-def out_of_range(field_name: str, instant_us: int) -> InvalidTask:
+def out_of_range(field_name: str, timestamp_us: int) -> InvalidTask:
     """Return the validation error for a timestamp that is outside the supported range."""
-    if instant_us == NANOS_WRONG_US:
+    if timestamp_us == INVALID_NANOS_US:
         return InvalidTask(field_name, "nanos must be between 0 and 999999999")
     return InvalidTask(field_name, "must be between the years 1970 and 9999")
 
 
-def checked_extras(task: NewTask) -> dict[int, bytes]:
+def validate_extras(task: NewTask) -> dict[int, bytes]:
     """Validate a task's priority, group, limit key and unique key, and return them by `Extra` number.
 
     Raises:
@@ -184,8 +184,8 @@ def checked_extras(task: NewTask) -> dict[int, bytes]:
     """
     extras: dict[int, bytes] = {}
     if task.priority:
-        if not 0 <= task.priority <= PRIORITY_MAX:
-            raise InvalidTask("priority", f"must be between 0 and {PRIORITY_MAX}, got {task.priority}")
+        if not 0 <= task.priority <= MAX_PRIORITY:
+            raise InvalidTask("priority", f"must be between 0 and {MAX_PRIORITY}, got {task.priority}")
         extras[Extra.PRIORITY] = bytes((task.priority,))
     if task.group and task.limit_key:
         raise InvalidTask(
@@ -193,25 +193,25 @@ def checked_extras(task: NewTask) -> dict[int, bytes]:
             "cannot be combined with group; use only one of them, or set a limit on the namespace",
         )
     if task.group:
-        extras[Extra.GROUP] = checked_name("group", task.group)
+        extras[Extra.GROUP] = validate_name("group", task.group)
     if task.limit_key:
-        extras[Extra.LIMIT_KEY] = checked_name("limit_key", task.limit_key)
+        extras[Extra.LIMIT_KEY] = validate_name("limit_key", task.limit_key)
     if task.unique_key:
-        extras[Extra.UNIQUE_KEY] = checked_name("unique_key", task.unique_key)
+        extras[Extra.UNIQUE_KEY] = validate_name("unique_key", task.unique_key)
     return extras
 
 
-def checked_name(field_name: str, name: str) -> bytes:
+def validate_name(field_name: str, name: str) -> bytes:
     """Validate a group name, a limit key or a unique key, and return it as UTF-8.
 
     Raises:
         InvalidTask: If the name is empty, too long, not valid Unicode, or contains control characters.
     """
-    text = encoded(field_name, name)
+    text = encode_field(field_name, name)
     if not text:
         raise InvalidTask(field_name, "is required")
-    if len(text) > NAME_BYTES_MAX:
-        raise InvalidTask(field_name, f"has {len(text)} bytes; the limit is {NAME_BYTES_MAX}")
+    if len(text) > MAX_NAME_BYTES:
+        raise InvalidTask(field_name, f"has {len(text)} bytes; the limit is {MAX_NAME_BYTES}")
     if _CONTROL.search(name):
         raise InvalidTask(field_name, "must not contain control characters")
     return text
@@ -228,14 +228,14 @@ def check_time(task: NewTask, due_us: int) -> None:
     """
     if task.tts_seconds < 0:
         raise InvalidTask("tts_seconds", f"must not be negative, got {task.tts_seconds}")
-    if task.tts_seconds > TTS_SECONDS_MAX:
+    if task.tts_seconds > MAX_TTS_SECONDS:
         raise InvalidTask(
-            "tts_seconds", f"must not exceed {TTS_SECONDS_MAX} (7000 years), got {task.tts_seconds}"
+            "tts_seconds", f"must not exceed {MAX_TTS_SECONDS} (7000 years), got {task.tts_seconds}"
         )
-    if not DELIVER_AT_MIN_US <= due_us <= DELIVER_AT_MAX_US:
+    if not MIN_DELIVER_AT_US <= due_us <= MAX_DELIVER_AT_US:
         raise out_of_range("deliver_at", due_us)
     if task.expire_at_us is not None:
-        if not DELIVER_AT_MIN_US <= task.expire_at_us <= DELIVER_AT_MAX_US:
+        if not MIN_DELIVER_AT_US <= task.expire_at_us <= MAX_DELIVER_AT_US:
             raise out_of_range("expire_at", task.expire_at_us)
         if task.expire_at_us <= due_us and task.deliver_at_us is not None and not task.is_delayed:
             raise InvalidTask("expire_at", "must be later than deliver_at")
@@ -253,14 +253,14 @@ def check_sizes(task: NewTask) -> bytes:
     Raises:
         InvalidTask: If the payload or the metadata exceeds its limit.
     """
-    if len(task.payload) > PAYLOAD_BYTES_MAX:
-        raise InvalidTask("payload", f"has {len(task.payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
-    if len(task.metadata) > METADATA_PAIRS_MAX:
-        raise InvalidTask("metadata", f"has {len(task.metadata)} pairs; the limit is {METADATA_PAIRS_MAX}")
+    if len(task.payload) > MAX_PAYLOAD_BYTES:
+        raise InvalidTask("payload", f"has {len(task.payload)} bytes; the limit is {MAX_PAYLOAD_BYTES}")
+    if len(task.metadata) > MAX_METADATA_PAIRS:
+        raise InvalidTask("metadata", f"has {len(task.metadata)} pairs; the limit is {MAX_METADATA_PAIRS}")
     metadata_text = metadata_json(task.metadata)
-    if len(metadata_text) > METADATA_BYTES_MAX:
+    if len(metadata_text) > MAX_METADATA_BYTES:
         raise InvalidTask(
-            "metadata", f"has {len(metadata_text)} bytes as JSON; the limit is {METADATA_BYTES_MAX}"
+            "metadata", f"has {len(metadata_text)} bytes as JSON; the limit is {MAX_METADATA_BYTES}"
         )
     return metadata_text
 
@@ -289,7 +289,7 @@ class Task:
     """The token of the current lease, or of the acknowledged lease if the task is done. Otherwise 0."""
     events: tuple[TaskEvent, ...]
     """The task's most recent events, oldest first. The first event is always its creation."""
-    place: bytes
+    task_key: bytes
     """The task's storage key, without the kind byte."""
     etag: str
     """A version identifier that changes whenever the task changes."""
@@ -303,8 +303,8 @@ class Task:
     """The reason why the task cannot start when it is due. It is set only when a single task is read."""
 
     @classmethod
-    def from_record(cls, place: bytes, data: bytes, payload: bytes, clock: ClockSteps = NEVER_SET) -> Task:
-        """Decode the record ``data`` stored under the key ``place``.
+    def from_record(cls, task_key: bytes, data: bytes, payload: bytes, clock: ClockSteps = NEVER_SET) -> Task:
+        """Decode the record ``data`` stored under the key ``task_key``.
 
         ``clock`` converts the record's monotonic timestamps to wall-clock time.
         """
@@ -312,29 +312,29 @@ class Task:
         clock.show(record)
         events = decode_events(record.events)
         if clock:
-            events = tuple(replace(event, at_us=clock.shown(event.at_us)) for event in events)
-        deliver_at_us, sequence = unpack_place(place[-SUFFIX_BYTES:])
+            events = tuple(replace(event, at_us=clock.to_wall_clock(event.at_us)) for event in events)
+        deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
         created = TaskEvent(EventKind.CREATED, record.created_at_us, 0, "")
         return cls(
             id=format_id(deliver_at_us if record.origin_us == NONE else record.origin_us, sequence),
-            namespace=place[1:-SUFFIX_BYTES].decode(),
+            namespace=task_key[1:-SUFFIX_BYTES].decode(),
             deliver_at_us=deliver_at_us,
             created_at_us=record.created_at_us,
             metadata=json.loads(record.metadata),
             payload=payload,
             state=State(record.state),
             attempts=record.attempts,
-            next_attempt_at_us=_instant(record.next_attempt_at_us),
+            next_attempt_at_us=_optional_timestamp(record.next_attempt_at_us),
             lease_owner=record.lease_owner.decode(),
-            lease_until_us=_instant(record.lease_until_us),
+            lease_until_us=_optional_timestamp(record.lease_until_us),
             last_error=record.last_error.decode(),
-            finished_at_us=_instant(record.finished_at_us),
-            last_attempt_at_us=_instant(record.last_attempt_at_us),
+            finished_at_us=_optional_timestamp(record.finished_at_us),
+            last_attempt_at_us=_optional_timestamp(record.last_attempt_at_us),
             request_id=record.request_id.decode(),
-            expire_at_us=_instant(record.expire_at_us),
+            expire_at_us=_optional_timestamp(record.expire_at_us),
             lease_token=record.lease_token,
             events=(created, *events),
-            place=place,
+            task_key=task_key,
             etag=etag(data).hex(),
             priority=record.priority,
             group=record.extras.get(Extra.GROUP, b"").decode(),
@@ -344,7 +344,7 @@ class Task:
         )
 
 
-def _instant(stored: int) -> int | None:
+def _optional_timestamp(stored: int) -> int | None:
     return None if stored == NONE else stored
 
 

@@ -17,7 +17,7 @@ from raftcore import Batch, Store
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import NAMESPACE
-from z4sql.tasks.model import DELIVER_AT_MAX_US, out_of_range
+from z4sql.tasks.model import MAX_DELIVER_AT_US, out_of_range
 
 
 @dataclass(slots=True, frozen=True)
@@ -76,7 +76,7 @@ LIMITS: Final[Mapping[str, tuple[float, float]]] = {
     "rate_limit_per_key": (0, 1_000_000),
 }
 """The minimum and maximum of each setting. The leader checks them, and the state machine does not."""
-_RATE_MIN: Final = 1e-7
+_MIN_RATE: Final = 1e-7
 """The lowest rate limit, about one start in four months. Intervals must fit in 64-bit microseconds."""
 
 
@@ -120,21 +120,23 @@ def check_change(change: SettingsChange) -> None:
         InvalidTask: If a setting is out of range, or if the change both resumes and sets a pause time.
     """
     until_us = change.paused_until_us
-    if until_us is not None and not 0 <= until_us <= DELIVER_AT_MAX_US:
+    if until_us is not None and not 0 <= until_us <= MAX_DELIVER_AT_US:
         raise out_of_range("paused_until", until_us)
     if until_us and change.paused is False:
         raise InvalidTask("paused_until", "cannot be combined with paused = false")
     for name, value in change.given().items():
         if name not in LIMITS:
             continue
-        least, greatest = LIMITS[name]
-        if not least <= value <= greatest:
-            raise InvalidTask(name, f"must be between {least} and {greatest}, got {value}")
-        if name.endswith("rate_limit") and 0 < value < _RATE_MIN:
-            raise InvalidTask(name, f"must be 0 or at least {_RATE_MIN}, got {value}")
+        minimum, maximum = LIMITS[name]
+        if not minimum <= value <= maximum:
+            raise InvalidTask(name, f"must be between {minimum} and {maximum}, got {value}")
+        if name.endswith("rate_limit") and 0 < value < _MIN_RATE:
+            raise InvalidTask(name, f"must be 0 or at least {_MIN_RATE}, got {value}")
 
 
-def merged(settings: NamespaceSettings, change: Mapping[str, object], now_us: int) -> NamespaceSettings:
+def merge_settings(
+    settings: NamespaceSettings, change: Mapping[str, object], now_us: int
+) -> NamespaceSettings:
     """Return the result of applying ``change`` to ``settings`` at the wall-clock time ``now_us``.
 
     Pausing without an end time retains an existing end time in the future, and clears one that has passed.
@@ -169,20 +171,22 @@ ANY: Final = "*"
 _ANY_BYTES: Final = ANY.encode()
 
 
-def meant_by(name: bytes, namespaces: Collection[bytes]) -> list[bytes]:
+def match_namespaces(name: bytes, namespaces: Collection[bytes]) -> list[bytes]:
     """Return the ``namespaces`` that match a name or a pattern. All names are length-prefixed."""
     found = [name] if name in namespaces else []
     if name.endswith(_ANY_BYTES):
         prefix = name[1:-1]
-        found += sorted([one for one in namespaces if one.startswith(prefix, 1) and one != name])
+        found += sorted(
+            [namespace for namespace in namespaces if namespace.startswith(prefix, 1) and namespace != name]
+        )
     return found
 
 
-_KEPT_MAX: Final = 16_384
+_MAX_CACHED_SETTINGS: Final = 16_384
 """The number of decoded settings to cache. They rarely change, and every namespace listing reads them."""
 
 
-_STORED_NAMES: Final[Mapping[str, str]] = {
+STORED_NAMES: Final[Mapping[str, str]] = {
     "max_attempts": "attempts_max",
     "min_backoff_ms": "backoff_min_ms",
     "max_backoff_ms": "backoff_max_ms",
@@ -192,28 +196,28 @@ _STORED_NAMES: Final[Mapping[str, str]] = {
     "rate_limit_per_key": "key_starts_per_second",
 }
 """The stored JSON keys of the settings that have been renamed since the format was defined."""
-_FIELD_NAMES: Final[Mapping[str, str]] = {stored: name for name, stored in _STORED_NAMES.items()}
+FIELD_NAMES: Final[Mapping[str, str]] = {stored: name for name, stored in STORED_NAMES.items()}
 
 
 def encode_settings(settings: NamespaceSettings) -> bytes:
     """Encode settings in their stored form, which is compact JSON without the limits that are unset."""
     # `asdict` takes four times as long, and a change to a pattern can affect thousands of namespaces.
     fields = {
-        _STORED_NAMES.get(name, name): value
+        STORED_NAMES.get(name, name): value
         for name in settings.__slots__
         if (value := getattr(settings, name)) is not None or name not in _NO_LIMIT
     }
     return json.dumps(fields, separators=(",", ":")).encode()
 
 
-@lru_cache(maxsize=_KEPT_MAX)
+@lru_cache(maxsize=_MAX_CACHED_SETTINGS)
 def decode_settings(value: bytes) -> NamespaceSettings:
     """Decode the result of `encode_settings`."""
     stored = json.loads(value)
-    return NamespaceSettings(**{_FIELD_NAMES.get(key, key): stored[key] for key in stored})
+    return NamespaceSettings(**{FIELD_NAMES.get(key, key): stored[key] for key in stored})
 
 
-_SPREAD: Final = 0.25
+_JITTER: Final = 0.25
 
 
 def backoff_ms(settings: NamespaceSettings, attempts: int, random: float) -> int:
@@ -228,18 +232,18 @@ def backoff_ms(settings: NamespaceSettings, attempts: int, random: float) -> int
         attempts: The number of attempts so far, at least 1.
         random: A random number in ``[0, 1)``.
     """
-    least, most = settings.min_backoff_ms, settings.max_backoff_ms
+    minimum, maximum = settings.min_backoff_ms, settings.max_backoff_ms
     try:
-        middle = min(float(most), least * settings.backoff_multiplier ** max(attempts - 1, 0))
+        nominal = min(float(maximum), minimum * settings.backoff_multiplier ** max(attempts - 1, 0))
     except OverflowError:
-        middle = float(most) if least else 0.0
-    lo = max(float(least), middle * (1 - _SPREAD))
-    hi = min(float(most), middle * (1 + _SPREAD))
-    return min(round(lo + random * max(hi - lo, 0.0)), most)
+        nominal = float(maximum) if minimum else 0.0
+    lo = max(float(minimum), nominal * (1 - _JITTER))
+    hi = min(float(maximum), nominal * (1 + _JITTER))
+    return min(round(lo + random * max(hi - lo, 0.0)), maximum)
 
 
 _END: Final = bytes([NAMESPACE[0] + 1])
-_LIMIT_NAMED: Final = re.compile(rb"max_concurrency|rate_limit")
+_LIMIT_PATTERN: Final = re.compile(rb"max_concurrency|rate_limit")
 
 
 def namespaces_in(store: Store) -> Iterator[bytes]:
@@ -258,7 +262,7 @@ class NamespaceTable:
         """The sizes of all patterns seen. Only prefixes of these sizes can match a new namespace."""
         self.limited: dict[bytes, NamespaceSettings] = {}
         """Settings of the namespaces that have limits."""
-        self.heeds_patterns = True
+        self.applies_patterns = True
         """True if a pattern's settings apply to all existing and future namespaces that match it."""
         self._unwritten: dict[bytes, NamespaceSettings | None] = {}
 
@@ -270,10 +274,10 @@ class NamespaceTable:
         self.limited.clear()
         for key, value in store.scan(NAMESPACE, _END):
             self._add_name(key[1:])
-            if _LIMIT_NAMED.search(value):
+            if _LIMIT_PATTERN.search(value):
                 self.limited[key[1:]] = decode_settings(value)
 
-    def know(self, batch: Batch, names: Set[bytes], stamp_us: int) -> None:
+    def ensure_exist(self, batch: Batch, names: Set[bytes], stamp_us: int) -> None:
         """Create each namespace in ``names`` that does not exist yet."""
         for name in sorted(names - self._known):
             self._put(batch, name, self._new(name, stamp_us))
@@ -281,7 +285,7 @@ class NamespaceTable:
     def _new(self, name: bytes, stamp_us: int) -> NamespaceSettings:
         """Return a new namespace's settings: those of the longest matching pattern, or the defaults."""
         settings = None
-        for size in sorted(self._pattern_sizes, reverse=True) if self.heeds_patterns else ():
+        for size in sorted(self._pattern_sizes, reverse=True) if self.applies_patterns else ():
             pattern = b"%c%b*" % (size, name[1:size])
             if pattern in self._known and pattern != name:
                 settings = self._settings(pattern)
@@ -307,15 +311,17 @@ class NamespaceTable:
             InvalidTask: If the settings of any namespace would contradict each other. Nothing is changed.
         """
         if targets:
-            names = [one for one in targets if one == name or one in self._known]
+            names = [namespace for namespace in targets if namespace == name or namespace in self._known]
         else:
-            names = [name, *meant_by(name, self._known)] if self.heeds_patterns else [name]
+            names = [name, *match_namespaces(name, self._known)] if self.applies_patterns else [name]
         changed = {
-            one: merged(self._settings(one) or self._new(one, now.count_us), change, now.clock_us)
-            for one in names
+            namespace: merge_settings(
+                self._settings(namespace) or self._new(namespace, now.count_us), change, now.clock_us
+            )
+            for namespace in names
         }
-        for one, settings in changed.items():
-            self._put(batch, one, settings)
+        for namespace, settings in changed.items():
+            self._put(batch, namespace, settings)
         return self._settings(name) or NamespaceSettings()
 
     def forget(self, batch: Batch, name: bytes) -> None:

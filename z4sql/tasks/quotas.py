@@ -20,8 +20,8 @@ from typing import Final
 from raftcore import Batch, Store
 from z4sql.tasks.errors import QuotaExceeded
 from z4sql.tasks.keys import QUOTA, SUFFIX_BYTES
-from z4sql.tasks.model import NAMESPACE_BYTES_MAX
-from z4sql.tasks.record import ASKED_FROM
+from z4sql.tasks.model import MAX_NAMESPACE_BYTES
+from z4sql.tasks.record import REQUEST_FIELDS_OFFSET
 
 NO_LIMIT: Final = -1
 _ANY: Final = b"*"
@@ -58,17 +58,19 @@ class Quota:
         """Return True if the quota applies to ``namespace``, which has no length prefix."""
         return namespace.startswith(self.name[:-1]) if self.name.endswith(_ANY) else namespace == self.name
 
-    def is_measured(self, place: bytes) -> bool:
+    def is_measured(self, task_key: bytes) -> bool:
         """Return True if ``used_bytes`` includes the task with this key."""
         return (
-            not self.cursor or place < self.cursor or int.from_bytes(place[-8:], "big") >= self.first_sequence
+            not self.cursor
+            or task_key < self.cursor
+            or int.from_bytes(task_key[-8:], "big") >= self.first_sequence
         )
 
     def unmeasured_ranges(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the ranges of task keys that remain to be measured, in key order."""
         # Keys start with the length of the namespace, so a pattern has one range for each length.
         prefix = self.name.removesuffix(_ANY)
-        longest = NAMESPACE_BYTES_MAX if self.name.endswith(_ANY) else len(prefix)
+        longest = MAX_NAMESPACE_BYTES if self.name.endswith(_ANY) else len(prefix)
         for length in range(max(len(prefix), self.cursor[0]), longest + 1):
             start = bytes((length,)) + prefix
             yield max(start, self.cursor), start + b"\xff" * (SUFFIX_BYTES + 1)
@@ -76,7 +78,7 @@ class Quota:
 
 def task_size(record: bytes) -> int:
     """Return the number of bytes that a task counts toward a quota."""
-    metadata_bytes, payload_bytes = _LENGTHS.unpack_from(record, ASKED_FROM)
+    metadata_bytes, payload_bytes = _LENGTHS.unpack_from(record, REQUEST_FIELDS_OFFSET)
     return int(metadata_bytes + payload_bytes)
 
 
@@ -137,30 +139,32 @@ class QuotaTable:
         self._changed.clear()
         self._reindex()
 
-    def covering(self, part: bytes) -> Sequence[Quota]:
+    def covering(self, ns_prefix: bytes) -> Sequence[Quota]:
         """Return the quotas that apply to a namespace, which is given with its length prefix."""
         if not self.by_name:
             return ()
-        found = self._covering.get(part)
+        found = self._covering.get(ns_prefix)
         if found is None:
             if len(self._covering) >= _MAX_CACHED_NAMESPACES:
                 self._covering.clear()
-            patterns = (part[1:length] + _ANY for length in self._pattern_lengths if length <= len(part))
-            names = dict.fromkeys((*patterns, part[1:]))
-            found = self._covering[part] = [self.by_name[name] for name in names if name in self.by_name]
+            patterns = (
+                ns_prefix[1:length] + _ANY for length in self._pattern_lengths if length <= len(ns_prefix)
+            )
+            names = dict.fromkeys((*patterns, ns_prefix[1:]))
+            found = self._covering[ns_prefix] = [self.by_name[name] for name in names if name in self.by_name]
         return found
 
-    def count(self, place: bytes, tasks: int, size_bytes: int) -> None:
+    def count(self, task_key: bytes, tasks: int, size_bytes: int) -> None:
         """Add to the usage of every quota that covers the task with this key. Negative values subtract."""
-        for quota in self.covering(place[:-SUFFIX_BYTES]):
+        for quota in self.covering(task_key[:-SUFFIX_BYTES]):
             quota.used_tasks += tasks
-            if quota.is_measured(place):
+            if quota.is_measured(task_key):
                 quota.used_bytes += size_bytes
             self._changed.add(quota.name)
 
-    def count_copies(self, part: bytes, tasks: int, size_bytes: int) -> None:
+    def count_copies(self, ns_prefix: bytes, tasks: int, size_bytes: int) -> None:
         """Like `count`, for the copies that the archive of a namespace retains. They are never measured."""
-        for quota in self.covering(part):
+        for quota in self.covering(ns_prefix):
             quota.used_tasks += tasks
             quota.used_bytes += size_bytes
             self._changed.add(quota.name)

@@ -20,37 +20,37 @@ from z4sql.tasks.keys import (
     COUNTER,
     DUE,
     FINISH,
-    KEPT_PAYLOAD,
     LANE,
     META,
     MOVED,
     NAMESPACE,
     PAYLOAD,
+    RETAINED_PAYLOAD,
     SUFFIX_BYTES,
     TASK,
     TIME_BYTES,
+    decode_suffix,
+    encode_suffix,
     format_id,
-    namespace_part,
+    key_range,
+    namespace_prefix,
     parse_id,
-    place,
-    places_between,
     time_bytes,
-    unpack_place,
 )
 from z4sql.tasks.lanes import Lane, lanes_in, limit_key_lane
-from z4sql.tasks.model import MemberAddresses, Task, checked_namespace, encoded, id_place
+from z4sql.tasks.model import MemberAddresses, Task, encode_field, id_key, validate_namespace
 from z4sql.tasks.namespaces import NamespaceSettings, decode_settings
 from z4sql.tasks.quotas import Quota, quotas_covering, quotas_in
-from z4sql.tasks.record import Record, State, order_of, payload_within, read_header
+from z4sql.tasks.record import Record, State, inline_payload, order_of, read_header
 from z4sql.tasks.schedules import (
     Schedule,
+    scan_occurrences,
     schedule_key,
     schedule_names,
     schedule_of,
     schedules_in,
-    waiting_in,
 )
-from z4sql.tasks.table import decoded_counts, id_place_of
+from z4sql.tasks.table import decoded_counts, get_id_key
 
 APPLIED_KEY = META + b"applied"
 FORMAT_KEY = META + b"format"
@@ -63,15 +63,15 @@ SHARD_PREFIX = META + b"shard/"
 POSITION = struct.Struct("<QQq")
 """The value of `APPLIED_KEY`: the applied index, its term, and the newest command stamp."""
 
-EXAMINED_MAX = 10_000
+MAX_EXAMINED = 10_000
 """The maximum number of tasks that are examined for one page."""
 PAGE_BYTES = 2 << 20
 """The size limit of a page, in bytes. The task that reaches it is the last one in the page."""
 _ELEMENT_BYTES = 128
 """The size that a metadata pair or an event adds to a page. Converting one takes microseconds."""
 
-_INSTANT_MAX = (1 << 63) - 1
-_HASHED_IN_ONE_GO = 64
+_MAX_TIMESTAMP_US = (1 << 63) - 1
+_HASH_BATCH_SIZE = 64
 
 
 @dataclass(slots=True, frozen=True)
@@ -84,7 +84,7 @@ class Page:
 
 def task_bounds(namespace: str, from_us: int, to_us: int) -> tuple[bytes, bytes]:
     """Return the store keys ``[lo, hi)`` of a namespace's tasks with deliver_at in ``[from_us, to_us)``."""
-    lo, hi = places_between(namespace_part(namespace.encode()), from_us, to_us)
+    lo, hi = key_range(namespace_prefix(namespace.encode()), from_us, to_us)
     return TASK + lo, TASK + hi
 
 
@@ -111,34 +111,36 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace or the ID is invalid.
         """
-        where = id_place(namespace, task_id)
-        moved = self._store.get(MOVED + where)
-        lies_at = where if moved is None else where[:-SUFFIX_BYTES] + moved + where[-TIME_BYTES:]
-        task = self.task_at(lies_at, with_payload=with_payload)
+        id_task_key = id_key(namespace, task_id)
+        moved = self._store.get(MOVED + id_task_key)
+        current_key = (
+            id_task_key if moved is None else id_task_key[:-SUFFIX_BYTES] + moved + id_task_key[-TIME_BYTES:]
+        )
+        task = self.task_at(current_key, with_payload=with_payload)
         # The key that a task was moved to is not a valid ID for it.
         return task if task is not None and task.id == task_id.upper() else None
 
-    def task_at(self, place: bytes, *, with_payload: bool = True) -> Task | None:
-        """Return the task stored under the key ``place``, or None.
+    def task_at(self, task_key: bytes, *, with_payload: bool = True) -> Task | None:
+        """Return the task stored under the key ``task_key``, or None.
 
         The key of a rescheduled task differs from the key that its ID encodes.
         """
-        record = self._store.get(TASK + place)
+        record = self._store.get(TASK + task_key)
         if record is None:
             return None
-        return self._decode(place, record, self.clock(), with_payload=with_payload)
+        return self._decode(task_key, record, self.clock(), with_payload=with_payload)
 
-    def records_at(self, places: Sequence[bytes]) -> list[bytes | None]:
+    def records_at(self, task_keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the encoded record for each task key, or None for a task that does not exist."""
-        return self._store.get_many([TASK + place for place in places])
+        return self._store.get_many([TASK + task_key for task_key in task_keys])
 
-    def payload_of(self, place: bytes, record: bytes) -> bytes:
+    def payload_of(self, task_key: bytes, record: bytes) -> bytes:
         """Return a task's payload, reading it from its separate key if it is not in ``record``."""
-        within = payload_within(record, read_header(record))
-        if within is not None:
-            return within
+        inline = inline_payload(record, read_header(record))
+        if inline is not None:
+            return inline
         fields = Record(record)
-        payload = self._store.get(PAYLOAD + id_place_of(place, fields))
+        payload = self._store.get(PAYLOAD + get_id_key(task_key, fields))
         require(
             payload is not None and len(payload) == fields.payload_length,
             "the stored payload must have the length in its record",
@@ -159,7 +161,7 @@ class TaskReader:
     ) -> Page:
         """Return one page of a namespace's tasks with deliver_at in ``[from_us, to_us)``, earliest first.
 
-        A page also ends at `PAGE_BYTES`, or after `EXAMINED_MAX` tasks were examined. It can therefore be
+        A page also ends at `PAGE_BYTES`, or after `MAX_EXAMINED` tasks were examined. It can therefore be
         short or empty and still have a next page.
 
         Args:
@@ -174,10 +176,10 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace or the cursor is invalid.
         """
-        part = namespace_part(checked_namespace(namespace))
+        ns_prefix = namespace_prefix(validate_namespace(namespace))
         lo, hi = task_bounds(namespace, from_us, to_us)
         if after is not None:
-            lo = max(lo, TASK + part + place(*parse_id(after)) + b"\0")
+            lo = max(lo, TASK + ns_prefix + encode_suffix(*parse_id(after)) + b"\0")
         tasks: list[Task] = []
         clock = self.clock()
         last: bytes | None = None
@@ -185,12 +187,12 @@ class TaskReader:
         scan = self._store.scan(lo, hi)
         try:
             for examined, (key, record) in enumerate(scan):
-                if len(tasks) >= limit or examined >= EXAMINED_MAX or size >= PAGE_BYTES:
-                    return Page(tasks, format_id(*unpack_place(last)) if last is not None else None)
+                if len(tasks) >= limit or examined >= MAX_EXAMINED or size >= PAGE_BYTES:
+                    return Page(tasks, format_id(*decode_suffix(last)) if last is not None else None)
                 last = key[-SUFFIX_BYTES:]
                 if record[1] in states:
                     tasks.append(self._decode(key[1:], record, clock, with_payload=with_payload))
-                    size += _weigh(tasks[-1])
+                    size += _page_size_of(tasks[-1])
         finally:
             scan.close()
         return Page(tasks, None)
@@ -201,7 +203,7 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        return archive_of(self._store, namespace_part(checked_namespace(namespace)))
+        return archive_of(self._store, namespace_prefix(validate_namespace(namespace)))
 
     def finishes(self, namespace: str, after: bytes, limit: int) -> tuple[list[FinishedTask], bytes | None]:
         """Return up to ``limit`` tasks that finished after the position ``after``, in finish order.
@@ -215,29 +217,31 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        part = namespace_part(checked_namespace(namespace))
+        ns_prefix = namespace_prefix(validate_namespace(namespace))
         _, _, newest_us = self.applied()
         end = time_bytes(newest_us)
         clock = self.clock()
         found: list[FinishedTask] = []
         size = 0
-        for position, lies_at, data in finishes(self._store, part, after=after, until=end, limit=limit):
+        for position, current_key, data in finishes(
+            self._store, ns_prefix, after=after, until=end, limit=limit
+        ):
             if size >= PAGE_BYTES:
                 return found, None
             record = Record(data)
             payload = record.payload
-            if record.apart:
+            if record.has_external_payload:
                 # Cluster version 3 did not copy the payload of a redriven task.
                 payload = (
-                    self._store.get(KEPT_PAYLOAD + part + position)
-                    or self._store.get(PAYLOAD + id_place_of(lies_at, record))
+                    self._store.get(RETAINED_PAYLOAD + ns_prefix + position)
+                    or self._store.get(PAYLOAD + get_id_key(current_key, record))
                     or b""
                 )
-            found.append(FinishedTask(position, Task.from_record(lies_at, data, payload, clock)))
-            size += _weigh(found[-1].task)
+            found.append(FinishedTask(position, Task.from_record(current_key, data, payload, clock)))
+            size += _page_size_of(found[-1].task)
         return found, None if len(found) == limit else max(after, end)
 
-    def count(self, namespace: str, from_us: int = 0, to_us: int = _INSTANT_MAX) -> int:
+    def count(self, namespace: str, from_us: int = 0, to_us: int = _MAX_TIMESTAMP_US) -> int:
         """Count the tasks of a namespace with deliver_at in ``[from_us, to_us)``."""
         return sum(1 for _ in self._store.keys(*task_bounds(namespace, from_us, to_us)))
 
@@ -247,7 +251,7 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        return decoded_counts(self._store.get(COUNTER + namespace_part(checked_namespace(namespace))))
+        return decoded_counts(self._store.get(COUNTER + namespace_prefix(validate_namespace(namespace))))
 
     def counts_of_namespaces(self) -> dict[str, Mapping[State, int]]:
         """Return the number of tasks in each state, for every namespace that has had a task."""
@@ -268,20 +272,20 @@ class TaskReader:
         The time may be in the past.
         """
         due_us = DueReader(self._store).first_waiting_us(namespace.encode())
-        return None if due_us is None else self.clock().shown(due_us)
+        return None if due_us is None else self.clock().to_wall_clock(due_us)
 
     def first_dues_us(self) -> dict[str, int]:
         """Return `first_due_us` for every namespace that has such a time, by name."""
         clock = self.clock()
-        found = DueReader(self._store).first_waiting_of_all()
-        return {name.decode(): clock.shown(due_us) for name, due_us in found.items()}
+        found = DueReader(self._store).first_waiting_by_namespace()
+        return {name.decode(): clock.to_wall_clock(due_us) for name, due_us in found.items()}
 
-    def count_due(self, namespace: str, until_us: int, count_max: int) -> int:
+    def count_due(self, namespace: str, until_us: int, max_count: int) -> int:
         """Count the tasks of a namespace that are due by wall-clock time ``until_us``, up to
-        ``count_max``.
+        ``max_count``.
         """
         count_us = until_us - self.clock().offset_us
-        return DueReader(self._store).count_due(namespace.encode(), count_us, count_max)
+        return DueReader(self._store).count_due(namespace.encode(), count_us, max_count)
 
     def namespaces(self) -> dict[str, NamespaceSettings]:
         """Return the settings of every namespace, by name."""
@@ -292,7 +296,9 @@ class TaskReader:
 
     def namespace_names(self, after: str, limit: int) -> list[str]:
         """Return up to ``limit`` names of namespaces and patterns that follow ``after``, shortest first."""
-        keys = self._store.keys(NAMESPACE + namespace_part(after.encode()) + b"\0", bytes([NAMESPACE[0] + 1]))
+        keys = self._store.keys(
+            NAMESPACE + namespace_prefix(after.encode()) + b"\0", bytes([NAMESPACE[0] + 1])
+        )
         return [key[2:].decode() for key in islice(keys, limit)]
 
     def member(self, name: str) -> MemberAddresses | None:
@@ -316,7 +322,7 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        value = self._store.get(NAMESPACE + namespace_part(checked_namespace(namespace)))
+        value = self._store.get(NAMESPACE + namespace_prefix(validate_namespace(namespace)))
         return None if value is None else decode_settings(value)
 
     def limit_keys(self, namespace: str, after: str, limit: int) -> list[Lane]:
@@ -327,8 +333,10 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        part = namespace_part(checked_namespace(namespace))
-        found = takewhile(lambda lane: lane.is_limit_key, lanes_in(self._store, part, limit_key_lane(after)))
+        ns_prefix = namespace_prefix(validate_namespace(namespace))
+        found = takewhile(
+            lambda lane: lane.is_limit_key, lanes_in(self._store, ns_prefix, limit_key_lane(after))
+        )
         return list(islice(found, limit))
 
     def lane(self, namespace: str, name: bytes = b"") -> Lane:
@@ -337,20 +345,20 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        part = namespace_part(checked_namespace(namespace))
-        lane = Lane(part, name, self._store.get(LANE + part + name))
+        ns_prefix = namespace_prefix(validate_namespace(namespace))
+        lane = Lane(ns_prefix, name, self._store.get(LANE + ns_prefix + name))
         lane.read_latest(self._store)
         return lane
 
     def has_lanes(self, namespace: str) -> bool:
         """Return True if a namespace has a group or limit key with unfinished tasks or its own limits."""
         # Read two, because the first lane may be the unnamed one for the whole namespace.
-        first = islice(lanes_in(self._store, namespace_part(namespace.encode())), 2)
+        first = islice(lanes_in(self._store, namespace_prefix(namespace.encode())), 2)
         return any(lane.name for lane in first)
 
     def lane_of(self, task: Task) -> Lane | None:
         """Return the lane of a task's group or limit key, or None if it has neither."""
-        record = self._store.get(TASK + task.place)
+        record = self._store.get(TASK + task.task_key)
         name = b"" if record is None else order_of(record)[1:]
         return self.lane(task.namespace, name) if name else None
 
@@ -360,8 +368,8 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace or the name is invalid.
         """
-        checked_namespace(namespace)
-        encoded("name", name)
+        validate_namespace(namespace)
+        encode_field("name", name)
         return schedule_of(self._store, schedule_key(namespace, name))
 
     def schedules(self, namespace: str = "", after: bytes = b"") -> Iterator[Schedule]:
@@ -370,12 +378,12 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        part = namespace_part(checked_namespace(namespace)) if namespace else b""
-        return schedules_in(self._store, part, after)
+        ns_prefix = namespace_prefix(validate_namespace(namespace)) if namespace else b""
+        return schedules_in(self._store, ns_prefix, after)
 
     def late_schedules(self, until_us: int) -> Iterator[tuple[str, str]]:
         """Yield the namespace and name of each schedule that was due by ``until_us``, the oldest first."""
-        for _, key in takewhile(lambda entry: entry[0] <= until_us, waiting_in(self._store)):
+        for _, key in takewhile(lambda entry: entry[0] <= until_us, scan_occurrences(self._store)):
             yield schedule_names(key)
 
     def quotas(self, after: str = "") -> Iterator[Quota]:
@@ -388,7 +396,7 @@ class TaskReader:
         Raises:
             InvalidTask: If the name is invalid.
         """
-        return quotas_covering(self._store, checked_namespace(namespace))
+        return quotas_covering(self._store, validate_namespace(namespace))
 
     def state_hash(self, *, with_due_index: bool = True) -> str:
         """Return a hash of all keys and values. Replicas at the same applied index have the same hash.
@@ -405,7 +413,7 @@ class TaskReader:
         applied = 0
         state = blake2b(digest_size=16)
         for number, (key, value) in enumerate(self._store.scan(b"", b"\xff")):
-            if not number % _HASHED_IN_ONE_GO:
+            if not number % _HASH_BATCH_SIZE:
                 # Release the GIL, so that the event loop does not wait for the interpreter's switch interval.
                 time.sleep(0)
             if key == APPLIED_KEY:
@@ -415,16 +423,18 @@ class TaskReader:
             state.update(len(key).to_bytes(4, "big") + key + len(value).to_bytes(4, "big") + value)
         return applied, state.hexdigest()
 
-    def _decode(self, place: bytes, record: bytes, clock: ClockSteps, *, with_payload: bool = True) -> Task:
-        payload = self.payload_of(place, record) if with_payload else b""
-        return Task.from_record(place, record, payload, clock)
+    def _decode(
+        self, task_key: bytes, record: bytes, clock: ClockSteps, *, with_payload: bool = True
+    ) -> Task:
+        payload = self.payload_of(task_key, record) if with_payload else b""
+        return Task.from_record(task_key, record, payload, clock)
 
 
-def _weigh(task: Task) -> int:
+def _page_size_of(task: Task) -> int:
     """Return the size that a task adds to a page."""
-    texts = sum(map(len, task.metadata)) + sum(map(len, task.metadata.values())) + len(task.last_error)
+    text_bytes = sum(map(len, task.metadata)) + sum(map(len, task.metadata.values())) + len(task.last_error)
     elements = len(task.metadata) + len(task.events)
-    return len(task.payload) + len(task.result) + texts + _ELEMENT_BYTES * elements
+    return len(task.payload) + len(task.result) + text_bytes + _ELEMENT_BYTES * elements
 
 
 def _member(value: bytes) -> MemberAddresses:

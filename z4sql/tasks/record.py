@@ -10,7 +10,7 @@ The task's ID and deliver_at are in its key. ``metadata`` is JSON in MySQL's can
 ``origin`` (i64) is present only after a task was rescheduled, and is the deliver_at encoded in its ID.
 ``extras`` is present only if the task has optional fields. It consists of a total length (u16), followed by
 the `Extra` number (u8), length (u16) and value of each field. `z4sql.tasks.events` describes ``events``. A
-payload larger than `PAYLOAD_INLINE_BYTES_MAX` is stored under a separate key.
+payload larger than `MAX_PAYLOAD_INLINE_BYTES` is stored under a separate key.
 
 To add a field to all tasks, append it to `Header` and increment `RECORD_VERSION`. The code that stores,
 changes and scans records derives its layout from `Header`. Records of the previous release must remain
@@ -29,14 +29,14 @@ from json.encoder import encode_basestring as _quote
 from typing import Annotated, Final, Self, get_type_hints
 
 from raftcore import require
-from z4sql.tasks.events import EVENT, ROOM_BYTES, EventKind, appended
-from z4sql.tasks.keys import SUFFIX_BYTES, format_id, unpack_place
+from z4sql.tasks.events import EVENT, MIN_FULL_HISTORY_BYTES, EventKind, append_event
+from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id
 
 RECORD_VERSION: Final = 2
 NONE: Final = -(1 << 63)
 """The timestamp value that represents NULL."""
 
-FLAG_PAYLOAD_APART: Final = 1
+FLAG_EXTERNAL_PAYLOAD: Final = 1
 FLAG_MOVED: Final = 2
 """Set if the task was rescheduled, so that the record has an ``origin`` field."""
 FLAG_BY_CLOCK: Final = 4
@@ -46,12 +46,12 @@ Otherwise, it is in monotonic cluster time, like all timestamps in the header ex
 """
 FLAG_EXTRAS: Final = 8
 """Set if the record has an ``extras`` field."""
-PAYLOAD_INLINE_BYTES_MAX: Final = 4096
-LEASE_OWNER_BYTES_MAX: Final = 255
-LAST_ERROR_BYTES_MAX: Final = 1024
-RESULT_BYTES_MAX: Final = 4096
+MAX_PAYLOAD_INLINE_BYTES: Final = 4096
+MAX_LEASE_OWNER_BYTES: Final = 255
+MAX_LAST_ERROR_BYTES: Final = 1024
+MAX_RESULT_BYTES: Final = 4096
 ETAG_BYTES: Final = 8
-_ATTEMPTS_MAX: Final = (1 << 32) - 1
+_MAX_ATTEMPTS: Final = (1 << 32) - 1
 
 ORIGIN_BYTES: Final = 8
 EXTRA: Final = struct.Struct("<BH")
@@ -62,7 +62,7 @@ U8 = Annotated[int, c_uint8]
 U16 = Annotated[int, c_uint16]
 U32 = Annotated[int, c_uint32]
 U64 = Annotated[int, c_uint64]
-Instant = Annotated[int, c_int64]
+Timestamp = Annotated[int, c_int64]
 """Microseconds since the epoch, UTC, or `NONE`."""
 
 
@@ -90,9 +90,9 @@ class Extra(IntEnum):
     """The result that the worker reported when it acknowledged the task."""
 
 
-_PLANS_MAX: Final = 1024
-_PLAN_NAMES_MAX: Final = 64
-_PLAN_CHARACTERS_MAX: Final = 1024
+_MAX_PLANS: Final = 1024
+_MAX_PLAN_NAMES: Final = 64
+_MAX_PLAN_CHARACTERS: Final = 1024
 _plans: dict[tuple[str, ...], tuple[tuple[str, str], ...]] = {}
 _SCHEDULED, _LEASED, _DONE = int(State.SCHEDULED), int(State.LEASED), int(State.DONE)
 # Use plain integers, because looking up an enum member would dominate the hot paths below.
@@ -113,14 +113,14 @@ class Header(LittleEndianStructure):
     """A `State`."""
     flags: U16
     attempts: U32
-    created_at_us: Instant
-    next_attempt_at_us: Instant
+    created_at_us: Timestamp
+    next_attempt_at_us: Timestamp
     """The time of the next attempt. It is the current attempt's due time if leased, and `NONE` if
     finished.
     """
-    lease_until_us: Instant
-    finished_at_us: Instant
-    last_attempt_at_us: Instant
+    lease_until_us: Timestamp
+    finished_at_us: Timestamp
+    last_attempt_at_us: Timestamp
     metadata_length: U32
     payload_length: U32
     """The payload size in bytes, even if the payload is stored under a separate key."""
@@ -130,7 +130,7 @@ class Header(LittleEndianStructure):
     events_length: U16
     lease_token: U64
     """The token of the current lease, or of the acknowledged lease if the task is done. Otherwise 0."""
-    expire_at_us: Instant
+    expire_at_us: Timestamp
 
 
 Header._fields_ = [
@@ -149,7 +149,7 @@ def _bytes_of(first: str, last: str) -> slice:
 
 STATE_AT: Final = _bytes_of("state", "state").start
 FLAGS_AT: Final = _bytes_of("flags", "flags").start
-ASKED_FROM: Final = _bytes_of("metadata_length", "metadata_length").start
+REQUEST_FIELDS_OFFSET: Final = _bytes_of("metadata_length", "metadata_length").start
 """The offset from which a new record holds only requested content, independent of its creation time."""
 DUE_VALUE: Final = _bytes_of("lease_token", "expire_at_us")
 """The byte range of a record that is stored as its value in the due index. See `due_value`."""
@@ -202,7 +202,7 @@ class Record(Header):
             require(False, "unsupported record version", version=self.version)
         self.was_state = self.state
         self.was_flags = self.flags
-        self.was_at_us = self.stands_at_us
+        self.was_at_us = self.index_time_us
         at = HEADER_BYTES
         self.metadata = data[at : (at := at + self.metadata_length)]
         self.lease_owner = data[at : (at := at + self.lease_owner_length)]
@@ -234,7 +234,7 @@ class Record(Header):
         self.flags = self.flags | FLAG_BY_CLOCK if by_clock else self.flags & ~FLAG_BY_CLOCK
 
     @property
-    def stands_at_us(self) -> int:
+    def index_time_us(self) -> int:
         """The time in the task's index entry: its next attempt, its lease deadline or its finish time."""
         state = self.state
         if state == _LEASED:
@@ -263,9 +263,9 @@ class Record(Header):
         return len(self.metadata) + self.payload_length
 
     @property
-    def apart(self) -> bool:
+    def has_external_payload(self) -> bool:
         """True if the payload is stored under a separate key."""
-        return bool(self.flags & FLAG_PAYLOAD_APART)
+        return bool(self.flags & FLAG_EXTERNAL_PAYLOAD)
 
     @property
     def origin_us(self) -> int:
@@ -273,27 +273,27 @@ class Record(Header):
         return int.from_bytes(self._origin, "little", signed=True) if self._origin else NONE
 
     @origin_us.setter
-    def origin_us(self, instant_us: int) -> None:
-        if instant_us == NONE:
+    def origin_us(self, timestamp_us: int) -> None:
+        if timestamp_us == NONE:
             self._origin = b""
             self.flags &= ~FLAG_MOVED
         else:
-            self._origin = instant_us.to_bytes(ORIGIN_BYTES, "little", signed=True)
+            self._origin = timestamp_us.to_bytes(ORIGIN_BYTES, "little", signed=True)
             self.flags |= FLAG_MOVED
 
     def set_payload(self, payload: bytes) -> None:
         """Replace the payload. If it is too large for the record, the caller must store it separately."""
         self.payload_length = len(payload)
-        if len(payload) > PAYLOAD_INLINE_BYTES_MAX:
-            self.flags |= FLAG_PAYLOAD_APART
+        if len(payload) > MAX_PAYLOAD_INLINE_BYTES:
+            self.flags |= FLAG_EXTERNAL_PAYLOAD
             self.payload = b""
         else:
-            self.flags &= ~FLAG_PAYLOAD_APART
+            self.flags &= ~FLAG_EXTERNAL_PAYLOAD
             self.payload = payload
 
     def add_event(self, kind: EventKind, at_us: int, detail: bytes = b"") -> None:
         """Append an event with the current attempt count to the task's history."""
-        self.events = appended(self.events, kind, at_us, self.attempts, detail)
+        self.events = append_event(self.events, kind, at_us, self.attempts, detail)
 
 
 Order = bytes
@@ -312,7 +312,7 @@ def order_of(record: bytes) -> Order:
     if not flags & FLAG_EXTRAS:
         return b""
     # This runs three times for every task that has extras, so it parses as little as possible.
-    metadata, owner, error, request_id = _LENGTHS.unpack_from(record, ASKED_FROM)
+    metadata, owner, error, request_id = _LENGTHS.unpack_from(record, REQUEST_FIELDS_OFFSET)
     start = HEADER_BYTES + metadata + owner + error + request_id
     if flags & FLAG_MOVED:
         start += ORIGIN_BYTES
@@ -328,7 +328,7 @@ def order_of(record: bytes) -> Order:
     return b"" if priority == b"\0" else priority
 
 
-def waits_for(record: bytes) -> tuple[int, bool, int]:
+def read_wait_times(record: bytes) -> tuple[int, bool, int]:
     """Return a scheduled task's next attempt time, its wall-clock flag, and its expire_at or `NONE`."""
     at_us, expire_at_us = _TIMES.unpack_from(record, _NEXT_ATTEMPT_AT)
     return at_us, record[FLAGS_AT] & FLAG_BY_CLOCK != 0, expire_at_us
@@ -382,8 +382,8 @@ def _plan(names: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
     ordered = sorted(names, key=lambda name: (len(name.encode()), name.encode()))
     plan = tuple((name, _quote(name) + ": ") for name in ordered)
     # Clients choose the keys, so both the number and the size of cache entries must be bounded.
-    if len(names) <= _PLAN_NAMES_MAX and sum(map(len, names)) <= _PLAN_CHARACTERS_MAX:
-        if len(_plans) >= _PLANS_MAX:
+    if len(names) <= _MAX_PLAN_NAMES and sum(map(len, names)) <= _MAX_PLAN_CHARACTERS:
+        if len(_plans) >= _MAX_PLANS:
             _plans.clear()
         _plans[names] = plan
     return plan
@@ -402,17 +402,21 @@ def new_record(
 ) -> bytes:
     """Return the encoded record of a new task.
 
-    A payload larger than `PAYLOAD_INLINE_BYTES_MAX` is omitted, and the caller must store it separately.
+    A payload larger than `MAX_PAYLOAD_INLINE_BYTES` is omitted, and the caller must store it separately.
     ``due_us`` is a wall-clock time if ``by_clock`` is set, otherwise a monotonic time. ``extras`` is the
     output of `encode_extras`.
     """
-    apart = len(payload) > PAYLOAD_INLINE_BYTES_MAX
-    flags = apart * FLAG_PAYLOAD_APART | by_clock * FLAG_BY_CLOCK | bool(extras) * FLAG_EXTRAS
+    has_external_payload = len(payload) > MAX_PAYLOAD_INLINE_BYTES
+    flags = (
+        has_external_payload * FLAG_EXTERNAL_PAYLOAD | by_clock * FLAG_BY_CLOCK | bool(extras) * FLAG_EXTRAS
+    )
     expire_at_us = NONE if expire_at_us is None else expire_at_us
     header = bytearray(_UNATTEMPTED)
     _CREATED.pack_into(header, FLAGS_AT, flags, created_at_us, due_us)
-    _ASKED.pack_into(header, ASKED_FROM, len(metadata_text), len(payload), len(request_id), expire_at_us)
-    return b"".join((header, metadata_text, request_id, extras, b"" if apart else payload))
+    _REQUEST_FIELDS.pack_into(
+        header, REQUEST_FIELDS_OFFSET, len(metadata_text), len(payload), len(request_id), expire_at_us
+    )
+    return b"".join((header, metadata_text, request_id, extras, b"" if has_external_payload else payload))
 
 
 _UNATTEMPTED: Final = bytes(
@@ -426,7 +430,7 @@ _UNATTEMPTED: Final = bytes(
 )
 _CREATED: Final = struct.Struct("<H4xqq")
 """The layout for writing the flags, created_at and next_attempt_at of a new record."""
-_ASKED: Final = struct.Struct("<II4xH10xq")
+_REQUEST_FIELDS: Final = struct.Struct("<II4xH10xq")
 """The layout for writing the metadata, payload and request ID lengths and expire_at of a new record."""
 
 
@@ -434,7 +438,7 @@ _ASKED: Final = struct.Struct("<II4xH10xq")
 # changing and encoding a `Record` gives the same result but takes twice as long.
 
 
-def leased(
+def apply_lease(
     record: bytes,
     next_attempt_at_us: int,
     token: int,
@@ -457,7 +461,7 @@ def leased(
     if NONE < header.expire_at_us <= clock_us:
         return None
     header.state = _LEASED
-    if header.attempts < _ATTEMPTS_MAX:
+    if header.attempts < _MAX_ATTEMPTS:
         header.attempts += 1
     header.lease_until_us = until_us
     header.last_attempt_at_us = stamp_us
@@ -465,7 +469,7 @@ def leased(
     return _with_event(header, record, owner, _LEASED_EVENT, stamp_us)
 
 
-def acknowledged(record: bytes, token: int, stamp_us: int) -> tuple[bytes, int] | None:
+def apply_ack(record: bytes, token: int, stamp_us: int) -> tuple[bytes, int] | None:
     """Apply an acknowledgment that has no message or result to an encoded record.
 
     Returns:
@@ -492,11 +496,11 @@ def _with_event(header: Header, record: bytes, owner: bytes, kind: int, at_us: i
     if header.flags & FLAG_EXTRAS:
         events_at += EXTRAS_LENGTH_BYTES + record[events_at] + (record[events_at + 1] << 8)
     payload_at = events_at + header.events_length
-    if header.events_length < ROOM_BYTES:
+    if header.events_length < MIN_FULL_HISTORY_BYTES:
         texts, event = record[error_at:payload_at], EVENT.pack(kind, at_us, header.attempts, len(owner))
         header.events_length += len(event) + len(owner)
     else:
-        events = appended(record[events_at:payload_at], kind, at_us, header.attempts, owner)
+        events = append_event(record[events_at:payload_at], kind, at_us, header.attempts, owner)
         texts, event = record[error_at:events_at], events[: len(events) - len(owner)]
         header.events_length = len(events)
     header.lease_owner_length = len(owner)
@@ -515,9 +519,9 @@ def token_of(record: bytes) -> int:
     return _TOKEN.unpack_from(record, DUE_VALUE.start)[0]  # type: ignore[no-any-return]  # struct is untyped
 
 
-def payload_within(record: bytes, header: Header) -> bytes | None:
+def inline_payload(record: bytes, header: Header) -> bytes | None:
     """Return the payload in a record, or None if it is stored under a separate key."""
-    return None if header.flags & FLAG_PAYLOAD_APART else record[len(record) - header.payload_length :]
+    return None if header.flags & FLAG_EXTERNAL_PAYLOAD else record[len(record) - header.payload_length :]
 
 
 def etag(record: bytes) -> bytes:
@@ -525,9 +529,9 @@ def etag(record: bytes) -> bytes:
     return blake2b(record, digest_size=ETAG_BYTES).digest()
 
 
-def task_id_of(place: bytes, record: bytes) -> str:
+def task_id_of(task_key: bytes, record: bytes) -> str:
     """Return the ID of the task with this key and record, even if the task was rescheduled."""
-    deliver_at_us, sequence = unpack_place(place[-SUFFIX_BYTES:])
+    deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
     if record[FLAGS_AT] & FLAG_MOVED:
         deliver_at_us = Record(record).origin_us
     return format_id(deliver_at_us, sequence)

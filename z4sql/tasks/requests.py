@@ -17,7 +17,7 @@ from raftcore import Batch, Store
 from z4sql.tasks.keys import BIAS, EXPIRY, REQUEST, time_bytes
 
 WINDOW_US: Final = 15 * 60 * 1_000_000
-EXPIRED_PER_COMMAND_MIN: Final = 256
+MIN_EXPIRED_PER_COMMAND: Final = 256
 EXPIRED_PER_REQUEST: Final = 2
 """The number of expired IDs to delete per added ID. It exceeds 1 so that expiry keeps up at any load."""
 _VALUE = struct.Struct("<qB")
@@ -34,15 +34,15 @@ class KnownRequest(NamedTuple):
 def command_key(request_id: str, scope: bytes = b"") -> bytes:
     """Return the key for the request ID of a whole command.
 
-    No namespace is empty, so the key cannot collide with a `task_key`. A scope is marked with a byte that
-    does not occur in UTF-8, so a scoped key cannot collide with an unscoped one from cluster version 3.
+    No namespace is empty, so the key cannot collide with a `task_request_key`. A scope is marked with a byte
+    that does not occur in UTF-8, so a scoped key cannot collide with an unscoped one from cluster version 3.
     """
     return REQUEST + b"\0" + (scope and b"\xff" + scope) + request_id.encode()
 
 
-def task_key(namespace_part: bytes, request_id: str) -> bytes:
+def task_request_key(ns_prefix: bytes, request_id: str) -> bytes:
     """Return the key for the request ID of a single task, which is scoped to its namespace."""
-    return REQUEST + namespace_part + request_id.encode()
+    return REQUEST + ns_prefix + request_id.encode()
 
 
 class RequestTable:
@@ -78,7 +78,7 @@ class RequestTable:
     def remember(self, batch: Batch, key: bytes, clock_us: int, fingerprint: bytes, result: bytes) -> None:
         """Store the fingerprint and result of a request for `WINDOW_US`, starting at ``clock_us``."""
         self.put(batch, key, _VALUE.pack(clock_us, len(fingerprint)) + fingerprint + result)
-        self.forget_after(batch, key, clock_us)
+        self.schedule_expiry(batch, key, clock_us)
 
     def read(self, key: bytes) -> bytes | None:
         """Return the raw value of a key, even if it has expired, or None if there is none."""
@@ -92,18 +92,18 @@ class RequestTable:
             batch.put(key, value)
         self._unwritten[key] = value
 
-    def clear(self, batch: Batch, prefix: bytes, count_max: int) -> bool:
-        """Delete up to ``count_max`` keys with this prefix, and return True if there were fewer than that."""
+    def clear(self, batch: Batch, prefix: bytes, max_count: int) -> bool:
+        """Delete up to ``max_count`` keys with this prefix, and return True if there were fewer than that."""
         unwritten = self._unwritten
         stored = (key for key in self._store.keys(prefix, prefix + b"\xff") if key not in unwritten)
         changed = [key for key, value in unwritten.items() if value is not None and key.startswith(prefix)]
         # Merge in key order, so that the result does not depend on how entries were batched.
-        found = list(islice(merge(sorted(changed), stored), count_max))
+        found = list(islice(merge(sorted(changed), stored), max_count))
         for key in found:
             self.put(batch, key, None)
-        return len(found) < count_max
+        return len(found) < max_count
 
-    def forget_after(self, batch: Batch, key: bytes, stamp_us: int) -> None:
+    def schedule_expiry(self, batch: Batch, key: bytes, stamp_us: int) -> None:
         """Schedule a key for deletion `WINDOW_US` after ``stamp_us``.
 
         The key is deleted only if its value still starts with that stamp.
@@ -129,7 +129,7 @@ class RequestTable:
             self._expired_to = expiry + b"\0"
             batch.delete(expiry)
             key = expiry[1 + _TIME_BYTES :]
-            if self._is_of(key, expiry):
+            if self._matches_expiry(key, expiry):
                 batch.delete(key)
         known = [us for us in (self._next_expiry(), self._unwritten_since_us) if us is not None]
         self._oldest_us = min(known, default=None)
@@ -142,7 +142,7 @@ class RequestTable:
         self._unwritten.clear()
         self._unwritten_since_us = None
 
-    def _is_of(self, key: bytes, expiry: bytes) -> bool:
+    def _matches_expiry(self, key: bytes, expiry: bytes) -> bool:
         """Return True if the key ``expiry`` refers to the stored request, not to an earlier use of its ID."""
         if key in self._unwritten:
             return False

@@ -28,17 +28,17 @@ from raftcore import Batch, Store, require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
-from z4sql.tasks.keys import BIAS, OCCURRENCE, SCHEDULE, TIME_BYTES, namespace_part, time_bytes
-from z4sql.tasks.model import NewTask, checked_name, new_namespace
+from z4sql.tasks.keys import BIAS, OCCURRENCE, SCHEDULE, TIME_BYTES, namespace_prefix, time_bytes
+from z4sql.tasks.model import NewTask, validate_name, validate_new_namespace
 from z4sql.tasks.quotas import Quota, find_violation
 from z4sql.tasks.record import metadata_json
 
-NAME_BYTES_MAX: Final = 200
+MAX_NAME_BYTES: Final = 200
 MAX_CRON_LENGTH: Final = 1_024
 """The limit in characters. An expression that lists every value of every field needs about 400."""
-EVERY_MS_MIN: Final = 1_000
-EVERY_MS_MAX: Final = 366 * 86_400_000
-JITTER_MS_MAX: Final = 86_400_000
+MIN_EVERY_MS: Final = 1_000
+MAX_EVERY_MS: Final = 366 * 86_400_000
+MAX_JITTER_MS: Final = 86_400_000
 OVERLAPS: Final = ("skip", "queue", "all")
 CATCH_UPS: Final = ("last", "none", "all")
 CATCH_UP_WITHIN_MS: Final = 7 * 86_400_000
@@ -53,7 +53,7 @@ SET_BACK_US: Final = 3 * 3_600_000_000
 
 A larger change is treated as the correction of a wrong clock, as in Debian's cron(8).
 """
-MADE_AT_ONCE_MAX: Final = 100
+MAX_TASKS_PER_COMMAND: Final = 100
 """The maximum number of tasks that one command creates for a schedule."""
 MAX_BACKLOG_COMMAND_BYTES: Final = 512 << 10
 """The payload and metadata bytes in one command for a schedule. A command always has room for one task."""
@@ -63,7 +63,7 @@ _MAX_CLEARED_BYTES: Final = 16 << 20
 _STATE: Final = struct.Struct("<qqQ")
 """The stored state of a schedule: its next time, its last time and the number of tasks created."""
 _NEVER: Final = 0
-_YEAR_MAX: Final = 9_900
+_MAX_YEAR: Final = 9_900
 """The last supported year. A later last_day, such as 9999-12-31, means that there is no end."""
 _SEARCH_YEARS: Final = 50
 """How far cronsim searches. Every combination of a date and a weekday recurs within 40 years."""
@@ -108,21 +108,21 @@ class Schedule:
         return 0 if self.next_us is None else max(now_us - self.next_us, 0)
 
 
-def schedules_in(store: Store, part: bytes = b"", after: bytes = b"") -> Iterator[Schedule]:
-    """Yield the schedules after the key ``after``, in the length-prefixed namespace ``part`` or in all."""
-    lo, hi = SCHEDULE + part, SCHEDULE + part + b"\xff"
+def schedules_in(store: Store, ns_prefix: bytes = b"", after: bytes = b"") -> Iterator[Schedule]:
+    """Yield the schedules after the key ``after``, in the namespace ``ns_prefix`` or in all."""
+    lo, hi = SCHEDULE + ns_prefix, SCHEDULE + ns_prefix + b"\xff"
     for key, value in store.scan(max(lo, after + b"\0"), hi):
-        yield _decoded(key, value)
+        yield _decode(key, value)
 
 
 def schedule_of(store: Store, key: bytes) -> Schedule | None:
     """Return the schedule stored under ``key``, or None."""
     value = store.get(key)
-    return None if value is None else _decoded(key, value)
+    return None if value is None else _decode(key, value)
 
 
 def schedule_key(namespace: str, name: str) -> bytes:
-    return SCHEDULE + namespace_part(namespace.encode()) + name.encode()
+    return SCHEDULE + namespace_prefix(namespace.encode()) + name.encode()
 
 
 def schedule_names(key: bytes) -> tuple[str, str]:
@@ -131,14 +131,14 @@ def schedule_names(key: bytes) -> tuple[str, str]:
     return key[2:at].decode(), key[at:].decode()
 
 
-def waiting_in(store: Store, after: tuple[int, bytes] | None = None) -> Iterator[tuple[int, bytes]]:
+def scan_occurrences(store: Store, after: tuple[int, bytes] | None = None) -> Iterator[tuple[int, bytes]]:
     """Yield the next time and the key of every active schedule in order, starting after ``after``."""
     lo = OCCURRENCE if after is None else OCCURRENCE + time_bytes(after[0]) + after[1][1:] + b"\0"
     for key in store.keys(lo, OCCURRENCE + b"\xff" * (TIME_BYTES + 1)):
         yield int.from_bytes(key[1 : 1 + TIME_BYTES], "big") - BIAS, SCHEDULE + key[1 + TIME_BYTES :]
 
 
-def _decoded(key: bytes, value: bytes) -> Schedule:
+def _decode(key: bytes, value: bytes) -> Schedule:
     next_us, last_us, count = _STATE.unpack_from(value)
     plan = pb.Schedule.FromString(value[_STATE.size :])
     return Schedule(*schedule_names(key), plan, next_us or None, last_us or None, count)
@@ -165,36 +165,36 @@ class ScheduleTable:
     def set(self, command: pb.SetSchedule) -> None:
         """Create or update a schedule, or delete it if the command has no plan."""
         key = schedule_key(command.namespace, command.name)
-        former = self._read(key)
+        previous = self._read(key)
         if not command.HasField("plan"):
-            self._put(key, former, None)
+            self._put(key, previous, None)
             return
-        next_us, last_us, count = _STATE.unpack_from(former) if former is not None else (0, 0, 0)
-        if former is None or not command.keep_next:
+        next_us, last_us, count = _STATE.unpack_from(previous) if previous is not None else (0, 0, 0)
+        if previous is None or not command.keep_next:
             next_us = command.next_us
-        self._put(key, former, _STATE.pack(next_us, last_us, count) + command.plan)
+        self._put(key, previous, _STATE.pack(next_us, last_us, count) + command.plan)
 
-    def waits_for(self, occurrence: pb.Occurrence) -> bool:
+    def is_next(self, occurrence: pb.Occurrence) -> bool:
         """Return True if ``occurrence`` is the next occurrence of its schedule."""
         value = self._read(schedule_key(occurrence.namespace, occurrence.name))
         return value is not None and _STATE.unpack_from(value)[0] == occurrence.due_us != _NEVER
 
-    def go_on(self, occurrence: pb.Occurrence, created: int) -> None:
+    def advance(self, occurrence: pb.Occurrence, created: int) -> None:
         """Advance a schedule past ``occurrence``, for which ``created`` tasks were created."""
         key = schedule_key(occurrence.namespace, occurrence.name)
-        former = self._read(key)
-        require(former is not None, "the schedule to advance must exist")
-        assert former is not None
-        _, last_us, count = _STATE.unpack_from(former)
+        previous = self._read(key)
+        require(previous is not None, "the schedule to advance must exist")
+        assert previous is not None
+        _, last_us, count = _STATE.unpack_from(previous)
         state = _STATE.pack(occurrence.next_us, occurrence.last_us or last_us, count + created)
-        self._put(key, former, state + former[_STATE.size :])
+        self._put(key, previous, state + previous[_STATE.size :])
 
-    def clear(self, part: bytes, *, is_bounded: bool) -> bool:
+    def clear(self, ns_prefix: bytes, *, is_bounded: bool) -> bool:
         """Delete the schedules of a length-prefixed namespace, and return True if none remain.
 
         If ``is_bounded`` is set, stop after `_MAX_CLEARED_SCHEDULES` schedules or `_MAX_CLEARED_BYTES`.
         """
-        prefix = SCHEDULE + part
+        prefix = SCHEDULE + ns_prefix
         unwritten = {key: value for key, value in self._unwritten.items() if key.startswith(prefix)}
         stored = (row for row in self._store.scan(prefix, prefix + b"\xff") if row[0] not in unwritten)
         changed = sorted((key, value) for key, value in unwritten.items() if value is not None)
@@ -209,15 +209,15 @@ class ScheduleTable:
     def _read(self, key: bytes) -> bytes | None:
         return self._unwritten[key] if key in self._unwritten else self._store.get(key)
 
-    def _put(self, key: bytes, former: bytes | None, value: bytes | None) -> None:
-        if former is not None and (stood_us := _STATE.unpack_from(former)[0]) != _NEVER:
-            self._batch.delete(OCCURRENCE + time_bytes(stood_us) + key[1:])
+    def _put(self, key: bytes, previous: bytes | None, value: bytes | None) -> None:
+        if previous is not None and (old_next_us := _STATE.unpack_from(previous)[0]) != _NEVER:
+            self._batch.delete(OCCURRENCE + time_bytes(old_next_us) + key[1:])
         if value is None:
             self._batch.delete(key)
         else:
             self._batch.put(key, value)
-            if (stands_us := _STATE.unpack_from(value)[0]) != _NEVER:
-                self._batch.put(OCCURRENCE + time_bytes(stands_us) + key[1:], b"")
+            if (index_time_us := _STATE.unpack_from(value)[0]) != _NEVER:
+                self._batch.put(OCCURRENCE + time_bytes(index_time_us) + key[1:], b"")
         self._unwritten[key] = value
 
 
@@ -239,14 +239,14 @@ class Calendar:
             raise InvalidTask("cron", f"has {len(plan.cron)} characters; the limit is {MAX_CRON_LENGTH}")
         self._every_us = plan.every_ms * 1_000
         self._anchor_us = plan.anchor_us
-        self._zone = _zone(plan.time_zone)
+        self._zone = _parse_zone(plan.time_zone)
         first, last = _day("first_day", plan.first_day), _day("last_day", plan.last_day)
         if first is not None and last is not None and last < first:
             raise InvalidTask("last_day", "must not be before first_day")
-        if first is not None and first.year > _YEAR_MAX:
-            raise InvalidTask("first_day", f"must not be after the year {_YEAR_MAX}")
+        if first is not None and first.year > _MAX_YEAR:
+            raise InvalidTask("first_day", f"must not be after the year {_MAX_YEAR}")
         self._first_us = None if first is None else self._start_us(first)
-        if last is not None and last.year > _YEAR_MAX:
+        if last is not None and last.year > _MAX_YEAR:
             last = None
         self._end_us = None if last is None else self._start_us(last + timedelta(days=1))
         self._cron = _parse_cron(plan.cron, self._zone) if plan.cron else None
@@ -344,28 +344,28 @@ def _parse_cron(expression: str, zone: tzinfo) -> CronSim:
         raise InvalidTask("cron", f"{problem}; the fields are {_FIELDS}, as in 0 9 * * MON") from None
 
 
-_OF_ONE_MACHINE: Final = frozenset({"localtime", "Factory"})
+_MACHINE_SPECIFIC_ZONES: Final = frozenset({"localtime", "Factory"})
 """Files in the time zone database that are machine-specific, and so could differ on the next leader."""
 
 
 @cache
 def _list_zones() -> list[str]:
     """Return the sorted names of all time zones. The result is cached because this opens every zone file."""
-    return sorted(available_timezones() - _OF_ONE_MACHINE)
+    return sorted(available_timezones() - _MACHINE_SPECIFIC_ZONES)
 
 
-def _zone(name: str) -> tzinfo:
+def _parse_zone(name: str) -> tzinfo:
     if name in ("", "UTC"):
         return UTC
     try:
-        if name in _OF_ONE_MACHINE:
+        if name in _MACHINE_SPECIFIC_ZONES:
             raise ValueError(name)
         return ZoneInfo(name)
     except (KeyError, ValueError, OSError):
         known = _list_zones()
         # A high cutoff lets difflib reject most names without comparing them in full.
         near = get_close_matches(name, known, n=1, cutoff=0.8)
-        near = near or [one for one in known if one.endswith(f"/{name}")]
+        near = near or [zone_name for zone_name in known if zone_name.endswith(f"/{name}")]
         hint = f"did you mean {near[0]}?" if near else "use an IANA name such as Europe/Berlin"
         raise InvalidTask("time_zone", f"unknown time zone {name!r}; {hint}") from None
 
@@ -385,7 +385,7 @@ def has_same_times(plan: pb.Schedule, other: pb.Schedule) -> bool:
     return all(getattr(plan, name) == getattr(other, name) for name in _TIMES)
 
 
-def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) -> pb.Schedule:
+def validate_plan(given: pb.Schedule, previous: pb.Schedule | None, now_us: int) -> pb.Schedule:
     """Validate a requested plan, fill in its defaults, and return the plan to store.
 
     An unchanged interval retains its phase, and a paused schedule remains paused. Applications submit their
@@ -393,7 +393,7 @@ def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) ->
 
     Args:
         given: The requested plan.
-        former: The stored plan, or None if the schedule is new.
+        previous: The stored plan, or None if the schedule is new.
         now_us: The current wall-clock time.
 
     Raises:
@@ -403,18 +403,18 @@ def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) ->
     plan.CopyFrom(given)
     if bool(plan.cron) == bool(plan.every_ms):
         raise InvalidTask("cron", "specify exactly one of cron and every_ms")
-    if plan.every_ms and not EVERY_MS_MIN <= plan.every_ms <= EVERY_MS_MAX:
+    if plan.every_ms and not MIN_EVERY_MS <= plan.every_ms <= MAX_EVERY_MS:
         raise InvalidTask(
             "every_ms",
-            (f"must be between {EVERY_MS_MIN} (1 second) and {EVERY_MS_MAX} (366 days), got {plan.every_ms}"),
+            (f"must be between {MIN_EVERY_MS} (1 second) and {MAX_EVERY_MS} (366 days), got {plan.every_ms}"),
         )
-    if plan.jitter_ms > JITTER_MS_MAX:
-        raise InvalidTask("jitter_ms", f"must not exceed {JITTER_MS_MAX} (1 day), got {plan.jitter_ms}")
+    if plan.jitter_ms > MAX_JITTER_MS:
+        raise InvalidTask("jitter_ms", f"must not exceed {MAX_JITTER_MS} (1 day), got {plan.jitter_ms}")
     plan.catch_up = plan.catch_up or CATCH_UPS[0]
     if not plan.overlap:
         # With catch_up = all, missed occurrences must not be skipped while the first one runs.
-        lined_up = "all" if plan.group or plan.limit_key else "queue"
-        plan.overlap = lined_up if plan.catch_up == "all" else OVERLAPS[0]
+        backlog_overlap = "all" if plan.group or plan.limit_key else "queue"
+        plan.overlap = backlog_overlap if plan.catch_up == "all" else OVERLAPS[0]
     for field, value, known in (("overlap", plan.overlap, OVERLAPS), ("catch_up", plan.catch_up, CATCH_UPS)):
         if value not in known:
             raise InvalidTask(field, f"must be one of {', '.join(known)}, got {value!r}")
@@ -428,35 +428,37 @@ def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) ->
                 "in a dedicated group"
             ),
         )
-    same_interval = former is not None and former.every_ms == plan.every_ms
-    plan.anchor_us = former.anchor_us if former is not None and same_interval else now_us
-    plan.paused = former is not None and former.paused
-    plan.created_at_us = now_us if former is None else former.created_at_us
-    is_said_again = former is not None and has_same_times(plan, former)
-    if Calendar(plan).after(now_us) is None and not is_said_again:
+    same_interval = previous is not None and previous.every_ms == plan.every_ms
+    plan.anchor_us = previous.anchor_us if previous is not None and same_interval else now_us
+    plan.paused = previous is not None and previous.paused
+    plan.created_at_us = now_us if previous is None else previous.created_at_us
+    is_unchanged = previous is not None and has_same_times(plan, previous)
+    if Calendar(plan).after(now_us) is None and not is_unchanged:
         raise InvalidTask("last_day" if plan.last_day else "cron", "the schedule has no future occurrences")
     return plan
 
 
-class Owed(NamedTuple):
+class DueOccurrences(NamedTuple):
     """The times of the occurrences that need a task, and the time of the following occurrence."""
 
     times: Sequence[int]
     next_us: int | None
 
 
-def owed(schedule: Schedule, now_us: int, max_tasks: int = MADE_AT_ONCE_MAX) -> Owed:
+def find_due_occurrences(
+    schedule: Schedule, now_us: int, max_tasks: int = MAX_TASKS_PER_COMMAND
+) -> DueOccurrences:
     """Return the first ``max_tasks`` occurrences that need a task, and the time that follows them.
 
     If the schedule is not due, return no occurrences and its next time according to the current clock.
     """
     due_us, plan = schedule.next_us, schedule.plan
     if due_us is None:
-        return Owed((), None)
+        return DueOccurrences((), None)
     calendar = Calendar(plan)
     if due_us > now_us:
-        is_kept = now_us < (schedule.last_us or 0) <= now_us + SET_BACK_US
-        return Owed((), due_us if is_kept else min(due_us, calendar.after(now_us) or due_us))
+        is_retained = now_us < (schedule.last_us or 0) <= now_us + SET_BACK_US
+        return DueOccurrences((), due_us if is_retained else min(due_us, calendar.after(now_us) or due_us))
     within_us = (plan.catch_up_within_ms or CATCH_UP_WITHIN_MS) * 1_000
     since_us = now_us - (max(within_us, ON_TIME_US) if plan.catch_up == "all" else ON_TIME_US)
     next_us = due_us if due_us > since_us else calendar.after(since_us)
@@ -466,7 +468,7 @@ def owed(schedule: Schedule, now_us: int, max_tasks: int = MADE_AT_ONCE_MAX) -> 
         next_us = calendar.after(next_us)
     if not times and plan.catch_up == "last":
         times.append(calendar.last(due_us, now_us))
-    return Owed(times, next_us)
+    return DueOccurrences(times, next_us)
 
 
 class ScheduleCommands:
@@ -493,16 +495,16 @@ class ScheduleCommands:
         Args:
             namespace: The namespace of the schedule.
             name: Its name.
-            plan: The result of `checked_plan`, or None to delete the schedule.
+            plan: The result of `validate_plan`, or None to delete the schedule.
             now_us: The schedule continues with its first occurrence after this time (default: now).
             keep_next: Keep the stored next time instead. This requires cluster version 4.
 
         Raises:
             InvalidTask: If a name is invalid, or if the plan would create invalid tasks.
         """
-        new_namespace(namespace)
-        if len(checked_name("name", name)) > NAME_BYTES_MAX:
-            raise InvalidTask("name", f"must not exceed {NAME_BYTES_MAX} bytes")
+        validate_new_namespace(namespace)
+        if len(validate_name("name", name)) > MAX_NAME_BYTES:
+            raise InvalidTask("name", f"must not exceed {MAX_NAME_BYTES} bytes")
         command = pb.SetSchedule(namespace=namespace, name=name, keep_next=keep_next)
         if plan is not None:
             for problem in self._builder.create_tasks([_task(namespace, name, plan, None)]).invalid.values():
@@ -528,7 +530,7 @@ class ScheduleCommands:
             version=self._builder.cluster_version(), stamp_us=self._builder.stamp_us(), set_schedule=command
         ).SerializeToString()
 
-    def make_owed(self, schedule: Schedule, quotas: Sequence[Quota] = ()) -> bytes:
+    def create_due_tasks(self, schedule: Schedule, quotas: Sequence[Quota] = ()) -> bytes:
         """Return a command that creates the next due tasks of a schedule and advances its next time.
 
         The command has no effect if another command has advanced the schedule first.
@@ -542,10 +544,10 @@ class ScheduleCommands:
             QuotaExceeded: If a task is due and does not fit into a quota.
         """
         size_bytes = _task_size(schedule)
-        max_tasks = max(1, min(MADE_AT_ONCE_MAX, MAX_BACKLOG_COMMAND_BYTES // size_bytes))
+        max_tasks = max(1, min(MAX_TASKS_PER_COMMAND, MAX_BACKLOG_COMMAND_BYTES // size_bytes))
         while max_tasks > 1 and find_violation(quotas, max_tasks, max_tasks * size_bytes):
             max_tasks //= 2
-        times, next_us = owed(schedule, self.clock_us(), max_tasks)
+        times, next_us = find_due_occurrences(schedule, self.clock_us(), max_tasks)
         if times and (violation := find_violation(quotas, 1, size_bytes)):
             raise violation
         occurrence = pb.Occurrence(
@@ -601,16 +603,16 @@ def _task(namespace: str, name: str, plan: pb.Schedule, at_us: int | None) -> Ne
     """Return the task for the occurrence at ``at_us``, or for immediate delivery if it is None."""
     if at_us is not None and plan.jitter_ms:
         at_us += random.randrange(plan.jitter_ms * 1_000)  # noqa: S311 - spreads load
-    own = f"schedule {name}"
+    schedule_label = f"schedule {name}"
     return NewTask(
         namespace,
         {**plan.metadata, "schedule": name},
         plan.payload,
         at_us,
         priority=plan.priority,
-        group=own if plan.overlap == "queue" else plan.group,
+        group=schedule_label if plan.overlap == "queue" else plan.group,
         limit_key=plan.limit_key,
-        unique_key=own if plan.overlap == "skip" else "",
+        unique_key=schedule_label if plan.overlap == "skip" else "",
     )
 
 
@@ -632,10 +634,10 @@ def next_times(schedule: Schedule, count: int) -> list[int]:
     return times
 
 
-def shown_times(schedule: Schedule, count: int) -> list[str]:
+def format_next_times(schedule: Schedule, count: int) -> list[str]:
     """Return up to ``count`` upcoming occurrences as RFC 3339 strings in the schedule's time zone."""
     try:
-        zone = _zone(schedule.plan.time_zone)
+        zone = _parse_zone(schedule.plan.time_zone)
     except InvalidTask:
         zone = UTC
     times = next_times(schedule, count)

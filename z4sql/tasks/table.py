@@ -26,9 +26,9 @@ from z4sql.tasks.keys import (
     SUFFIX_BYTES,
     TASK,
     TIME_BYTES,
+    decode_suffix,
     index_key,
     time_bytes,
-    unpack_place,
 )
 from z4sql.tasks.lanes import LaneTable
 from z4sql.tasks.quotas import Quota, QuotaTable, task_size
@@ -78,7 +78,7 @@ class CounterTable:
         counts[before] -= count
         counts[after] += count
 
-    def forgotten(self, name: bytes, state: int) -> None:
+    def deleted(self, name: bytes, state: int) -> None:
         """Record that one task in this state was deleted."""
         self._of(name)[state] -= 1
 
@@ -170,7 +170,7 @@ class TaskTable:
         """Direct further changes to ``batch``. The previous batch must already be written."""
         self._batch = batch
         self.archives.begin(batch)
-        self.unique_keys.begin(batch, lambda id_place: self.find(self.located(id_place)))
+        self.unique_keys.begin(batch, lambda id_key: self.find(self.resolve_key(id_key)))
         self._records.clear()
         self._moved.clear()
         self._payloads.clear()
@@ -180,34 +180,36 @@ class TaskTable:
     def changed(self) -> Mapping[bytes, bytes | None]:
         """The records changed in this batch, by task key. None marks a deleted task.
 
-        New tasks are included only if they were passed to `know`.
+        New tasks are included only if they were passed to `cache_new`.
         """
         return self._records
 
-    def know(self, places: Sequence[bytes], records: Sequence[bytes]) -> None:
+    def cache_new(self, task_keys: Sequence[bytes], records: Sequence[bytes]) -> None:
         """Make new tasks that are already in the batch visible to lookups."""
-        self._records.update(zip(places, records, strict=True))
+        self._records.update(zip(task_keys, records, strict=True))
         self.unwritten_bytes += sum(map(len, records))
 
-    def find(self, place: bytes) -> bytes | None:
-        """Return the record stored under the task key ``place``, or None."""
-        if place in self._records:
-            return self._records[place]
-        return self._store.get(TASK + place)
+    def find(self, task_key: bytes) -> bytes | None:
+        """Return the record stored under the task key ``task_key``, or None."""
+        if task_key in self._records:
+            return self._records[task_key]
+        return self._store.get(TASK + task_key)
 
-    def find_many(self, places: Sequence[bytes]) -> list[bytes | None]:
+    def find_many(self, task_keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the current record for each task key, or None for a task that does not exist."""
         if not self._records:
-            return self._store.get_many([TASK + place for place in places])
+            return self._store.get_many([TASK + task_key for task_key in task_keys])
         records = self._records
-        missing = [place for place in places if place not in records]
-        stored = dict(zip(missing, self._store.get_many([TASK + place for place in missing]), strict=True))
-        return [records[place] if place in records else stored[place] for place in places]
+        missing = [task_key for task_key in task_keys if task_key not in records]
+        stored = dict(
+            zip(missing, self._store.get_many([TASK + task_key for task_key in missing]), strict=True)
+        )
+        return [records[task_key] if task_key in records else stored[task_key] for task_key in task_keys]
 
-    def located(self, id_place: bytes) -> bytes:
+    def resolve_key(self, id_key: bytes) -> bytes:
         """Return the current key of a task, given the key that its ID encodes. The task need not exist."""
-        moved = self._moved[id_place] if id_place in self._moved else self._store.get(MOVED + id_place)
-        return id_place if moved is None else id_place[:-SUFFIX_BYTES] + moved + id_place[-TIME_BYTES:]
+        moved = self._moved[id_key] if id_key in self._moved else self._store.get(MOVED + id_key)
+        return id_key if moved is None else id_key[:-SUFFIX_BYTES] + moved + id_key[-TIME_BYTES:]
 
     def walk(self, lo: bytes, hi: bytes, count: int) -> list[tuple[bytes, bytes]]:
         """Return the keys and records of the first ``count`` tasks in the key range ``[lo, hi)``."""
@@ -215,7 +217,9 @@ class TaskTable:
             return []
         records = self._records
         changed = [
-            (place, record) for place, record in records.items() if record is not None and lo <= place < hi
+            (task_key, record)
+            for task_key, record in records.items()
+            if record is not None and lo <= task_key < hi
         ]
         changed.sort()
         scan = self._store.scan(TASK + lo, TASK + hi)
@@ -230,196 +234,203 @@ class TaskTable:
         remaining = MAX_MEASURED_TASKS
         for lo, hi in quota.unmeasured_ranges():
             found = self.walk(lo, hi, remaining)
-            quota.used_bytes += sum(task_size(data) for place, data in found if not quota.is_measured(place))
+            quota.used_bytes += sum(
+                task_size(data) for task_key, data in found if not quota.is_measured(task_key)
+            )
             remaining -= len(found)
             if not remaining:
                 quota.cursor = found[-1][0] + b"\0"
                 return
         quota.cursor = b""
 
-    def put_new(self, places: Sequence[bytes], records: Sequence[bytes], orders: Sequence[Order]) -> None:
+    def put_new(self, task_keys: Sequence[bytes], records: Sequence[bytes], orders: Sequence[Order]) -> None:
         """Put new tasks and their index entries into the batch.
 
-        The caller must update the counters, and must call `know` if the tasks may be looked up.
+        The caller must update the counters, and must call `cache_new` if the tasks may be looked up.
         """
         put = self._batch.put
-        for place, data, order in zip(places, records, orders, strict=True):
-            put(TASK + place, data)
+        for task_key, data, order in zip(task_keys, records, orders, strict=True):
+            put(TASK + task_key, data)
             if not order and self._indexed:
-                put(first_standing(place, data), due_value(data))
-        self.lanes.wait(places, records, orders)
+                put(initial_index_key(task_key, data), due_value(data))
+        self.lanes.wait(task_keys, records, orders)
 
-    def put(self, place: bytes, record: Record, *, former: bytes = b"") -> None:
+    def put(self, task_key: bytes, record: Record, *, previous: bytes = b"") -> None:
         """Store a changed record, and update its index entries, lane and counters.
 
-        ``former`` is the task's previous key if it was moved.
+        ``previous`` is the task's previous key if it was moved.
         """
         data, batch = record.encode(), self._batch
-        batch.put(TASK + place, data)
-        self._records[place] = data
+        batch.put(TASK + task_key, data)
+        self._records[task_key] = data
         self.unwritten_bytes += len(data)
         state, was_state = record.state, record.was_state
         if state != was_state:
-            self._counters.moved(place[:-SUFFIX_BYTES], was_state, state)
+            self._counters.moved(task_key[:-SUFFIX_BYTES], was_state, state)
         if order := record.order:
-            self.lanes.changed(place, record, data, former or place, order)
+            self.lanes.changed(task_key, record, data, previous or task_key, order)
         if self._indexed:
-            at_us, was_at_us = record.stands_at_us, record.was_at_us
+            at_us, was_at_us = record.index_time_us, record.was_at_us
             index, was_index = index_of(state, record.flags), index_of(was_state, record.was_flags)
-            stood, stands = _stands_itself(record, was_state), _stands_itself(record, state)
-            if stood and not (stands and at_us == was_at_us and index is was_index):
-                batch.delete(index_key(was_index, place, was_at_us))
-            if stands:
-                batch.put(index_key(index, place, at_us), b"" if index is FINISH else due_value(data))
+            old_index_entry, index_entry = (
+                _is_indexed_directly(record, was_state),
+                _is_indexed_directly(record, state),
+            )
+            if old_index_entry and not (index_entry and at_us == was_at_us and index is was_index):
+                batch.delete(index_key(was_index, task_key, was_at_us))
+            if index_entry:
+                batch.put(index_key(index, task_key, at_us), b"" if index is FINISH else due_value(data))
 
-    def put_handed(self, place: bytes, data: bytes, stood: bytes, index: bytes, time: bytes) -> None:
+    def put_encoded(
+        self, task_key: bytes, data: bytes, old_index_entry: bytes, index: bytes, time: bytes
+    ) -> None:
         """Store a task that was just leased or acknowledged. This is a faster form of `put`.
 
         The caller must update the counters with `count`.
 
         Args:
-            place: The task key.
+            task_key: The task key.
             data: The new record.
-            stood: The task's previous index key, or empty if its lane managed that entry.
+            old_index_entry: The task's previous index key, or empty if its lane managed that entry.
             index: The kind byte of the index for the new entry.
             time: The encoded time of the new entry.
         """
         batch = self._batch
-        batch.put(TASK + place, data)
-        self._records[place] = data
+        batch.put(TASK + task_key, data)
+        self._records[task_key] = data
         self.unwritten_bytes += len(data)
         if self._indexed:
-            part, tail = place[:-SUFFIX_BYTES], place[-SUFFIX_BYTES:]
-            if stood:
-                batch.delete(stood)
-            batch.put(index + part + time + tail, data[DUE_VALUE] if index is DUE else b"")
+            ns_prefix, tail = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:]
+            if old_index_entry:
+                batch.delete(old_index_entry)
+            batch.put(index + ns_prefix + time + tail, data[DUE_VALUE] if index is DUE else b"")
 
-    def count(self, places: Sequence[bytes], before: State, after: State) -> None:
+    def count(self, task_keys: Sequence[bytes], before: State, after: State) -> None:
         """Update the counters for tasks that changed from the state ``before`` to the state ``after``."""
-        for part, count in Counter([place[:-SUFFIX_BYTES] for place in places]).items():
-            self._counters.moved(part, before, after, count)
+        for ns_prefix, count in Counter([task_key[:-SUFFIX_BYTES] for task_key in task_keys]).items():
+            self._counters.moved(ns_prefix, before, after, count)
 
-    def move(self, place: bytes, record: Record, deliver_at_us: int) -> bytes:
+    def move(self, task_key: bytes, record: Record, deliver_at_us: int) -> bytes:
         """Store a changed record under the key for a new delivery time, and return that key.
 
         A separately stored payload remains under the key that the task's ID encodes.
         """
-        origin = id_place_of(place, record)
-        target = place[:-SUFFIX_BYTES] + time_bytes(deliver_at_us) + place[-TIME_BYTES:]
-        if target == place:
-            self.put(place, record)
-            return place
+        origin = get_id_key(task_key, record)
+        target = task_key[:-SUFFIX_BYTES] + time_bytes(deliver_at_us) + task_key[-TIME_BYTES:]
+        if target == task_key:
+            self.put(task_key, record)
+            return task_key
         # The task may cross the cursor of a quota that is being measured.
-        self.quotas.count(place, 0, -record.size_bytes)
+        self.quotas.count(task_key, 0, -record.size_bytes)
         self.quotas.count(target, 0, record.size_bytes)
-        self._batch.delete(TASK + place)
-        self._records[place] = None
-        if self._indexed and _stands_itself(record, record.was_state):
-            self._batch.delete(_standing(place, record))
+        self._batch.delete(TASK + task_key)
+        self._records[task_key] = None
+        if self._indexed and _is_indexed_directly(record, record.was_state):
+            self._batch.delete(_previous_index_key(task_key, record))
         if target == origin:
             record.origin_us = NONE
             self._batch.delete(MOVED + origin)
             self._moved[origin] = None
         else:
-            record.origin_us = unpack_place(origin[-SUFFIX_BYTES:])[0]
+            record.origin_us = decode_suffix(origin[-SUFFIX_BYTES:])[0]
             self._moved[origin] = time_bytes(deliver_at_us)
             self._batch.put(MOVED + origin, time_bytes(deliver_at_us))
-        self.put(target, record, former=place)
+        self.put(target, record, previous=task_key)
         return target
 
     def replace(
-        self, place: bytes, former: Record, record: Record, deliver_at_us: int, payload: bytes | None
+        self, task_key: bytes, previous: Record, record: Record, deliver_at_us: int, payload: bytes | None
     ) -> None:
-        """Replace the scheduled task ``former`` with ``record``, under the same ID.
+        """Replace the scheduled task ``previous`` with ``record``, under the same ID.
 
         ``payload`` is the new payload if it is stored separately from the record, otherwise None.
         """
-        origin = id_place_of(place, former)
-        self.remove(place, former)
+        origin = get_id_key(task_key, previous)
+        self.remove(task_key, previous)
         target = origin[:-SUFFIX_BYTES] + time_bytes(deliver_at_us) + origin[-TIME_BYTES:]
         if target != origin:
-            record.origin_us = unpack_place(origin[-SUFFIX_BYTES:])[0]
+            record.origin_us = decode_suffix(origin[-SUFFIX_BYTES:])[0]
             self._moved[origin] = time_bytes(deliver_at_us)
             self._batch.put(MOVED + origin, time_bytes(deliver_at_us))
         if payload is not None:
             self.put_large_payload(origin, payload)
         data = record.encode()
         self.put_new([target], [data], [record.order])
-        self.know([target], [data])
+        self.cache_new([target], [data])
         self._counters.created(target[:-SUFFIX_BYTES], 1)
         self.quotas.count(target, 1, record.size_bytes)
 
-    def put_payload(self, place: bytes, record: Record, payload: bytes) -> None:
+    def put_payload(self, task_key: bytes, record: Record, payload: bytes) -> None:
         """Replace a task's payload, inline or under its separate key. Call `put` for the record afterward."""
-        was_apart = record.apart
+        was_external = record.has_external_payload
         record.set_payload(payload)
-        if record.apart:
-            self.put_large_payload(id_place_of(place, record), payload)
-        elif was_apart:
-            self._batch.delete(PAYLOAD + id_place_of(place, record))
+        if record.has_external_payload:
+            self.put_large_payload(get_id_key(task_key, record), payload)
+        elif was_external:
+            self._batch.delete(PAYLOAD + get_id_key(task_key, record))
 
-    def put_large_payload(self, id_place: bytes, payload: bytes) -> None:
+    def put_large_payload(self, id_key: bytes, payload: bytes) -> None:
         """Store a payload that is too large for its record."""
-        self._batch.put(PAYLOAD + id_place, payload)
-        self._payloads[id_place] = payload
+        self._batch.put(PAYLOAD + id_key, payload)
+        self._payloads[id_key] = payload
 
-    def keep_for_archive(self, place: bytes, record: Record) -> None:
+    def retain_for_archive(self, task_key: bytes, record: Record) -> None:
         """Retain a copy of a finished task that is being redriven, if its archive still needs it."""
-        if not self.archives.needs_copy(place, record):
+        if not self.archives.needs_copy(task_key, record):
             return
         payload = None
-        if record.apart and self.archives.counts_copies:
-            origin = id_place_of(place, record)
+        if record.has_external_payload and self.archives.counts_copies:
+            origin = get_id_key(task_key, record)
             payload = self._payloads.get(origin) or self._store.get(PAYLOAD + origin)
             self.unwritten_bytes += record.payload_length
-        self.archives.keep(place, record, payload)
+        self.archives.retain(task_key, record, payload)
 
-    def remove(self, place: bytes, record: Record, *, is_retired: bool = False) -> None:
+    def remove(self, task_key: bytes, record: Record, *, is_retired: bool = False) -> None:
         """Delete a task together with its payload, index entries and other dependent keys.
 
         ``is_retired`` means that its retention period has ended. A done or dead task then holds its unique
         key for the rest of the requested period.
         """
         delete = self._batch.delete
-        delete(TASK + place)
-        self._records[place] = None
-        origin = id_place_of(place, record)
-        if record.apart:
+        delete(TASK + task_key)
+        self._records[task_key] = None
+        origin = get_id_key(task_key, record)
+        if record.has_external_payload:
             delete(PAYLOAD + origin)
-        if origin != place:
+        if origin != task_key:
             delete(MOVED + origin)
             self._moved[origin] = None
         if order := record.order:
-            self.lanes.removed(place, record, order)
+            self.lanes.removed(task_key, record, order)
         if (name := record.extras.get(Extra.UNIQUE_KEY)) is not None:
             keeps_period = is_retired and record.was_state in (State.DONE, State.DEAD)
             now_us = self.lanes.now.count_us
-            self.unique_keys.forgotten(origin, name, now_us, keeps_period=keeps_period)
-        if self._indexed and _stands_itself(record, record.was_state):
-            delete(_standing(place, record))
-        self._counters.forgotten(place[:-SUFFIX_BYTES], record.was_state)
+            self.unique_keys.deleted(origin, name, now_us, keeps_period=keeps_period)
+        if self._indexed and _is_indexed_directly(record, record.was_state):
+            delete(_previous_index_key(task_key, record))
+        self._counters.deleted(task_key[:-SUFFIX_BYTES], record.was_state)
         if self.quotas.by_name:
-            self.quotas.count(place, -1, -record.size_bytes)
+            self.quotas.count(task_key, -1, -record.size_bytes)
 
 
-def first_standing(place: bytes, record: bytes) -> bytes:
+def initial_index_key(task_key: bytes, record: bytes) -> bytes:
     """Return the due index key of a newly created task."""
     header = read_header(record)
-    return index_key(index_of(header.state, header.flags), place, header.next_attempt_at_us)
+    return index_key(index_of(header.state, header.flags), task_key, header.next_attempt_at_us)
 
 
-def id_place_of(place: bytes, record: Record) -> bytes:
+def get_id_key(task_key: bytes, record: Record) -> bytes:
     """Return the task key that the task's ID encodes. A large payload is stored under this key."""
     if record.origin_us == NONE:
-        return place
-    return place[:-SUFFIX_BYTES] + time_bytes(record.origin_us) + place[-TIME_BYTES:]
+        return task_key
+    return task_key[:-SUFFIX_BYTES] + time_bytes(record.origin_us) + task_key[-TIME_BYTES:]
 
 
-def _stands_itself(record: Record, state: int) -> bool:
+def _is_indexed_directly(record: Record, state: int) -> bool:
     """Return True if this table indexes the task in ``state``, or False if `LaneTable` does."""
     return state != State.SCHEDULED or not record.order
 
 
-def _standing(place: bytes, record: Record) -> bytes:
+def _previous_index_key(task_key: bytes, record: Record) -> bytes:
     """Return the index key that the task had when its record was decoded."""
-    return index_key(index_of(record.was_state, record.was_flags), place, record.was_at_us)
+    return index_key(index_of(record.was_state, record.was_flags), task_key, record.was_at_us)

@@ -43,7 +43,7 @@ class OnExisting(IntEnum):
 class KeyHolder(NamedTuple):
     """The task that holds a unique key. ``record`` is None if it was deleted before its period ended."""
 
-    id_place: bytes
+    id_key: bytes
     record: bytes | None
 
     @property
@@ -62,8 +62,8 @@ class UniqueKeys:
     Namespaces are length-prefixed, and times are monotonic cluster time in microseconds.
     """
 
-    def __init__(self, kept: RequestTable) -> None:
-        self._kept = kept
+    def __init__(self, requests: RequestTable) -> None:
+        self._requests = requests
         self._batch: Batch
         self._find: Callable[[bytes], bytes | None]
 
@@ -73,46 +73,46 @@ class UniqueKeys:
         """
         self._batch, self._find = batch, find
 
-    def holder(self, part: bytes, name: bytes, now_us: int) -> KeyHolder | None:
+    def holder(self, ns_prefix: bytes, name: bytes, now_us: int) -> KeyHolder | None:
         """Return the task that holds the unique key ``name``, or None if the key is free."""
-        value = self._kept.read(UNIQUE + part + name)
+        value = self._requests.read(UNIQUE + ns_prefix + name)
         if value is None:
             return None
         stamp_us, suffix = _VALUE.unpack(value)
-        holder = KeyHolder(part + suffix, self._find(part + suffix))
+        holder = KeyHolder(ns_prefix + suffix, self._find(ns_prefix + suffix))
         if holder.is_unfinished:
             return holder
         if holder.record is not None and holder.record[STATE_AT] not in _HELD_FOR_PERIOD:
             return None
         return holder if stamp_us + WINDOW_US > now_us else None
 
-    def take(self, part: bytes, name: bytes, suffix: bytes, until_us: int) -> None:
+    def take(self, ns_prefix: bytes, name: bytes, suffix: bytes, until_us: int) -> None:
         """Assign a unique key to the task whose 16-byte ID is ``suffix``.
 
         ``until_us`` is the end of the requested period, or 0 if there is none.
         """
-        self._kept.put(self._batch, UNIQUE + part + name, _VALUE.pack(until_us - WINDOW_US, suffix))
+        self._requests.put(self._batch, UNIQUE + ns_prefix + name, _VALUE.pack(until_us - WINDOW_US, suffix))
 
-    def take_again(self, part: bytes, name: bytes, suffix: bytes) -> None:
+    def reassign(self, ns_prefix: bytes, name: bytes, suffix: bytes) -> None:
         """Reassign a unique key to a redriven task. The key's current period does not change."""
-        value = self._kept.read(UNIQUE + part + name)
+        value = self._requests.read(UNIQUE + ns_prefix + name)
         stamp_us = -WINDOW_US if value is None else _VALUE.unpack(value)[0]
-        self.take(part, name, suffix, stamp_us + WINDOW_US)
+        self.take(ns_prefix, name, suffix, stamp_us + WINDOW_US)
 
-    def forgotten(self, id_place: bytes, name: bytes, now_us: int, *, keeps_period: bool) -> None:
+    def deleted(self, id_key: bytes, name: bytes, now_us: int, *, keeps_period: bool) -> None:
         """Release the unique key of a deleted task, if that task still holds it.
 
         If ``keeps_period`` is set, the key is released only when its period ends.
         """
-        part, suffix = id_place[:-SUFFIX_BYTES], id_place[-SUFFIX_BYTES:]
-        key = UNIQUE + part + name
-        value = self._kept.read(key)
+        ns_prefix, suffix = id_key[:-SUFFIX_BYTES], id_key[-SUFFIX_BYTES:]
+        key = UNIQUE + ns_prefix + name
+        value = self._requests.read(key)
         if value is None:
             return
         stamp_us, holder = _VALUE.unpack(value)
         if holder != suffix:
             return
         if keeps_period and stamp_us + WINDOW_US > now_us:
-            self._kept.forget_after(self._batch, key, stamp_us)
+            self._requests.schedule_expiry(self._batch, key, stamp_us)
         else:
-            self._kept.put(self._batch, key, None)
+            self._requests.put(self._batch, key, None)

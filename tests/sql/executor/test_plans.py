@@ -112,9 +112,9 @@ async def test_cached_plan_respects_time_zone_and_current_time(machine: TaskMach
 async def test_order_by_id_stays_correct_when_a_task_is_rescheduled(machine: TaskMachine) -> None:
     """Whether a scan returns ID order depends on rescheduled tasks, so both plans are cached."""
     from tests.tasks.task_log import TaskLog
-    from z4sql.tasks.commands import CommandBuilder, LifeCommands
+    from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
     from z4sql.tasks.lifecycle import ChangeKind, TaskChange
-    from z4sql.tasks.model import id_place
+    from z4sql.tasks.model import id_key
 
     service, _ = service_over(machine)
     sql = f"SELECT id, deliver_at FROM tasks WHERE {RANGE} ORDER BY deliver_at, id LIMIT 20"
@@ -122,8 +122,8 @@ async def test_order_by_id_stays_correct_when_a_task_is_rescheduled(machine: Tas
     assert before == await answer(service, sql)
     log = TaskLog()
     log.entries = [None] * machine.applied_index  # type: ignore[list-item]  # applied by others
-    where = id_place("a", str(before[0][0]))
-    life = LifeCommands(CommandBuilder(lambda: NOW_US, lambda: 0, lambda: NEWEST))
+    where = id_key("a", str(before[0][0]))
+    life = LifecycleCommands(CommandBuilder(lambda: NOW_US, lambda: 0, lambda: NEWEST))
     change = TaskChange(where, ChangeKind.RESCHEDULE, deliver_at_us=NOW_US + 5 * HOUR_US)
     log.carry_out(machine, life.change_task(change))
     for _ in range(2):

@@ -18,7 +18,7 @@ from raftcore.core.types import Entry, Index
 from raftcore.storage.kv import Batch, Store
 from tests.sql.feeding_peer import FeedingPeer
 from tests.tasks.task_log import opened
-from z4sql.changefeed import FRAME_BYTES_MAX, HEAD, READ, ChangeFeed, FrameType, Hello, frame, read_frame
+from z4sql.changefeed import HEAD, MAX_FRAME_BYTES, READ, ChangeFeed, FrameType, Hello, frame, read_frame
 from z4sql.sql.errors import CopyUnavailable
 from z4sql.sql.scan.follower import FollowerCopy
 from z4sql.tasks.model import NewTask
@@ -231,7 +231,7 @@ class TestRudeCopies:
         [
             b"",
             b"\0",
-            HEAD.pack(FRAME_BYTES_MAX + 1, 1),
+            HEAD.pack(MAX_FRAME_BYTES + 1, 1),
             HEAD.pack(0, 77),
             frame(FrameType.READ, READ.pack(1)),
             frame(FrameType.HELLO, b"not json"),

@@ -146,8 +146,8 @@ async def test_unavailable_peer_table_is_an_error_not_an_empty_result(tmp_path: 
 
 async def test_lag_grows_while_the_peer_sends_no_status(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
-        assert peer.feed is not None and peer.feed._telling is not None
-        peer.feed._telling.cancel()
+        assert peer.feed is not None and peer.feed._heartbeat_task is not None
+        peer.feed._heartbeat_task.cancel()
         await until(lambda: copy.lag_ms >= 1_000)
 
 

@@ -16,12 +16,12 @@ from z4sql.sql.scan.record_columns import (
     join_key_suffixes,
 )
 from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.keys import task_key
+from z4sql.tasks.keys import build_store_key
 from z4sql.tasks.record import (
     FLAG_BY_CLOCK,
+    FLAG_EXTERNAL_PAYLOAD,
     FLAG_EXTRAS,
     FLAG_MOVED,
-    FLAG_PAYLOAD_APART,
     NONE,
     RECORD_VERSION,
     Extra,
@@ -56,7 +56,7 @@ def _task(draw: st.DrawFn) -> tuple[bytes, bytes, bytes | None]:
     header = Header(
         version=RECORD_VERSION,
         state=draw(st.sampled_from(list(State))),
-        flags=(FLAG_PAYLOAD_APART if apart else 0)
+        flags=(FLAG_EXTERNAL_PAYLOAD if apart else 0)
         | (0 if origin is None else FLAG_MOVED)
         | draw(st.sampled_from([0, FLAG_BY_CLOCK])),
         attempts=draw(st.integers(0, (1 << 32) - 1)),
@@ -81,7 +81,7 @@ def _task(draw: st.DrawFn) -> tuple[bytes, bytes, bytes | None]:
     extras = encode_extras(draw(st.sampled_from(EXTRAS)))
     header.flags |= FLAG_EXTRAS if extras else 0
     inside = b"" if apart else payload
-    key = task_key(b"shop", at, draw(st.integers(0, (1 << 64) - 1)))
+    key = build_store_key(b"shop", at, draw(st.integers(0, (1 << 64) - 1)))
     return key, b"".join((header, *texts, moved, extras, events, inside)), payload if apart else None
 
 

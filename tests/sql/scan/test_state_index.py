@@ -9,12 +9,12 @@ from z4sql.sql.catalog.z4_tables import VIEWS
 from z4sql.sql.scan import state_index
 from z4sql.sql.scan.state_index import StateIndex
 from z4sql.tasks.clock_steps import NEVER_SET
-from z4sql.tasks.keys import SUFFIX_BYTES, namespace_part, place
+from z4sql.tasks.keys import SUFFIX_BYTES, encode_suffix, namespace_prefix
 from z4sql.tasks.record import NONE, Record, State, new_record
 
 pytestmark = pytest.mark.fast
 
-MAIL = namespace_part(b"mail")
+MAIL = namespace_prefix(b"mail")
 
 
 def record(state: State, at_us: int) -> bytes:
@@ -39,9 +39,9 @@ def test_full_index_retains_the_newest_and_all_running_tasks(
 ) -> None:
     monkeypatch.setattr(state_index, "_HEADERS_MAX", 40)
     index = StateIndex()
-    index.changed({MAIL + place(START_US, 999): record(State.LEASED, START_US)})
+    index.changed({MAIL + encode_suffix(START_US, 999): record(State.LEASED, START_US)})
     for number in range(100):
-        index.changed({MAIL + place(START_US, number): record(state, START_US + number)})
+        index.changed({MAIL + encode_suffix(START_US, number): record(state, START_US + number)})
     sequences = found(index, view)
     assert 20 <= len(sequences) <= 40
     assert sequences == list(range(99, 99 - len(sequences), -1))
@@ -51,7 +51,7 @@ def test_full_index_retains_the_newest_and_all_running_tasks(
 
 def test_task_leaves_its_view_when_it_changes_state_or_is_deleted() -> None:
     index = StateIndex()
-    mail, other = MAIL + place(START_US, 1), namespace_part(b"other") + place(START_US, 2)
+    mail, other = MAIL + encode_suffix(START_US, 1), namespace_prefix(b"other") + encode_suffix(START_US, 2)
     index.changed({mail: record(State.DEAD, START_US), other: record(State.DEAD, START_US + 1)})
     assert found(index, "dead", MAIL, other[:-SUFFIX_BYTES]) == [2, 1]
     assert found(index, "dead") == [1]

@@ -24,13 +24,13 @@ from z4sql.sql.scan.record_columns import TYPES
 from z4sql.sql.scan.store_scan import EventSource, TaskSource, build_lanes_table, build_schedules_table
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import CLOCK_KEY, ClockSteps
-from z4sql.tasks.commands import CommandBuilder, LifeCommands
-from z4sql.tasks.keys import MOVED, TASK, namespace_part, parse_id, place, time_bytes
+from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
+from z4sql.tasks.keys import MOVED, TASK, encode_suffix, namespace_prefix, parse_id, time_bytes
 from z4sql.tasks.lifecycle import ChangeKind, TaskChange
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, id_place
+from z4sql.tasks.model import NewTask, id_key
 from z4sql.tasks.record import NONE, RECORD_VERSION, Header, Record, State
-from z4sql.tasks.schedules import ScheduleCommands, checked_plan
+from z4sql.tasks.schedules import ScheduleCommands, validate_plan
 from z4sql.versions import NEWEST
 
 pytestmark = pytest.mark.fast
@@ -122,7 +122,7 @@ def test_schedules_table_lists_next_run_times(machine: TaskMachine) -> None:
         "b": pb.Schedule(every_ms=1_500, last_day="2022-04-15"),
     }
     for name, plan in plans.items():
-        command = ScheduleCommands(build).set("n", name, checked_plan(plan, None, CREATED_US))
+        command = ScheduleCommands(build).set("n", name, validate_plan(plan, None, CREATED_US))
         index = Index(machine.applied_index + 1)
         machine.apply([Entry(Term(1), index, EntryKind.COMMANDS, encode_group([command]))])
     first, second = build_schedules_table(SCHEDULES, machine.store).to_pylist()
@@ -154,7 +154,7 @@ def test_variable_length_record_fields_are_decoded_separately(machine: TaskMachi
             expire_at_us=5,
         )
         record = bytes(header) + b"{}" + owner + error + request + b"v" * (number * 3) + b"p" * (number * 7)
-        batch.put(TASK + namespace_part(b"n") + place(number, 1), record)
+        batch.put(TASK + namespace_prefix(b"n") + encode_suffix(number, 1), record)
     store.write(batch)
     found = rows(TaskSource(store), ScanRequest(whole("n"), EVERY))
     for number, (state, row) in enumerate(zip(State, found, strict=True)):
@@ -173,14 +173,14 @@ def test_variable_length_record_fields_are_decoded_separately(machine: TaskMachi
 def test_a_moved_task_keeps_its_id_and_is_found_by_it(machine: TaskMachine) -> None:
     (task_id,) = add_tasks(machine, [NewTask("a", deliver_at_us=5_000)])
     made_for, sequence = parse_id(task_id)
-    part, batch = namespace_part(b"a"), Batch()
-    stored = machine.store.get(TASK + part + place(made_for, sequence))
+    part, batch = namespace_prefix(b"a"), Batch()
+    stored = machine.store.get(TASK + part + encode_suffix(made_for, sequence))
     assert stored is not None
     record = Record(stored)
     record.origin_us = made_for
-    batch.delete(TASK + part + place(made_for, sequence))
-    batch.put(TASK + part + place(9_000, sequence), record.encode())
-    batch.put(MOVED + part + place(made_for, sequence), time_bytes(9_000))
+    batch.delete(TASK + part + encode_suffix(made_for, sequence))
+    batch.put(TASK + part + encode_suffix(9_000, sequence), record.encode())
+    batch.put(MOVED + part + encode_suffix(made_for, sequence), time_bytes(9_000))
     machine.store.write(batch)
 
     source = TaskSource(machine.store)
@@ -196,9 +196,9 @@ def test_a_moved_task_keeps_its_id_and_is_found_by_it(machine: TaskMachine) -> N
 
 def test_payload_of_a_rescheduled_task_is_found_by_its_id(machine: TaskMachine) -> None:
     ids = add_tasks(machine, [NewTask("a", {}, bytes([at]) * 5_000, 5_000 + at) for at in range(3)])
-    life = LifeCommands(CommandBuilder(lambda: CREATED_US, lambda: 0, lambda: NEWEST))
+    life = LifecycleCommands(CommandBuilder(lambda: CREATED_US, lambda: 0, lambda: NEWEST))
     for number, task_id in enumerate(ids[:2]):
-        change = TaskChange(id_place("a", task_id), ChangeKind.RESCHEDULE, deliver_at_us=9_000 - number)
+        change = TaskChange(id_key("a", task_id), ChangeKind.RESCHEDULE, deliver_at_us=9_000 - number)
         entry = encode_group([life.change_task(change)])
         machine.apply([Entry(Term(1), Index(machine.applied_index + 1), EntryKind.COMMANDS, entry)])
     found = rows(TaskSource(machine.store), ScanRequest(whole("a"), ("id", "payload")))

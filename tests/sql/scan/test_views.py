@@ -22,9 +22,9 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import Unbounded
 from z4sql.sql.scan import nearest, state_index
 from z4sql.sql.scan.column_cache import SegmentCache
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.due import Due
-from z4sql.tasks.keys import namespace_part, parse_id, place
+from z4sql.tasks.keys import encode_suffix, namespace_prefix, parse_id
 from z4sql.tasks.lifecycle import SettleKind, Settlement, lease_outcome
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
@@ -188,8 +188,8 @@ async def test_retried_tasks_do_not_hide_tasks_that_are_due_earlier(
     assert await due_next() == ["failing"] * 3
     # All the nearest tasks fail, and are retried later than the task that was too far away.
     log.now_us += 10
-    life = LifeCommands(log.builder)
-    places = [namespace_part(b"failing") + place(*parse_id(one)) for one in soon.ids]
+    life = LifecycleCommands(log.builder)
+    places = [namespace_prefix(b"failing") + encode_suffix(*parse_id(one)) for one in soon.ids]
     takes = [Due(one, NOW_US + n, 0, None) for n, one in enumerate(places, 1)]
     tokens = lease_outcome(log.carry_out(machine, life.lease("w", NOW_US + minute_us, takes)))
     again_us = NOW_US + 10 * minute_us

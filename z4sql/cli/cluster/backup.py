@@ -42,13 +42,13 @@ def add(commands: Commands) -> None:
 
 
 def _backup(options: argparse.Namespace) -> None:
-    from z4sql.backup.format import BrokenBackup
+    from z4sql.backup.format import InvalidBackup
 
     match options.words:
         case ["verify", file]:
             try:
                 info = _verified(file)
-            except BrokenBackup as problem:
+            except InvalidBackup as problem:
                 raise CommandError(f"{file}: {problem}") from None
             _tell(options, info, f"{file} is valid")
         case [file]:
@@ -172,8 +172,8 @@ def add_restore_flags(parser: argparse.ArgumentParser) -> None:
 
 def restore(options: argparse.Namespace) -> int:
     """Run ``z4 restore`` and return its exit code."""
-    from z4sql.backup.format import BrokenBackup
-    from z4sql.backup.restore import CannotRecover, owners_kept
+    from z4sql.backup.format import InvalidBackup
+    from z4sql.backup.restore import RecoveryError, preserve_ownership
     from z4sql.backup.restore import restore as restored
     from z4sql.server import config
 
@@ -183,16 +183,16 @@ def restore(options: argparse.Namespace) -> int:
         return _failed("restore", problem, USAGE)
     try:
         now_us = time.time_ns() // 1000
-        with owners_kept(state_dir, log_dir):
+        with preserve_ownership(state_dir, log_dir):
             found = restored(_path(options.file), state_dir, log_dir, now_us=now_us, paused=options.paused)
     except KeyboardInterrupt:
         return _failed("restore", "interrupted; nothing was restored", INTERRUPTED)
-    except BrokenBackup as problem:
+    except InvalidBackup as problem:
         return _failed("restore", f"{options.file} {problem}; nothing was written")
     except OSError as problem:
         place = problem.filename or state_dir
         return _failed("restore", f"{place}: {problem.strerror}; nothing was restored")
-    except CannotRecover as problem:
+    except RecoveryError as problem:
         return _failed("restore", problem)
     due = f"{format_count(found.due, 'task')} {'is' if found.due == 1 else 'are'} due"
     wait = ", but all namespaces are paused" if options.paused else " and will be delivered immediately"
@@ -217,15 +217,21 @@ def recover(options: argparse.Namespace) -> int:
     import asyncio
 
     from z4sql.access.users import AccessFileError
-    from z4sql.backup.restore import CannotRecover, make_cluster_of_one, owners_kept, survivor, who_goes_on
+    from z4sql.backup.restore import (
+        RecoveryError,
+        create_single_peer_cluster,
+        find_live_members,
+        inspect_survivor,
+        preserve_ownership,
+    )
     from z4sql.server import config
     from z4sql.server.security import Security
 
     try:
         settings = config.load(vars(options), os.environ)
         state_dir, log_dir = settings.db_data_dir, settings.peer_data_dir
-        with owners_kept(state_dir, log_dir):
-            found = survivor(state_dir, log_dir)
+        with preserve_ownership(state_dir, log_dir):
+            found = inspect_survivor(state_dir, log_dir)
         at = datetime.fromtimestamp(found.clock_us / 1e6, UTC).isoformat(sep=" ", timespec="seconds")
         if not found.others and not found.has_lost_entries:
             print(
@@ -233,7 +239,7 @@ def recover(options: argparse.Namespace) -> int:
             )
             return 0
         security = Security(settings)
-        asking = who_goes_on(found, settings.join, security.peer_client_tls, security.peer_tokens())
+        asking = find_live_members(found, settings.join, security.peer_client_tls, security.peer_tokens())
         if alive := asyncio.run(asking):
             return _failed(
                 "recover",
@@ -254,13 +260,13 @@ def recover(options: argparse.Namespace) -> int:
             f"directories of {others} aside before you restart them."
         )
         confirm("Continue?", yes=options.yes)
-        with owners_kept(state_dir, log_dir):
-            make_cluster_of_one(state_dir, log_dir, settings.peer_advertise_addr)
+        with preserve_ownership(state_dir, log_dir):
+            create_single_peer_cluster(state_dir, log_dir, settings.peer_advertise_addr)
     except config.ConfigError as problem:
         return _failed("recover", problem, USAGE)
     except CommandError as problem:
         return _failed("recover", problem, problem.code)
-    except (AccessFileError, CannotRecover, OSError) as problem:
+    except (AccessFileError, RecoveryError, OSError) as problem:
         return _failed("recover", problem)
     print(f"recovery complete: start {found.name}, then add peers to it")
     return 0

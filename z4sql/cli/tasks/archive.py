@@ -61,7 +61,7 @@ def run(options: argparse.Namespace) -> int:
 
     By default it runs until it receives a signal. The next run archives any remaining tasks.
     """
-    from z4sql.archive.archiver import ArchiveProblem
+    from z4sql.archive.archiver import ArchiveError
     from z4sql.client import Z4Error
 
     try:
@@ -72,7 +72,7 @@ def run(options: argparse.Namespace) -> int:
     except Z4Error as problem:
         print(f"z4 archive: {problem}", file=sys.stderr)
         return choose_exit_code(problem)
-    except (ArchiveProblem, OSError) as problem:
+    except (ArchiveError, OSError) as problem:
         print(f"z4 archive: {problem}", file=sys.stderr)
         return FAILED
 
@@ -82,7 +82,7 @@ async def _run(options: argparse.Namespace) -> int:
 
     Raises:
         CommandError: If an option is invalid or no endpoint is usable.
-        ArchiveProblem: If the destination cannot be used.
+        ArchiveError: If the destination cannot be used.
         Z4Error: If a call to the cluster fails.
         OSError: If a file operation fails.
     """
@@ -140,7 +140,7 @@ async def _keep_on(options: argparse.Namespace, connection: ClusterConnection) -
 
     Each round reloads the object store's credentials.
     """
-    from z4sql.archive.archiver import ArchiveProblem, Archiver, Destination
+    from z4sql.archive.archiver import ArchiveError, Archiver, Destination
     from z4sql.client import Z4Error
 
     stopping = asyncio.Event()
@@ -156,7 +156,7 @@ async def _keep_on(options: argparse.Namespace, connection: ClusterConnection) -
         next_round_s = asyncio.get_running_loop().time() + options.every.total_seconds()
         try:
             await _archive(options, Archiver(connection, Destination(options.to)), stopping)
-        except (ArchiveProblem, Z4Error) as problem:
+        except (ArchiveError, Z4Error) as problem:
             print(f"z4 archive: {problem}; retrying in the next run", file=sys.stderr, flush=True)
         try:
             async with asyncio.timeout_at(next_round_s):

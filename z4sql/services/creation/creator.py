@@ -40,7 +40,7 @@ from z4sql.services.creation.responses import (
 )
 from z4sql.tasks.commands import CreateCommand
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.model import METADATA_BYTES_MAX, METADATA_PAIRS_MAX, PAYLOAD_BYTES_MAX, NewTask, check_sizes
+from z4sql.tasks.model import MAX_METADATA_BYTES, MAX_METADATA_PAIRS, MAX_PAYLOAD_BYTES, NewTask, check_sizes
 
 MAX_TASKS_PER_COMMAND: Final = 1_000
 MAX_GATHERED_TASKS: Final = 256
@@ -49,7 +49,7 @@ MAX_GATHERED_TASKS: Final = 256
 It is a third of the window of the create streams, so that one group can be replicating, one can be queued and
 one can be filling.
 """
-_MAX_TASK_BYTES = PAYLOAD_BYTES_MAX + (64 << 10)
+_MAX_TASK_BYTES = MAX_PAYLOAD_BYTES + (64 << 10)
 """An upper bound on the size of a valid request. Forwarding a larger one could fail its whole batch."""
 _NOTHING_DONE = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED})
 
@@ -103,7 +103,7 @@ class Creator:
             raise _too_large(request)
         if not self._forwarding.leads:
             return self._forwarder.add(data, done)
-        self._reports.check_room()
+        self._reports.check_disk_space()
         self._batch.add(pipelined=pipelined)
         self._pending.append(_PendingCreate(data, request, done))
         self._pending_bytes += len(data)
@@ -200,7 +200,7 @@ class Creator:
         """Propose an encoded CreateTasksRequest on this peer."""
         request = parse(pb.CreateTasksRequest, data)
         _check_batch(request, len(data))
-        self._reports.check_room()
+        self._reports.check_disk_space()
         future: asyncio.Future[BatchResponse] = asyncio.get_running_loop().create_future()
         command = self._builder.create_tasks(
             [new_task(task) for task in request.tasks], request.request_id, with_etags=request.with_etags
@@ -227,10 +227,10 @@ class Creator:
 def _too_large(request: pb.CreateTaskRequest) -> CallError:
     """Return an error that names the oversized field of a request."""
     if (
-        len(request.metadata) <= METADATA_PAIRS_MAX
-        and (size := _measure_metadata(request)) > METADATA_BYTES_MAX
+        len(request.metadata) <= MAX_METADATA_PAIRS
+        and (size := _measure_metadata(request)) > MAX_METADATA_BYTES
     ):
-        return invalid("metadata", f"has at least {size} bytes; the limit is {METADATA_BYTES_MAX}")
+        return invalid("metadata", f"has at least {size} bytes; the limit is {MAX_METADATA_BYTES}")
     try:
         check_sizes(new_task(request))
     except InvalidTask as problem:

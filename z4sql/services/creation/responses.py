@@ -16,7 +16,7 @@ from z4sql.rpc.errors import (
     unique_key_held,
 )
 from z4sql.rpc.messages import instant_us, set_timestamp, varint
-from z4sql.tasks.commands import CreateCommand, KeyHeld, Refusal
+from z4sql.tasks.commands import CreateCommand, CreateError, UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.keys import parse_id
 
@@ -102,13 +102,13 @@ def task_field(task: bytes) -> bytes:
     return b"".join((_TASK_FIELD, varint(len(task)), task))
 
 
-def rejection_error(problem: Refusal) -> CallError:
+def rejection_error(problem: CreateError) -> CallError:
     """Convert the reason why a task was not created to the error for its client."""
     if isinstance(problem, InvalidTask):
         return CallError(
             StatusCode.INVALID_ARGUMENT, str(problem), reason="INVALID_FIELD", field=problem.field
         )
-    if isinstance(problem, KeyHeld):
+    if isinstance(problem, UniqueKeyHeld):
         return unique_key_held(problem.task_id)
     if isinstance(problem, QuotaExceeded):
         return quota_exceeded(problem)
@@ -147,7 +147,7 @@ def encode_batch_response(command: CreateCommand, result: bytes | None) -> Batch
             response.results.add(task_id=task_id, etag=created.etags[position] if created.etags else "")
         else:
             rejected = rejected_result(rejection_error(problem))
-            rejected.task_id = problem.task_id if isinstance(problem, KeyHeld) else ""
+            rejected.task_id = problem.task_id if isinstance(problem, UniqueKeyHeld) else ""
             response.results.append(rejected)
     return BatchResponse(response.SerializeToString(), counts)
 

@@ -30,7 +30,7 @@ from z4sql.sql.planner.requests import ScanRequest, TimeRange
 from z4sql.sql.scan.cached_scan import CachedSource, is_selective
 from z4sql.sql.values.temporal import EPOCH, MICROSECOND, fixed_offset_us
 from z4sql.sql.values.types import TableDefinition
-from z4sql.tasks.model import NAMESPACE_BYTES_MAX
+from z4sql.tasks.model import MAX_NAMESPACE_BYTES
 
 _SHORT: Final = 2 << 10
 """The maximum length, in characters, of a statement that can be lowered in a few milliseconds."""
@@ -316,7 +316,7 @@ class _PlainRange:
             return None
         from_us, to_us = max(cast("list[int]", lows)), min(cast("list[int]", highs))
         name = self.namespace.this
-        if from_us >= to_us or len(name.encode()) > NAMESPACE_BYTES_MAX:
+        if from_us >= to_us or len(name.encode()) > MAX_NAMESPACE_BYTES:
             return ()
         return (TimeRange(name, from_us, to_us),)
 

@@ -44,7 +44,7 @@ from z4sql.sql.planner.fold import (
 )
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
 from z4sql.sql.values.temporal import DAY_US
-from z4sql.tasks.model import NAMESPACE_BYTES_MAX
+from z4sql.tasks.model import MAX_NAMESPACE_BYTES
 
 Interval = tuple[int, int]
 Intervals = tuple[Interval, ...]
@@ -138,7 +138,7 @@ class Region:
         return tuple(
             TimeRange(name, lo, hi)
             for length, _, name in names
-            if length <= NAMESPACE_BYTES_MAX
+            if length <= MAX_NAMESPACE_BYTES
             for lo, hi in self.named[name]
         )
 

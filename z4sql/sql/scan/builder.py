@@ -25,7 +25,7 @@ from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import CopyView, SegmentCache, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import ExtractorSource
-from z4sql.tasks.keys import namespace_part
+from z4sql.tasks.keys import namespace_prefix
 from z4sql.tasks.reader import TaskReader
 
 _STATE: Final = "state"
@@ -250,7 +250,7 @@ class SegmentBuilder:
 
         `is_queried` is True if the namespace was queried recently.
         """
-        started_s, rows, space = time.monotonic(), self._sizes.get(name, 0), namespace_part(name.encode())
+        started_s, rows, space = time.monotonic(), self._sizes.get(name, 0), namespace_prefix(name.encode())
         settled_s = started_s - self.settings.settled_s
         columns = tuple(dict.fromkeys((_STATE, *filter(is_narrow, cache.accesses.columns(space)))))
         unsettled = list(cache.changed_since(space, settled_s))

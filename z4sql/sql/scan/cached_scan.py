@@ -63,7 +63,7 @@ from z4sql.sql.scan.record_columns import (
 )
 from z4sql.sql.scan.store_scan import BATCH_BYTES, MAX_BATCH_ROWS, MAX_OPEN_RANGES, TaskSource
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
-from z4sql.tasks.keys import COUNTER, SUFFIX_BYTES, TASK, namespace_part
+from z4sql.tasks.keys import COUNTER, SUFFIX_BYTES, TASK, namespace_prefix
 from z4sql.tasks.reader import task_bounds
 from z4sql.tasks.record import STATE_AT, STATE_NAMES
 from z4sql.tasks.table import decoded_counts
@@ -484,7 +484,7 @@ class CachedSource(TaskSource):
         """
         lo, hi = task_bounds(entry.namespace, entry.from_us, entry.to_us)
         first, last = task_bounds(entry.namespace, MIN_TIMESTAMP_US, MAX_TIMESTAMP_US + 1)
-        space = namespace_part(entry.namespace.encode())
+        space = namespace_prefix(entry.namespace.encode())
         states = bytearray()
         for bounds in ((first, lo), (hi, last)):
             outside = iter(self._store.scan(*bounds))
@@ -542,7 +542,7 @@ class CachedSource(TaskSource):
 
     def _open_range(self, scan_state: ScanState, entry: TimeRange, *, cached: bool = True) -> OpenedRange:
         lo, hi = task_bounds(entry.namespace, entry.from_us, entry.to_us)
-        space = namespace_part(entry.namespace.encode())
+        space = namespace_prefix(entry.namespace.encode())
         skipped = len(TASK) + len(space)
         lo, hi = lo[skipped:], hi[skipped:]
         found: list[Piece] = [UncachedPiece(lo, hi, [], cacheable=False)]
@@ -637,7 +637,7 @@ class CachedSource(TaskSource):
         """Yield the key and record of the given segment rows, from the snapshot taken at scan start."""
         self._limits.check(piece.last - piece.first)
         self._cache.rows_found += piece.last - piece.first
-        prefix = TASK + namespace_part(opened.namespace.encode())
+        prefix = TASK + namespace_prefix(opened.namespace.encode())
         for row in (rows[::-1] if scan_state.request.descending else rows).tolist():
             assert opened.view is not None
             key = prefix + piece.segment.place(row)
@@ -737,7 +737,7 @@ class CachedSource(TaskSource):
         if scan_state.is_selective:
             selected = scan_state.selected(columns, 0, found.rows)
             order = selected[::-1] if scan_state.request.descending else selected
-            items = found.selected(TASK + namespace_part(namespace.encode()), order.tolist())
+            items = found.selected(TASK + namespace_prefix(namespace.encode()), order.tolist())
             if items:
                 yield from self._batches(scan_state.request, namespace, items, scan_state.clock)
         elif found.rows:

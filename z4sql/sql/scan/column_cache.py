@@ -36,7 +36,7 @@ from z4sql.sql.scan.first_rows import MinMax
 from z4sql.sql.scan.record_columns import instants, stored_column
 from z4sql.sql.scan.saved_columns import SavedColumns, SavedSegment
 from z4sql.sql.scan.state_index import Gap, StateIndex
-from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES, namespace_part
+from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES, namespace_prefix
 
 _MAX_ACCESS_RECORDS: Final = 512
 _COLUMNS_MAX: Final = 8
@@ -672,7 +672,7 @@ class Dependencies:
     def unchanged(self) -> bool:
         """Whether it is certain that no task in `ranges` has changed since the result was computed."""
         spaces = [
-            (namespace_part(entry.namespace.encode()), entry.from_us, entry.to_us) for entry in self.ranges
+            (namespace_prefix(entry.namespace.encode()), entry.from_us, entry.to_us) for entry in self.ranges
         ]
         return self.segments.unchanged(spaces, self.changes)
 

@@ -34,7 +34,7 @@ from z4sql.changefeed import (
     CONTACT,
     CONTACT_INTERVAL_S,
     READ,
-    FeedBroken,
+    FeedProtocolError,
     FrameType,
     Hello,
     decode_numbers,
@@ -213,7 +213,7 @@ class FollowerCopy:
             while True:
                 try:
                     await self._follow()
-                except (EOFError, OSError, FeedBroken, RaftError, TaskError) as error:
+                except (EOFError, OSError, FeedProtocolError, RaftError, TaskError) as error:
                     # Log repeated failures at debug level. If the outage lasts, the peer reports the cause.
                     log = _log.info if self._pause_s == _INITIAL_BACKOFF_S else _log.debug
                     log("sql_replica_disconnected", reason=f"{type(error).__name__}: {error}")
@@ -342,7 +342,7 @@ class FollowerCopy:
             elif kind is FrameType.TAIL:
                 self._on_tail(body)
             else:
-                raise FeedBroken(f"unexpected {kind.name} frame")
+                raise FeedProtocolError(f"unexpected {kind.name} frame")
             self._writer = writer
             self._connected.set()
             if self.lag == 0:
@@ -355,14 +355,14 @@ class FollowerCopy:
                     (no_contact_ms,) = decode_numbers(CONTACT, body)
                     self._contact_report = _ContactReport(no_contact_ms / 1000, time.monotonic())
                     if self._fail_if_corrupt():
-                        raise FeedBroken("the SQL replica is corrupt")
+                        raise FeedProtocolError("the SQL replica is corrupt")
                 elif kind in (FrameType.READ_INDEX, FrameType.ROWS):
                     (number,) = decode_numbers(READ, body[: READ.size])
                     future = self._pending_requests.get(number)
                     if future is not None and not future.done():
                         future.set_result(body[READ.size :])
                 else:
-                    raise FeedBroken(f"unexpected {kind.name} frame")
+                    raise FeedProtocolError(f"unexpected {kind.name} frame")
         finally:
             writer.close()
 
@@ -388,7 +388,7 @@ class FollowerCopy:
         try:
             path, cluster, replica = Path(reply["path"]), str(reply["cluster"]), int(reply["replica"])
         except (KeyError, TypeError, ValueError) as error:
-            raise FeedBroken(f"invalid CHECKPOINT frame: {error}") from None
+            raise FeedProtocolError(f"invalid CHECKPOINT frame: {error}") from None
         generation = self._open_generation(path, cluster, replica)
         self._dispose_later(self._replace(generation))
         self._write_handover_file(generation)
@@ -421,7 +421,15 @@ class FollowerCopy:
             return
         try:
             generation = await asyncio.to_thread(self._open_previous_copy, self._handover_file)
-        except (OSError, FeedBroken, LookupError, TypeError, ValueError, RaftError, TaskError) as error:
+        except (
+            OSError,
+            FeedProtocolError,
+            LookupError,
+            TypeError,
+            ValueError,
+            RaftError,
+            TaskError,
+        ) as error:
             _log.info("sql_replica_reuse_failed", reason=f"{type(error).__name__}: {error}")
             return
         generation.ready_from = _NEVER
@@ -435,18 +443,18 @@ class FollowerCopy:
         handover_file.unlink()
         path = Path(response["path"])
         if response["release"] != RELEASE or not path.is_dir():
-            raise FeedBroken(f"cannot reuse {path}: it is missing or belongs to another release")
+            raise FeedProtocolError(f"cannot reuse {path}: it is missing or belongs to another release")
         return self._open_generation(path, str(response["cluster"]), int(response["replica"]))
 
     def _on_tail(self, body: bytes) -> None:
         """Handle a TAIL frame, which confirms that the peer will resume the feed from the current copy."""
         generation = self._generation
         if generation is None:
-            raise FeedBroken("received a TAIL frame before a checkpoint")
+            raise FeedProtocolError("received a TAIL frame before a checkpoint")
         try:
             self._peer_applied = int(decode_object(body)["index"])
         except (LookupError, TypeError, ValueError) as error:
-            raise FeedBroken(f"invalid TAIL frame: {error}") from None
+            raise FeedProtocolError(f"invalid TAIL frame: {error}") from None
         if generation.ready_from == _NEVER:
             generation.ready_from = self._peer_applied
             generation.ready_by_s = time.monotonic() + _CATCH_UP_S
@@ -542,9 +550,9 @@ class FollowerCopy:
         """Apply the log entries of an ENTRIES frame in small batches, to avoid blocking the event loop."""
         generation = self._generation
         if generation is None:
-            raise FeedBroken("received log entries before a checkpoint")
+            raise FeedProtocolError("received log entries before a checkpoint")
         if len(body) < APPLIED.size:
-            raise FeedBroken(f"truncated ENTRIES frame ({len(body)} bytes)")
+            raise FeedProtocolError(f"truncated ENTRIES frame ({len(body)} bytes)")
         (self._peer_applied,) = APPLIED.unpack_from(body)
         if self._behind_since_s is None:
             self._behind_since_s = time.monotonic()
@@ -558,7 +566,7 @@ class FollowerCopy:
             raise
         if not generation.is_ready and time.monotonic() > generation.ready_by_s:
             generation.failed = True
-            raise FeedBroken("the reused SQL replica did not catch up in time")
+            raise FeedProtocolError("the reused SQL replica did not catch up in time")
         self._write_handover_file(generation)
         self._pause_s = _INITIAL_BACKOFF_S
         if self.lag == 0:

@@ -26,7 +26,7 @@ from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.state_index import NEVER, Gap, compute_distances, decode_headers
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
-from z4sql.tasks.keys import SUFFIX_BYTES, TASK, namespace_part, time_bytes, unpack_place
+from z4sql.tasks.keys import SUFFIX_BYTES, TASK, decode_suffix, namespace_prefix, time_bytes
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import HEADER_BYTES, STATE_AT, State, read_header
 
@@ -71,7 +71,7 @@ class NearestSource:
         # Search the largest namespaces first, because their results narrow the search in the others.
         largest = sorted(wanted, key=lambda name: (-wanted[name], name))
         self._spaces = {
-            namespace_part(name.encode()): wanted[name]
+            namespace_prefix(name.encode()): wanted[name]
             for name in largest
             if wanted[name] and allows(name) and (names is None or name in names)
         }
@@ -268,7 +268,7 @@ class NearestSearch:
         found = skipped = 0
         while item is not None and item[0].startswith(prefix):
             key, record = item
-            time_us = unpack_place(key[-SUFFIX_BYTES:])[0]
+            time_us = decode_suffix(key[-SUFFIX_BYTES:])[0]
             offset_us = abs(time_us - self._now_us)
             if found == count or skipped == max_skipped or self._is_beyond(offset_us):
                 return found, skipped, time_us

@@ -28,13 +28,13 @@ from z4sql.sql.planner.requests import (
     member_column,
 )
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
-from z4sql.tasks.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, format_id, format_ids, unpack_place
+from z4sql.tasks.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, decode_suffix, format_id, format_ids
 from z4sql.tasks.record import (
     EXTRAS_LENGTH_BYTES,
     FLAG_BY_CLOCK,
+    FLAG_EXTERNAL_PAYLOAD,
     FLAG_EXTRAS,
     FLAG_MOVED,
-    FLAG_PAYLOAD_APART,
     HEADER_BYTES,
     NONE,
     RECORD_VERSION,
@@ -194,7 +194,7 @@ class Rows:
     @property
     def external_payload_rows(self) -> NDArray[np.int64]:
         """The indexes of the rows whose payload is stored under a separate key."""
-        return np.flatnonzero(self._header["flags"] & FLAG_PAYLOAD_APART)
+        return np.flatnonzero(self._header["flags"] & FLAG_EXTERNAL_PAYLOAD)
 
     @property
     def payload_lengths(self) -> NDArray[np.int64]:
@@ -245,7 +245,7 @@ class Rows:
         instants: NDArray[np.int64] = np.ascontiguousarray(self._header[f"{name}_us"])
         if not self._clock or name == "expire_at":
             return instants
-        wall_us = self._clock.all_shown(instants)
+        wall_us = self._clock.to_wall_clock_array(instants)
         if name == "next_attempt_at":
             return np.where(self._header["flags"] & FLAG_BY_CLOCK, instants, wall_us)
         return wall_us
@@ -392,12 +392,14 @@ class SmallRowBatch:
         if clock:
             for record in self._records:
                 clock.show(record)
-        self._at, self._sequences = zip(*[unpack_place(key[-SUFFIX_BYTES:]) for key, _ in items], strict=True)
+        self._at, self._sequences = zip(
+            *[decode_suffix(key[-SUFFIX_BYTES:]) for key, _ in items], strict=True
+        )
 
     @property
     def has_external_payloads(self) -> bool:
         """Whether any task's payload is stored under a separate key."""
-        return any(record.apart for record in self._records)
+        return any(record.has_external_payload for record in self._records)
 
     @property
     def states(self) -> pa.DictionaryArray:

@@ -24,7 +24,7 @@ from raftcore import Item, Store
 from z4sql.sql.catalog.z4_tables import VIEW_ROWS_MAX, View
 from z4sql.sql.scan.record_columns import instants
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
-from z4sql.tasks.keys import SUFFIX_BYTES, TASK, unpack_place
+from z4sql.tasks.keys import SUFFIX_BYTES, TASK, decode_suffix
 from z4sql.tasks.record import FLAG_BY_CLOCK, HEADER_BYTES, NONE, STATE_AT, Header, State, read_header
 
 NEVER: Final = np.iinfo(np.int64).max
@@ -93,7 +93,7 @@ class StateIndex:
             return
         for key in places:
             gap = gaps.get(key[:-SUFFIX_BYTES])
-            if gap is not None and gap.from_us < unpack_place(key[-SUFFIX_BYTES:])[0] < gap.to_us:
+            if gap is not None and gap.from_us < decode_suffix(key[-SUFFIX_BYTES:])[0] < gap.to_us:
                 del gaps[key[:-SUFFIX_BYTES]]
 
     def changed(self, records: Mapping[bytes, bytes | None]) -> None:
@@ -183,7 +183,7 @@ class StateIndex:
         Such a task can be found by its position in the store and does not need to be indexed.
         """
         header = read_header(record)
-        offset_us = header.next_attempt_at_us - unpack_place(key[-SUFFIX_BYTES:])[0]
+        offset_us = header.next_attempt_at_us - decode_suffix(key[-SUFFIX_BYTES:])[0]
         return not header.attempts and abs(offset_us) <= self._reach_us
 
     def _evict_older_half(self) -> None:
@@ -213,7 +213,7 @@ def compute_distances(
     The distance is `NEVER` for tasks that do not belong to the view.
     """
     counts = headers[f"{view.time}_us"]
-    times = clock.all_shown(counts)
+    times = clock.to_wall_clock_array(counts)
     if view.time == "next_attempt_at":
         times = np.where(headers["flags"] & FLAG_BY_CLOCK, counts, times)
     wanted = np.isin(headers["state"], view.states) & (counts != NONE)

@@ -39,17 +39,17 @@ from z4sql.tasks.keys import (
     PAYLOAD,
     SUFFIX_BYTES,
     TASK,
+    decode_suffix,
+    encode_suffix,
     format_id,
-    namespace_part,
+    namespace_prefix,
     parse_id,
-    place,
-    unpack_place,
 )
-from z4sql.tasks.lanes import UNLIMITED, lanes_of_all
+from z4sql.tasks.lanes import UNLIMITED, all_lanes
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskReader, task_bounds
 from z4sql.tasks.record import State
-from z4sql.tasks.schedules import shown_times
+from z4sql.tasks.schedules import format_next_times
 
 MAX_BATCH_ROWS: Final = 16_384
 _GROWTH_FACTOR: Final = 4
@@ -157,7 +157,7 @@ class TaskSource:
                 bounds = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
                 for backwards in (False, True):
                     keys = self._store.keys(*bounds, backwards=backwards)
-                    found += [unpack_place(key[-SUFFIX_BYTES:])[0] for key in islice(keys, 1)]
+                    found += [decode_suffix(key[-SUFFIX_BYTES:])[0] for key in islice(keys, 1)]
                     keys.close()
                 self._limits.check(1)
         return (min(found), max(found)) if found else None
@@ -165,7 +165,7 @@ class TaskSource:
     def has_rescheduled_tasks(self, request: ScanRequest) -> bool:
         """Return True if a requested namespace has a rescheduled task, whose key and ID disagree."""
         for namespace in dict.fromkeys(time_range.namespace for time_range in request.ranges):
-            part = MOVED + namespace_part(namespace.encode())
+            part = MOVED + namespace_prefix(namespace.encode())
             keys = self._store.keys(part, part + b"\xff" * 17)
             if next(keys, None) is not None:
                 return True
@@ -238,7 +238,7 @@ class TaskSource:
             lo, hi = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
             item = seek(hi if wanted.descending else lo)
             while item is not None and lo <= item[0] < hi:
-                time_us = unpack_place(item[0][-SUFFIX_BYTES:])[0]
+                time_us = decode_suffix(item[0][-SUFFIX_BYTES:])[0]
                 rank = time_us if wanted.descending else -time_us
                 if len(first) < wanted.count:
                     heappush(first, rank)
@@ -267,7 +267,7 @@ class TaskSource:
             found = [
                 item
                 for item in sorted(found, reverse=request.descending)
-                if any(lo <= unpack_place(item[0][-SUFFIX_BYTES:])[0] < hi for lo, hi in intervals)
+                if any(lo <= decode_suffix(item[0][-SUFFIX_BYTES:])[0] < hi for lo, hi in intervals)
                 and all(needle in item[1] for needle in request.needles)
             ]
             for start in range(0, len(found), MAX_BATCH_ROWS):
@@ -290,12 +290,12 @@ class TaskSource:
         """Return a list with the current key and record of a task, or an empty list if it is not found."""
         try:
             deliver_at_us, sequence = parse_id(task_id)
-            suffix = place(deliver_at_us, sequence)
+            suffix = encode_suffix(deliver_at_us, sequence)
         except (InvalidTask, ValueError, OverflowError):
             return []
         if format_id(deliver_at_us, sequence) != task_id:
             return []
-        part = namespace_part(namespace.encode())
+        part = namespace_prefix(namespace.encode())
         moved = self._store.get(MOVED + part + suffix)
         if moved is not None:
             suffix = moved + suffix[8:]
@@ -425,7 +425,7 @@ def _events(batch: pa.RecordBatch, clock: ClockSteps) -> list[tuple[int, int, st
     for row, (at_us, events) in enumerate(zip(created, batch.column("events").to_pylist(), strict=True)):
         rows.append((row, at_us, EVENT_NAMES[EventKind.CREATED], 0, ""))
         rows += [
-            (row, clock.shown(event.at_us), EVENT_NAMES[event.kind], event.attempt, event.detail)
+            (row, clock.to_wall_clock(event.at_us), EVENT_NAMES[event.kind], event.attempt, event.detail)
             for event in decode_events(events)
         ]
     return rows
@@ -447,11 +447,11 @@ def build_namespaces_table(definition: TableDefinition, store: Store) -> pa.Tabl
     values: dict[str, list[object]] = {
         "name": list(found),
         **{field.name: list(map(attrgetter(field.name), settings)) for field in fields(NamespaceSettings)},
-        "created_at": [clock.shown(time_range.created_at_us) for time_range in settings],
+        "created_at": [clock.to_wall_clock(time_range.created_at_us) for time_range in settings],
         "paused_until": [time_range.paused_until_us for time_range in settings],
         "archive": [archives[name].location if name in archives else None for name in found],
         "archived_until": [
-            clock.shown(position_us(archives[name].after))
+            clock.to_wall_clock(position_us(archives[name].after))
             if name in archives and archives[name].after
             else None
             for name in found
@@ -469,8 +469,8 @@ def build_lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
     reader = TaskReader(store)
     clock, settings = reader.clock(), reader.namespaces()
     rows: list[Row] = []
-    for lane in islice((lane for lane in lanes_of_all(store) if lane.name), LANES_MAX):
-        name = lane.part[1:].decode()
+    for lane in islice((lane for lane in all_lanes(store) if lane.name), LANES_MAX):
+        name = lane.ns_prefix[1:].decode()
         namespace_settings = settings.get(name)
         if namespace_settings is None:
             continue
@@ -486,7 +486,7 @@ def build_lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
                 "waiting": lane.waiting,
                 "max_concurrency": None if max_concurrency == UNLIMITED else max_concurrency,
                 "rate_limit": None if lane.is_group else rate,
-                "next_start_at": clock.shown(lane.next_start_us) if lane.next_start_us else None,
+                "next_start_at": clock.to_wall_clock(lane.next_start_us) if lane.next_start_us else None,
             }
         )
     return build_table(definition, rows)
@@ -509,7 +509,7 @@ def build_schedules_table(definition: TableDefinition, store: Store) -> pa.Table
                 "catch_up": plan.catch_up,
                 "paused": plan.paused,
                 "next_at": schedule.next_us,
-                "next_times": json.dumps(shown_times(schedule, _NEXT_TIME_COUNT)),
+                "next_times": json.dumps(format_next_times(schedule, _NEXT_TIME_COUNT)),
                 "last_at": schedule.last_us,
                 "tasks": schedule.count,
                 "created_at": plan.created_at_us,

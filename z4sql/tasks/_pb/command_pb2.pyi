@@ -106,25 +106,25 @@ class CopyUsage(_message.Message):
     def __init__(self, tasks: _Optional[int] = ..., size_bytes: _Optional[int] = ..., last: _Optional[bytes] = ...) -> None: ...
 
 class Lease(_message.Message):
-    __slots__ = ("places", "next_attempt_at_us", "lease_until_us", "owner", "session", "session_stream", "by_calls")
-    PLACES_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("task_keys", "next_attempt_at_us", "lease_until_us", "owner", "session", "session_stream", "is_unary")
+    TASK_KEYS_FIELD_NUMBER: _ClassVar[int]
     NEXT_ATTEMPT_AT_US_FIELD_NUMBER: _ClassVar[int]
     LEASE_UNTIL_US_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SESSION_STREAM_FIELD_NUMBER: _ClassVar[int]
-    BY_CALLS_FIELD_NUMBER: _ClassVar[int]
-    places: _containers.RepeatedScalarFieldContainer[bytes]
+    IS_UNARY_FIELD_NUMBER: _ClassVar[int]
+    task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     next_attempt_at_us: _containers.RepeatedScalarFieldContainer[int]
     lease_until_us: int
     owner: bytes
     session: bytes
     session_stream: int
-    by_calls: bool
-    def __init__(self, places: _Optional[_Iterable[bytes]] = ..., next_attempt_at_us: _Optional[_Iterable[int]] = ..., lease_until_us: _Optional[int] = ..., owner: _Optional[bytes] = ..., session: _Optional[bytes] = ..., session_stream: _Optional[int] = ..., by_calls: _Optional[bool] = ...) -> None: ...
+    is_unary: bool
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., next_attempt_at_us: _Optional[_Iterable[int]] = ..., lease_until_us: _Optional[int] = ..., owner: _Optional[bytes] = ..., session: _Optional[bytes] = ..., session_stream: _Optional[int] = ..., is_unary: _Optional[bool] = ...) -> None: ...
 
 class Settle(_message.Message):
-    __slots__ = ("places", "tokens", "kinds", "at_us", "errors", "results")
+    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACK: _ClassVar[Settle.Kind]
@@ -157,22 +157,22 @@ class Settle(_message.Message):
         key: int
         value: bytes
         def __init__(self, key: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
-    PLACES_FIELD_NUMBER: _ClassVar[int]
+    TASK_KEYS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     KINDS_FIELD_NUMBER: _ClassVar[int]
     AT_US_FIELD_NUMBER: _ClassVar[int]
     ERRORS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
-    places: _containers.RepeatedScalarFieldContainer[bytes]
+    task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     kinds: bytes
     at_us: _containers.RepeatedScalarFieldContainer[int]
     errors: _containers.ScalarMap[int, bytes]
     results: _containers.ScalarMap[int, bytes]
-    def __init__(self, places: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ...) -> None: ...
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ...) -> None: ...
 
 class ChangeTask(_message.Message):
-    __slots__ = ("id_place", "kind", "etag", "deliver_at_us", "metadata", "payload")
+    __slots__ = ("id_key", "kind", "etag", "deliver_at_us", "metadata", "payload")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         CANCEL: _ClassVar[ChangeTask.Kind]
@@ -187,22 +187,22 @@ class ChangeTask(_message.Message):
     UPDATE: ChangeTask.Kind
     REDRIVE: ChangeTask.Kind
     REMOVE: ChangeTask.Kind
-    ID_PLACE_FIELD_NUMBER: _ClassVar[int]
+    ID_KEY_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     ETAG_FIELD_NUMBER: _ClassVar[int]
     DELIVER_AT_US_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
-    id_place: bytes
+    id_key: bytes
     kind: ChangeTask.Kind
     etag: bytes
     deliver_at_us: int
     metadata: bytes
     payload: bytes
-    def __init__(self, id_place: _Optional[bytes] = ..., kind: _Optional[_Union[ChangeTask.Kind, str]] = ..., etag: _Optional[bytes] = ..., deliver_at_us: _Optional[int] = ..., metadata: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, id_key: _Optional[bytes] = ..., kind: _Optional[_Union[ChangeTask.Kind, str]] = ..., etag: _Optional[bytes] = ..., deliver_at_us: _Optional[int] = ..., metadata: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class ChangeTasks(_message.Message):
-    __slots__ = ("from_place", "to_place", "states", "kind", "limit")
+    __slots__ = ("from_key", "to_key", "states", "kind", "limit")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         PURGE: _ClassVar[ChangeTasks.Kind]
@@ -213,17 +213,17 @@ class ChangeTasks(_message.Message):
     CANCEL: ChangeTasks.Kind
     RUN_NOW: ChangeTasks.Kind
     REDRIVE: ChangeTasks.Kind
-    FROM_PLACE_FIELD_NUMBER: _ClassVar[int]
-    TO_PLACE_FIELD_NUMBER: _ClassVar[int]
+    FROM_KEY_FIELD_NUMBER: _ClassVar[int]
+    TO_KEY_FIELD_NUMBER: _ClassVar[int]
     STATES_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
-    from_place: bytes
-    to_place: bytes
+    from_key: bytes
+    to_key: bytes
     states: int
     kind: ChangeTasks.Kind
     limit: int
-    def __init__(self, from_place: _Optional[bytes] = ..., to_place: _Optional[bytes] = ..., states: _Optional[int] = ..., kind: _Optional[_Union[ChangeTasks.Kind, str]] = ..., limit: _Optional[int] = ...) -> None: ...
+    def __init__(self, from_key: _Optional[bytes] = ..., to_key: _Optional[bytes] = ..., states: _Optional[int] = ..., kind: _Optional[_Union[ChangeTasks.Kind, str]] = ..., limit: _Optional[int] = ...) -> None: ...
 
 class Retire(_message.Message):
     __slots__ = ("forget", "expire")
@@ -234,7 +234,7 @@ class Retire(_message.Message):
     def __init__(self, forget: _Optional[_Iterable[bytes]] = ..., expire: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class CreateTasks(_message.Message):
-    __slots__ = ("places", "records", "payloads", "requests", "clock_us", "by_clock", "orders", "unique_tasks", "occurrence")
+    __slots__ = ("task_keys", "records", "payloads", "requests", "clock_us", "by_clock", "orders", "unique_tasks", "occurrence")
     class PayloadsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -256,7 +256,7 @@ class CreateTasks(_message.Message):
         key: int
         value: UniqueTask
         def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[UniqueTask, _Mapping]] = ...) -> None: ...
-    PLACES_FIELD_NUMBER: _ClassVar[int]
+    TASK_KEYS_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     PAYLOADS_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
@@ -265,7 +265,7 @@ class CreateTasks(_message.Message):
     ORDERS_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_TASKS_FIELD_NUMBER: _ClassVar[int]
     OCCURRENCE_FIELD_NUMBER: _ClassVar[int]
-    places: _containers.RepeatedScalarFieldContainer[bytes]
+    task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     records: _containers.RepeatedScalarFieldContainer[bytes]
     payloads: _containers.ScalarMap[int, bytes]
     requests: _containers.MessageMap[int, Request]
@@ -274,7 +274,7 @@ class CreateTasks(_message.Message):
     orders: _containers.RepeatedScalarFieldContainer[bytes]
     unique_tasks: _containers.MessageMap[int, UniqueTask]
     occurrence: Occurrence
-    def __init__(self, places: _Optional[_Iterable[bytes]] = ..., records: _Optional[_Iterable[bytes]] = ..., payloads: _Optional[_Mapping[int, bytes]] = ..., requests: _Optional[_Mapping[int, Request]] = ..., clock_us: _Optional[int] = ..., by_clock: _Optional[bool] = ..., orders: _Optional[_Iterable[bytes]] = ..., unique_tasks: _Optional[_Mapping[int, UniqueTask]] = ..., occurrence: _Optional[_Union[Occurrence, _Mapping]] = ...) -> None: ...
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., records: _Optional[_Iterable[bytes]] = ..., payloads: _Optional[_Mapping[int, bytes]] = ..., requests: _Optional[_Mapping[int, Request]] = ..., clock_us: _Optional[int] = ..., by_clock: _Optional[bool] = ..., orders: _Optional[_Iterable[bytes]] = ..., unique_tasks: _Optional[_Mapping[int, UniqueTask]] = ..., occurrence: _Optional[_Union[Occurrence, _Mapping]] = ...) -> None: ...
 
 class Occurrence(_message.Message):
     __slots__ = ("namespace", "name", "due_us", "next_us", "last_us")

@@ -578,8 +578,8 @@ def inet_aton(text: str) -> int | None:
     Missing middle parts and empty parts count as zero, so ``127.1`` means ``127.0.0.1``.
     """
     parts = [part or "0" for part in text.split(".")]
-    is_right = all(part.isdecimal() and part.isascii() and int(part) < 256 for part in parts)
-    if not text or text.endswith(".") or len(parts) > 4 or not is_right:
+    is_up_to_date = all(part.isdecimal() and part.isascii() and int(part) < 256 for part in parts)
+    if not text or text.endswith(".") or len(parts) > 4 or not is_up_to_date:
         warn(1411, _incorrect(f"'{text}'", "inet_aton"))
         return None
     *head, last = map(int, parts)

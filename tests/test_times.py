@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from z4sql.times import (
     format_duration,
-    format_instant,
     format_relative,
+    format_timestamp,
     parse_duration,
-    parse_instant,
+    parse_timestamp,
 )
 
 pytestmark = pytest.mark.fast
@@ -39,22 +39,22 @@ NOW = datetime(2022, 4, 16, 10, 0, tzinfo=UTC)
     ],
 )
 def test_every_documented_time_format_is_parsed(text: str, expected: datetime) -> None:
-    assert parse_instant(text, NOW) == expected
+    assert parse_timestamp(text, NOW) == expected
 
 
 @pytest.mark.parametrize("text", ["", "tomorrow", "+", "+3", "3h", "2022-13-01", "10:00", "in", "ago", "+3x"])
 def test_invalid_time_is_rejected_with_the_accepted_formats(text: str) -> None:
     if text == "+3":
-        assert parse_instant(text, NOW) == NOW + timedelta(seconds=3)
+        assert parse_timestamp(text, NOW) == NOW + timedelta(seconds=3)
         return
     with pytest.raises(ValueError, match="write"):
-        parse_instant(text, NOW)
+        parse_timestamp(text, NOW)
 
 
 @pytest.mark.parametrize("text", ["+99999999999d", "9999999d ago"])
 def test_out_of_range_time_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
-        parse_instant(text, NOW)
+        parse_timestamp(text, NOW)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_invalid_duration_is_rejected(text: str) -> None:
 
 @given(st.datetimes(min_value=datetime(1, 1, 2), max_value=datetime(9999, 12, 30), timezones=st.just(UTC)))
 def test_formatted_time_round_trips(at: datetime) -> None:
-    assert parse_instant(format_instant(at), NOW) == at
+    assert parse_timestamp(format_timestamp(at), NOW) == at
 
 
 @given(st.timedeltas(min_value=timedelta(0), max_value=timedelta(days=4000)))

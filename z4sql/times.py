@@ -18,7 +18,7 @@ _UNITS_MS: Final = {
 }
 _PART: Final = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|min|m|h|d|w)\s*")
 _STEPS: Final = ((365 * 86_400, "y"), (86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
-FORMS: Final = '"now", "+3h", "2h ago", "2022-04-16 10:00" (UTC) or "2022-04-16T12:00:00+02:00"'
+_TIME_FORMATS: Final = '"now", "+3h", "2h ago", "2022-04-16 10:00" (UTC) or "2022-04-16T12:00:00+02:00"'
 
 
 def parse_duration(text: str) -> timedelta:
@@ -27,18 +27,18 @@ def parse_duration(text: str) -> timedelta:
     Raises:
         ValueError: If `text` is not a duration or is too large.
     """
-    given = text.strip().lower()
-    if re.fullmatch(r"\d+(\.\d+)?", given):
-        given += "s"
+    normalized = text.strip().lower()
+    if re.fullmatch(r"\d+(\.\d+)?", normalized):
+        normalized += "s"
     total_ms = 0.0
     at = 0
-    while at < len(given):
-        part = _PART.match(given, at)
+    while at < len(normalized):
+        part = _PART.match(normalized, at)
         if part is None:
             break
         total_ms += float(part[1]) * _UNITS_MS[part[2]]
         at = part.end()
-    if not given or at < len(given):
+    if not normalized or at < len(normalized):
         raise ValueError(f"invalid duration {text!r} (examples: 500ms, 90s, 1h30m, 2d)")
     try:
         return timedelta(milliseconds=total_ms)
@@ -46,7 +46,7 @@ def parse_duration(text: str) -> timedelta:
         raise ValueError(f"invalid duration {text!r}: too long") from None
 
 
-def parse_instant(text: str, now: datetime) -> datetime:
+def parse_timestamp(text: str, now: datetime) -> datetime:
     """Parse an ISO 8601 time or a time relative to `now`, such as ``now``, ``+3h`` or ``2h ago``.
 
     An absolute time without an offset is interpreted as UTC.
@@ -55,27 +55,27 @@ def parse_instant(text: str, now: datetime) -> datetime:
         ValueError: If `text` is out of range or invalid. In the latter case, the message lists the accepted
             forms.
     """
-    given = text.strip()
-    lowered = given.lower()
+    normalized = text.strip()
+    lowered = normalized.lower()
     if lowered == "now":
         return now
     try:
         if lowered[:1] in ("+", "-"):
-            by = parse_duration(lowered[1:])
-            return now + by if lowered[0] == "+" else now - by
+            offset = parse_duration(lowered[1:])
+            return now + offset if lowered[0] == "+" else now - offset
         if lowered.startswith("in "):
             return now + parse_duration(lowered[3:])
         if lowered.endswith(" ago"):
             return now - parse_duration(lowered[:-4])
-        at = datetime.fromisoformat(given)
+        at = datetime.fromisoformat(normalized)
     except OverflowError:
         raise ValueError(f"invalid time {text!r}: the year must be from 1970 to 9999") from None
     except ValueError:
-        raise ValueError(f"invalid time {text!r}: expected {FORMS}") from None
+        raise ValueError(f"invalid time {text!r}: expected {_TIME_FORMATS}") from None
     return at.replace(tzinfo=UTC) if at.tzinfo is None else at.astimezone(UTC)
 
 
-def format_instant(at: datetime) -> str:
+def format_timestamp(at: datetime) -> str:
     """Format `at` as RFC 3339 in UTC, with fractional seconds only if they are not zero."""
     at = at.astimezone(UTC)
     text = at.strftime("%Y-%m-%dT%H:%M:%S").rjust(19, "0")
@@ -108,6 +108,6 @@ def format_relative(at: datetime, now: datetime) -> str:
     return f"in {length}" if at > now else f"{length} ago"
 
 
-def format_both(at: datetime | None, now: datetime) -> str:
+def describe_time(at: datetime | None, now: datetime) -> str:
     """Format `at` as a timestamp followed by its distance from `now`. Return an empty string for None."""
-    return "" if at is None else f"{format_instant(at)} ({format_relative(at, now)})"
+    return "" if at is None else f"{format_timestamp(at)} ({format_relative(at, now)})"

@@ -71,11 +71,16 @@ def _split(url: str) -> _Parts:
         container, _, userinfo = userinfo.partition(":")
         rest = f"{container}@{rest}"
     rest, _, fragment = rest.partition("#")
-    place, _, query = rest.partition("?")
+    location, _, query = rest.partition("?")
     parameters = query.split("&")
-    kept = [one for one in parameters if _is_public(one)]
-    removed = [one for one in (*parameters, fragment) if one and one not in kept]
-    return _Parts(f"{scheme}://{place}{'?' * bool(kept)}{'&'.join(kept)}", userinfo, removed, is_unclear)
+    public_parameters = [item for item in parameters if _is_public(item)]
+    removed = [item for item in (*parameters, fragment) if item and item not in public_parameters]
+    return _Parts(
+        f"{scheme}://{location}{'?' * bool(public_parameters)}{'&'.join(public_parameters)}",
+        userinfo,
+        removed,
+        is_unclear,
+    )
 
 
 def _is_public(parameter: str) -> bool:
@@ -96,13 +101,18 @@ class Redactor:
         patterns: set[str] = set()
         for parts in map(_split, urls):
             pieces = [*re.split(r"[:@]", parts.userinfo), parts.userinfo.partition(":")[2]]
-            pieces += (text for one in parts.parameters for text in (one, one.partition("=")[2]))
+            pieces += (text for item in parts.parameters for text in (item, item.partition("=")[2]))
             if hide_paths:
                 path = parts.public.partition("://")[2].partition("?")[0].partition("/")[2]
-                pieces += (path, *(one for one in path.split("/") if len(one) >= _MIN_SECRET_SEGMENT_LENGTH))
-            patterns.update(_pattern(piece) for piece in pieces if len(piece) >= _MIN_SECRET_LENGTH)
-            patterns.update(_pattern(unquote(piece)) for piece in pieces if len(piece) >= _MIN_SECRET_LENGTH)
-            if userinfo := _pattern(parts.userinfo):
+                pieces += (
+                    path,
+                    *(item for item in path.split("/") if len(item) >= _MIN_SECRET_SEGMENT_LENGTH),
+                )
+            patterns.update(_build_pattern(piece) for piece in pieces if len(piece) >= _MIN_SECRET_LENGTH)
+            patterns.update(
+                _build_pattern(unquote(piece)) for piece in pieces if len(piece) >= _MIN_SECRET_LENGTH
+            )
+            if userinfo := _build_pattern(parts.userinfo):
                 patterns.add(rf"{userinfo}[\W_]*?(?=@)")
         longest_first = sorted(filter(None, patterns), key=len, reverse=True)
         self._secrets = re.compile("|".join(longest_first), re.IGNORECASE) if longest_first else None
@@ -125,7 +135,7 @@ class Redactor:
                 raise SystemExit(1) from None
 
 
-def _pattern(secret: str) -> str:
+def _build_pattern(secret: str) -> str:
     """Match ``secret`` even if `repr` or `pathlib` has changed its punctuation."""
     words = re.findall(r"[^\W_]+", secret)
     return rf"(?<![^\W_]){'[^a-z0-9]+'.join(words)}(?![^\W_])" if words else ""

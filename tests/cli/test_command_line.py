@@ -81,15 +81,15 @@ def test_port_in_use_error_names_the_variable(tmp_path: Path, variable: str) -> 
         holder.bind(("127.0.0.1", 0))
         holder.listen()
         port = str(holder.getsockname()[1])
-        said = serve(tmp_path, **{variable: port})[-1]
-    assert said.startswith(f"z4 server: {variable}: cannot listen on localhost:{port}"), said
+        message = serve(tmp_path, **{variable: port})[-1]
+    assert message.startswith(f"z4 server: {variable}: cannot listen on localhost:{port}"), message
 
 
 @pytest.mark.parametrize("variable", ["Z4_DB_DATA_DIR", "Z4_PEER_DATA_DIR"])
 def test_directory_creation_error_names_the_variable(tmp_path: Path, variable: str) -> None:
     (tmp_path / "file").write_text("")
-    said = serve(tmp_path, **{variable: str(tmp_path / "file" / "data")})[-1]
-    assert said.startswith(f"z4 server: {variable}: ") and "Not a directory" in said, said
+    message = serve(tmp_path, **{variable: str(tmp_path / "file" / "data")})[-1]
+    assert message.startswith(f"z4 server: {variable}: ") and "Not a directory" in message, message
 
 
 @pytest.mark.parametrize("program", ["z4", "z4t"])
@@ -108,7 +108,7 @@ def test_first_log_event_reports_the_version_and_data_directory(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (["frobnicate"], "z4t: unknown command 'frobnicate'; see z4t --help"),
         (["add-peer"], "z4t add-peer: missing -p HOST:PORT; see z4t add-peer --help"),
@@ -116,9 +116,9 @@ def test_first_log_event_reports_the_version_and_data_directory(tmp_path: Path) 
         (["remove-peer"], "z4t remove-peer: missing -id NAME; see z4t remove-peer --help"),
     ],
 )
-def test_wrong_usage_of_z4t_exits_2_with_one_line(arguments: list[str], said: str) -> None:
+def test_wrong_usage_of_z4t_exits_2_with_one_line(arguments: list[str], message: str) -> None:
     done = called("z4t", *arguments)
-    assert (done.returncode, done.stdout, done.stderr) == (2, "", said + "\n")
+    assert (done.returncode, done.stdout, done.stderr) == (2, "", message + "\n")
 
 
 @pytest.mark.parametrize("program", ["z4", "z4t"])

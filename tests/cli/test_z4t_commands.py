@@ -51,8 +51,8 @@ def run(cluster: TestCluster, capsys: pytest.CaptureFixture[str], monkeypatch: p
             code = z4t.main(list(arguments))
         except SystemExit as ended:
             code = int(ended.code or 0)
-        said = capsys.readouterr()
-        return code, said.out, said.err
+        message = capsys.readouterr()
+        return code, message.out, message.err
 
     return run_it
 
@@ -208,10 +208,10 @@ def test_schedule_is_created_shown_paused_and_deleted(run: Run, client: Client) 
         *("--payload", "weekly", "-m", "kind=sales", "-o", "json"),
     )
     assert (code, err) == (0, "")
-    made = json.loads(out)
-    assert (made["name"], made["overlap"], made["catch_up"]) == ("reports", "skip", "last")
+    created = json.loads(out)
+    assert (created["name"], created["overlap"], created["catch_up"]) == ("reports", "skip", "last")
     times = [
-        datetime.fromisoformat(text).astimezone(ZoneInfo("Europe/Berlin")) for text in made["next_times"]
+        datetime.fromisoformat(text).astimezone(ZoneInfo("Europe/Berlin")) for text in created["next_times"]
     ]
     assert len(times) == 5 and {(at.weekday(), at.hour, at.minute) for at in times} == {(0, 9, 0)}
     code, out, _ = run("schedule", "list", "reports")
@@ -234,13 +234,13 @@ def test_schedule_is_created_shown_paused_and_deleted(run: Run, client: Client) 
     shown = dict(re.split("  +", line, maxsplit=1) for line in out.splitlines() if line[0] != " ")
     assert (shown["when"], shown["jitter"]) == ("every 1 h 30 min", "up to 5 min")
     assert shown["catch up"] == "all within 1 d"
-    for wrong, said in (
+    for wrong, message in (
         (("--cron", "0 9 * * MON", "--time-zone", "Berlin"), "did you mean Europe/Berlin"),
         (("--cron", "9 Uhr"), "five fields"),
         (("--every", "1h", "--first-day", "tomorrow"), "2026-12-31"),
     ):
         code, _, err = run("schedule", "create", "reports", *wrong)
-        assert code == 2 and said in err
+        assert code == 2 and message in err
 
 
 def test_schedule_creates_a_task_at_each_occurrence(client: Client) -> None:
@@ -612,11 +612,11 @@ def test_consume_no_ack_pauses_before_showing_the_same_task_again(
     cluster: TestCluster, client: Client
 ) -> None:
     client.create("looked-long")
-    begun_s = time.monotonic()
+    started_s = time.monotonic()
     looking = process(cluster, "consume", "looked-long", "--count", "3", "--no-ack", "-o", "json")
     out, _ = looking.communicate(timeout=60)
     assert len(out.splitlines()) == 3 and len({json.loads(line)["id"] for line in out.splitlines()}) == 1
-    assert time.monotonic() - begun_s > 1.9
+    assert time.monotonic() - started_s > 1.9
 
 
 def test_task_list_exits_quietly_when_stdout_is_closed(cluster: TestCluster, client: Client) -> None:
@@ -667,8 +667,8 @@ def test_produce_reports_created_tasks_when_interrupted(
     assert producing.stdin is not None and producing.stdout is not None and producing.stderr is not None
     producing.stdin.write("{}\n{}\n")
     producing.stdin.flush()
-    told = {json.loads(producing.stdout.readline())["id"] for _ in range(2)}
-    assert told == {task.id for task in client.list("half")}
+    reported = {json.loads(producing.stdout.readline())["id"] for _ in range(2)}
+    assert reported == {task.id for task in client.list("half")}
     producing.send_signal(signal.SIGINT)
     assert producing.wait(60) == 130
     assert (
@@ -754,7 +754,7 @@ def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestC
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
         (["task", "creat"], "z4t task: unknown command 'creat', did you mean 'create'; see z4t task --help"),
         (["consume", "--cuont", "3"], "unknown flag '--cuont', did you mean '--count'"),
@@ -770,9 +770,9 @@ def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestC
         (["bench", "--payload-bytes", "-5"], "--payload-bytes: invalid number '-5'"),
     ],
 )
-def test_invalid_argument_prints_one_line_with_a_remedy(run: Run, words: list[str], said: str) -> None:
+def test_invalid_argument_prints_one_line_with_a_remedy(run: Run, words: list[str], message: str) -> None:
     code, out, err = run(*words)
-    assert (code, out) == (2, "") and said in err and err.count("\n") == 1
+    assert (code, out) == (2, "") and message in err and err.count("\n") == 1
 
 
 def test_negative_relative_time_needs_no_equals_sign(run: Run, client: Client) -> None:

@@ -34,7 +34,7 @@ def leader(cluster: LocalCluster) -> PeerProcess:
         while True:
             name = client.cluster_info().leader_id
             for peer in cluster.peers:
-                if peer.name == name and peer.running():
+                if peer.name == name and peer.is_running():
                     return peer
             assert time.monotonic() < deadline, f"no leader: {name!r}"
             time.sleep(0.05)

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from z4sql.cli.dev.local_cluster import PeerPorts, lock_port
+from z4sql.cli.dev.local_cluster import PeerPorts, reserve_ports
 from z4sql.testing import ports
 
 
@@ -44,7 +44,7 @@ def test_port_is_not_allocated_to_two_live_processes(monkeypatch: pytest.MonkeyP
     first = 10_000 + 20 * secrets.randbelow(1_000)
     some = range(first, first + 20)
     program = f"""
-from z4sql.cli.dev.local_cluster import PeerPorts, take
+from z4sql.cli.dev.local_cluster import PeerPorts, reserve_ports
 from z4sql.testing import ports
 ports._choose_candidates = lambda _ephemeral: {some}
 print(*ports.free_ports(8), flush=True)
@@ -66,9 +66,9 @@ input()
 def test_clusters_that_start_concurrently_get_different_ports() -> None:
     """Checking for a listener is not enough, because neither cluster has bound its ports yet."""
     program = """
-from z4sql.cli.dev.local_cluster import free_ports, take
+from z4sql.cli.dev.local_cluster import free_ports, reserve_ports
 own = free_ports(1)
-assert not take(own)
+assert not reserve_ports(own)
 print(own[0].service, own[0].peer, own[0].sql, own[0].metrics, flush=True)
 input()
 """
@@ -77,9 +77,9 @@ input()
     ) as other:
         assert other.stdout is not None
         theirs = PeerPorts(*map(int, other.stdout.readline().split()))
-        assert lock_port([theirs]) == [theirs.service, theirs.peer, theirs.sql, theirs.metrics]
+        assert reserve_ports([theirs]) == [theirs.service, theirs.peer, theirs.sql, theirs.metrics]
         other.communicate("\n")
-    assert lock_port([theirs]) == []
+    assert reserve_ports([theirs]) == []
 
 
 @pytest.mark.parametrize(

@@ -277,7 +277,7 @@ def test_clean_leader_stop_releases_unsent_leases(cluster: LocalCluster, namespa
             assert {one.task.attempts for one in got} == {1}
             consumer.cancel()
     finally:
-        if not first.running():
+        if not first.is_running():
             first.start()
         cluster.wait_healthy(first)
 

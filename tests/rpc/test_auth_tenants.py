@@ -24,7 +24,7 @@ from tests.waiting import wait_for
 from z4sql.access.throttle import FIRST_DELAY_S
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli import z4t
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, serves_sql
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
 from z4sql.proto import z4_pb2 as pb
 from z4sql.runtime.namespace_metrics import MAX_LABELS
 
@@ -69,7 +69,7 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess
         for peer in cluster.peers:
             wait_for(lambda peer=peer: http(peer, "/readyz")[0] == 200, 60, "a ready peer")
             wait_for(lambda peer=peer: is_writable(peer), 60, "a key store")
-        wait_for(lambda: serves_sql(cluster.peers[0]), 60, "the SQL port")
+        wait_for(lambda: is_serving_sql(cluster.peers[0]), 60, "the SQL port")
         yield cluster.peers
 
 

@@ -41,13 +41,13 @@ class FaultyPeer(PeerProcess):
 
     def kill(self) -> None:
         """Send SIGKILL to the process group, because killing only a tracer leaves the server running."""
-        if self.running():
+        if self.is_running():
             os.killpg(self.pid or 0, signal.SIGKILL)
         super().kill()
 
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal directly to the server, because a tracer would block it."""
-        if self.running():
+        if self.is_running():
             for pid in children_of(self.pid or 0) if self.prefix else [self.pid or 0]:
                 os.kill(pid, number)
 
@@ -108,7 +108,7 @@ class FaultyCluster(LocalCluster):
         """Start all stopped peers, and wait until every peer knows a leader."""
         for peer in self.members:
             peer.prefix = []
-            if not peer.running():
+            if not peer.is_running():
                 peer.kill()
                 peer.start()
         for peer in self.members:

@@ -232,18 +232,18 @@ def test_restore_from_a_pipe_is_atomic(cluster: LocalCluster, tmp_path: Path) ->
 def test_backup_restarts_when_the_connection_is_lost(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    received = backup._received
+    received = backup._download
 
     def broken_off(_options: Namespace, target: BinaryIO) -> NoReturn:
-        monkeypatch.setattr(backup, "_received", received)
+        monkeypatch.setattr(backup, "_download", received)
         target.write(b"the first half")
         raise CallLost
 
-    monkeypatch.setattr(backup, "_received", broken_off)
+    monkeypatch.setattr(backup, "_download", broken_off)
     address, file = cluster.peers[0].service_address, tmp_path / "b"
     assert called("z4t", "-t", address, "backup", file).returncode == 0
     assert called("z4t", "backup", "verify", file).returncode == 0
-    monkeypatch.setattr(backup, "_received", broken_off)
+    monkeypatch.setattr(backup, "_download", broken_off)
     assert called("z4t", "-t", address, "backup", "/dev/null").returncode == 4, (
         "a device keeps the first half"
     )
@@ -339,7 +339,7 @@ def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path
                 # Together, these two peers formed a quorum of the old cluster.
                 peer.start()
             for peer in lost:
-                wait_for(lambda peer=peer: not peer.running(), 30, f"the end of {peer.name}")
+                wait_for(lambda peer=peer: not peer.is_running(), 30, f"the end of {peer.name}")
                 assert "was replaced by cluster" in peer.log.read_text()
             assert client.get("mail", alone, linearizable=True).id == alone
             assert client.keys.get("mode").value == b"quiet"

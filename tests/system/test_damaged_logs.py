@@ -139,7 +139,7 @@ def test_running_leader_repairs_a_log_that_is_behind_its_state(tmp_path: Path, f
             shutil.rmtree(log)
             shutil.copytree(tmp_path / "older", log)
         verify_repaired(cluster)
-        assert "log_damaged" in victim.log_text() and leader.running()
+        assert "log_damaged" in victim.log_text() and leader.is_running()
         # The repaired peer votes again: the next leader needs it.
         leader.kill()
         write(cluster, cluster.others(leader), 5)

@@ -73,7 +73,7 @@ def full_disk(directory: Path, store: str) -> None:
                 disk.fill()
                 wait_for(lambda: "log_write_paused" in victim.log_text(), 30, "it takes no more entries")
                 writer.wait_acknowledged(200, 20)
-                assert victim.running()
+                assert victim.is_running()
                 disk.empty()
                 writer.wait_acknowledged(20)
             ledger.verify_cluster(cluster.members)

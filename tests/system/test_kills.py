@@ -76,7 +76,7 @@ def scripted_run(
     asked = [peer.service_address for peer in cluster.members]
     with Client(asked, timeout_s=2) as client:
         while acknowledged_count < SCRIPT_WRITES:
-            if not victim.running():
+            if not victim.is_running():
                 return
             with contextlib.suppress(Z4Error):
                 cluster.ledger.write(client, 1)

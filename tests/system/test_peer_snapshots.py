@@ -117,4 +117,4 @@ def test_suspended_peer_installs_a_snapshot_and_open_sql_connections_see_it(
     with Client(still.service_address) as client:
         task_id = client.create("n", payload=b"p")
         assert client.get("n", task_id, linearizable=True).payload == b"p"
-    assert still.running()
+    assert still.is_running()

@@ -208,7 +208,7 @@ def test_peer_with_a_full_disk_yields_leadership_restarts_and_catches_up(cluster
         cluster.wait_healthy(victim)
         assert "ballast_released" in victim.log_text()
         writer.wait_acknowledged(50)
-        assert victim.running()
+        assert victim.is_running()
         disk.empty()
         writer.wait_acknowledged(50)
     ledger.verify_cluster(cluster.members)

@@ -139,7 +139,7 @@ def test_peers_restore_every_shard_under_load(tmp_path: Path) -> None:
             writer.wait_acknowledged(10)
         cluster.ledger.verify_cluster(cluster.members)
         for peer in cluster.members:
-            assert peer.running() and metric(peer, "z4_state_damaged_shards") == 0
+            assert peer.is_running() and metric(peer, "z4_state_damaged_shards") == 0
             wait_for(lambda peer=peer: payload_bytes(peer, "bulk") == 800_000 or None, 60, "the SQL copy")
             assert payload_bytes(peer, NAMESPACE)
 

@@ -70,7 +70,7 @@ def test_sighup_reloads_the_access_file_without_stopping_any_process(peer: PeerP
     # No request is sent in the meantime, so only the signal can trigger the reload.
     wait_for(lambda: "access_file_reloaded" in peer.log.read_text(), 10, "the file is read")
     assert _info(peer, LATER).server_id == peer.name
-    assert peer.running()
+    assert peer.is_running()
     assert "sql_process_exited" not in peer.log.read_text()
 
 

@@ -496,7 +496,7 @@ def test_create_with_expired_deadline_times_out_without_affecting_peer(peer: Pee
         assert late.status == 504
     time.sleep(0.5)
     assert ask(peer.ports.service, CREATE, {"namespace": "late"}).status == 200
-    assert peer.running()
+    assert peer.is_running()
 
 
 @pytest.mark.long

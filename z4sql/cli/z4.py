@@ -98,7 +98,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     user = _add_command(commands, "user", "manage the users in the access file", "add grafana --password")
     verbs = user.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    _add_access(
+    _add_user_flags(
         _add_command(
             verbs,
             "add",
@@ -145,7 +145,7 @@ def _add_demo(demo: argparse.ArgumentParser) -> None:
 def _run(arguments: Sequence[str] | None) -> int:
     options, rest = make_parser().parse_known_args(arguments)
     if rest:
-        options.parser.refuse_rest(rest)
+        options.parser.reject_unrecognized(rest)
     match options.command:
         case "server":
             return _server(options)
@@ -164,7 +164,7 @@ def _run(arguments: Sequence[str] | None) -> int:
             with escaped_output():
                 return archive.run(options)
         case "user":
-            return _access(options)
+            return _add_user(options)
         case _:
             return _certs(options)
 
@@ -215,7 +215,7 @@ def _server(options: argparse.Namespace) -> int:
 
 
 def _demo(options: argparse.Namespace) -> int:
-    from z4sql.cli.dev.demo import accompany, run
+    from z4sql.cli.dev.demo import run, run_traffic
 
     if not options.endpoints:
         return run(once=options.once, data_dir=options.data_dir)
@@ -225,7 +225,7 @@ def _demo(options: argparse.Namespace) -> int:
         found = read_endpoints(options)
     except CommandError as problem:
         options.parser.error(str(problem))
-    return accompany(found)
+    return run_traffic(found)
 
 
 def _up(options: argparse.Namespace) -> int:
@@ -234,7 +234,7 @@ def _up(options: argparse.Namespace) -> int:
     return run(options.file)
 
 
-def _add_access(parser: argparse.ArgumentParser) -> None:
+def _add_user_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("user", help="name of the user")
     parser.add_argument(
         "--role",
@@ -265,17 +265,20 @@ def _add_access(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _access(options: argparse.Namespace) -> int:
+def _add_user(options: argparse.Namespace) -> int:
     """Print a [users.NAME] table or write it to ``--file``, and return the exit code.
 
     A new token is printed to standard error.
     """
     name = options.user
-    taken = None if options.file else _appended_to(name)
-    if taken:
-        again = f"z4 user add {name} --file {taken} {'--password' if options.password else '--token'}"
+    existing_file = None if options.file else _find_redirected_access_file(name)
+    if existing_file:
+        command = (
+            f"z4 user add {name} --file {existing_file} {'--password' if options.password else '--token'}"
+        )
         print(
-            f"z4 user add: user {name} already exists in {taken}; to update it, run: {again}", file=sys.stderr
+            f"z4 user add: user {name} already exists in {existing_file}; to update it, run: {command}",
+            file=sys.stderr,
         )
         return 2
     entry: dict[str, str | list[str]] = {}
@@ -313,7 +316,7 @@ def _access(options: argparse.Namespace) -> int:
     return 0
 
 
-def _appended_to(name: str) -> str:
+def _find_redirected_access_file(name: str) -> str:
     """Return the path of the access file that stdout is redirected to if it already has user `name`.
 
     Return "" otherwise. Appending a second table for the same user would make the file invalid.

@@ -42,7 +42,7 @@ def _run(arguments: Sequence[str] | None) -> int:
     try:
         options, rest = make_parser().parse_known_args(arguments)
         if rest:
-            options.parser.refuse_rest(rest)
+            options.parser.reject_unrecognized(rest)
         return options.run(options) or OK
     except KeyboardInterrupt:
         return INTERRUPTED

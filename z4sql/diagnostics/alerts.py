@@ -8,29 +8,29 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from z4sql.times import format_duration, format_instant
+from z4sql.times import format_duration, format_timestamp
 
-OVERDUE_MIN: Final = timedelta(seconds=60)
+MIN_OVERDUE_TIME: Final = timedelta(seconds=60)
 """Time by which a task must be overdue to trigger an alert. Newer ones are about to be delivered."""
-TASKS_MIN: Final = 10
+MIN_FAILING_TASKS: Final = 10
 """Minimum number of tasks with the same error, retrying or dead in the last hour, for an alert."""
-_CERTIFICATE_LEFT_MIN: Final = timedelta(days=14)
-_CLOCK_AHEAD_MIN: Final = timedelta(seconds=1)
+_CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=14)
+_MAX_CLOCK_SKEW: Final = timedelta(seconds=1)
 """Minimum clock skew, in either direction, that triggers an alert.
 
 Tasks use the median of all clocks. Only SQL's `NOW()` uses a single peer's clock, so less skew is harmless.
 """
-_PIECE_MIN: Final = 3
+_MIN_SEARCH_LENGTH: Final = 3
 """Minimum length of the substring used to search for similar errors. Shorter ones match too much."""
-_SHARE_OF_ATTEMPTS: Final = 5
+_ATTEMPTS_DIVISOR: Final = 5
 """Divisor for the alert threshold: failing tasks must reach one fifth of the recent attempts."""
 
 
 @dataclass(slots=True, frozen=True)
-class Trouble:
+class Alert:
     """An alert for the operator.
 
-    `about` is the subject, and `text` completes the sentence. Timestamps in it use `format_instant`.
+    `about` is the subject, and `text` completes the sentence. Timestamps in it use `format_timestamp`.
     """
 
     kind: str
@@ -45,7 +45,7 @@ class Trouble:
 
 
 @dataclass(slots=True, frozen=True)
-class Waiting:
+class OverdueNamespace:
     """A namespace with overdue tasks.
 
     Attributes:
@@ -66,7 +66,7 @@ class Waiting:
 
 
 @dataclass(slots=True, frozen=True)
-class HeldUp:
+class BlockedLane:
     """A group or limit key that has due tasks but has not started any recently."""
 
     namespace: str
@@ -85,7 +85,7 @@ class ErrorGroup:
     namespaces: Sequence[str]
     tasks: int
     dead: int
-    died_of_late: int
+    recently_dead: int
     since: datetime
     last: datetime
 
@@ -96,21 +96,26 @@ class ErrorGroup:
         The search text is the longest part of the error without digits, which all the tasks share. If that
         part is too short, as for ``503``, the whole example is used.
         """
-        piece = max(re.split("[0-9]+", self.example), key=len).strip()
-        if len(piece) < _PIECE_MIN:
-            piece = self.example.strip()
-        return {"ns": _named(self.namespaces), "from": "-6h", "to": "+6h", "q": f"error:{_quoted(piece)}"}
+        fragment = max(re.split("[0-9]+", self.example), key=len).strip()
+        if len(fragment) < _MIN_SEARCH_LENGTH:
+            fragment = self.example.strip()
+        return {
+            "ns": _join_namespaces(self.namespaces),
+            "from": "-6h",
+            "to": "+6h",
+            "q": f"error:{_quote_phrase(fragment)}",
+        }
 
 
 @dataclass(slots=True, frozen=True)
-class PeerNow:
-    """A peer's current health. `certificate_ends` is None if it has not reported a certificate."""
+class PeerHealth:
+    """A peer's current health. `certificate_expires_at` is None if it has not reported a certificate."""
 
     name: str
-    silent_since: datetime | None = None
+    unreachable_since: datetime | None = None
     disk_free_bytes: int = 0
     disk_low: bool = False
-    certificate_ends: datetime | None = None
+    certificate_expires_at: datetime | None = None
     clock_ahead: timedelta = timedelta(0)
     """The offset of the peer's clock from cluster time. It is positive if the peer is ahead."""
     faults: Sequence[str] = ()
@@ -121,103 +126,115 @@ class PeerNow:
     """The damaged shards and the first error. Empty if its state is intact."""
 
 
-def _quoted(text: str) -> str:
-    """Quote `text` as an exact phrase for `Trouble.search`."""
+def _quote_phrase(text: str) -> str:
+    """Quote `text` as an exact phrase for `Alert.search`."""
     doubled = text.replace('"', '""')
     return f'"{doubled}"'
 
 
-def _named(namespaces: Iterable[str]) -> str:
-    """Join namespace names with commas for `Trouble.search`, escaping commas and percent signs."""
+def _join_namespaces(namespaces: Iterable[str]) -> str:
+    """Join namespace names with commas for `Alert.search`, escaping commas and percent signs."""
     return ",".join(name.replace("%", "%25").replace(",", "%2C") for name in namespaces)
 
 
-def late(waiting: Iterable[Waiting], now: datetime) -> list[Trouble]:
-    """Return an alert for each namespace whose oldest task is overdue by at least `OVERDUE_MIN`."""
-    found = []
-    for one in waiting:
-        age = now - one.oldest
-        if age < OVERDUE_MIN:
+def check_overdue(waiting: Iterable[OverdueNamespace], now: datetime) -> list[Alert]:
+    """Return an alert for each namespace whose oldest task is overdue by at least `MIN_OVERDUE_TIME`."""
+    alerts = []
+    for backlog in waiting:
+        age = now - backlog.oldest
+        if age < MIN_OVERDUE_TIME:
             continue
-        if one.consumers is None:
-            why = "has overdue tasks"
-        elif not one.consumers:
-            why = "has no consumer"
+        if backlog.consumers is None:
+            cause = "has overdue tasks"
+        elif not backlog.consumers:
+            cause = "has no consumer"
         else:
-            why = "has a backlog" if one.credit else "has no consumer with free capacity"
-        are = "1 task is" if one.tasks == 1 else f"{one.tasks:,} tasks are"
-        are = are if one.is_counted else f"more than {are}"
-        text = f"{why}: {are} overdue, the oldest by {format_duration(age)}"
-        search = {"ns": _named([one.namespace]), "from": f"-{age.days + 1}d", "to": "+0s", "state": "overdue"}
-        found.append(Trouble("late", one.namespace, text, one.tasks, [one.namespace], search=search))
-    return found
+            cause = "has a backlog" if backlog.credit else "has no consumer with free capacity"
+        count_text = "1 task is" if backlog.tasks == 1 else f"{backlog.tasks:,} tasks are"
+        count_text = count_text if backlog.is_counted else f"more than {count_text}"
+        text = f"{cause}: {count_text} overdue, the oldest by {format_duration(age)}"
+        search = {
+            "ns": _join_namespaces([backlog.namespace]),
+            "from": f"-{age.days + 1}d",
+            "to": "+0s",
+            "state": "overdue",
+        }
+        alerts.append(
+            Alert("late", backlog.namespace, text, backlog.tasks, [backlog.namespace], search=search)
+        )
+    return alerts
 
 
-def held_up(lanes: Iterable[HeldUp]) -> list[Trouble]:
+def check_blocked_lanes(lanes: Iterable[BlockedLane]) -> list[Alert]:
     """Return an alert for each stalled group or limit key.
 
     The cause may be a failing task that blocks the others, or a limit that was set deliberately.
     """
-    found = []
+    alerts = []
     for lane in lanes:
         text = (
-            f"has {lane.tasks:,} tasks blocked since {format_instant(lane.oldest)}: no task of "
+            f"has {lane.tasks:,} tasks blocked since {format_timestamp(lane.oldest)}: no task of "
             f"{lane.kind} {lane.name!r} has started recently"
         )
-        search = {"ns": _named([lane.namespace]), "from": "-6h", "to": "+0s", "q": _quoted(lane.name)}
+        search = {
+            "ns": _join_namespaces([lane.namespace]),
+            "from": "-6h",
+            "to": "+0s",
+            "q": _quote_phrase(lane.name),
+        }
         search["state"] = "overdue"
-        found.append(Trouble("late", lane.namespace, text, lane.tasks, [lane.namespace], search=search))
-    return found
+        alerts.append(Alert("late", lane.namespace, text, lane.tasks, [lane.namespace], search=search))
+    return alerts
 
 
-def late_schedule(namespace: str, name: str, lateness: timedelta, error: str) -> Trouble:
+def create_late_schedule_alert(namespace: str, name: str, lateness: timedelta, error: str) -> Alert:
     """Return the alert for a late schedule. `error` is empty if the schedule only has a backlog."""
     text = f"has a late schedule: {name!r} is {format_duration(lateness)} behind"
-    search = {"ns": _named([namespace]), "from": "-6h", "to": "+0s"}
-    return Trouble("late", namespace, text, 0, [namespace], error, search)
+    search = {"ns": _join_namespaces([namespace]), "from": "-6h", "to": "+0s"}
+    return Alert("late", namespace, text, 0, [namespace], error, search)
 
 
-def failing(groups: Iterable[ErrorGroup], tried: Mapping[str, int]) -> list[Trouble]:
+def check_errors(groups: Iterable[ErrorGroup], recent_attempts: Mapping[str, int]) -> list[Alert]:
     """Return alerts for errors that have caused many tasks to be retried or to become dead.
 
     Args:
         groups: The tasks, grouped by their last error.
-        tried: The number of attempts in the last ten minutes, by namespace.
+        recent_attempts: The number of attempts in the last ten minutes, by namespace.
     """
-    found = []
+    alerts = []
     for group in groups:
         names = group.namespaces
         about = names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more"
-        waiting, tried_there = group.tasks - group.dead, sum(tried.get(name, 0) for name in names)
+        waiting, attempts = group.tasks - group.dead, sum(recent_attempts.get(name, 0) for name in names)
         kinds = (
             (
                 "failing",
                 waiting,
-                max(TASKS_MIN, tried_there / _SHARE_OF_ATTEMPTS),
-                f"has been failing since {format_instant(group.since)}: {waiting:,} tasks are waiting for a "
-                "retry",
+                max(MIN_FAILING_TASKS, attempts / _ATTEMPTS_DIVISOR),
+                f"has been failing since {format_timestamp(group.since)}: "
+                f"{waiting:,} tasks are waiting for a retry",
             ),
             (
                 "dead",
-                group.died_of_late,
-                TASKS_MIN,
-                f"has {group.died_of_late:,} new dead tasks in the last hour",
+                group.recently_dead,
+                MIN_FAILING_TASKS,
+                f"has {group.recently_dead:,} new dead tasks in the last hour",
             ),
         )
-        for state, tasks, least, text in kinds:
-            if tasks >= least:
+        for state, tasks, threshold, text in kinds:
+            if tasks >= threshold:
                 search = {**group.search, "state": state}
-                found.append(Trouble(state, about, text, tasks, names, group.example, search))
-    return found
+                alerts.append(Alert(state, about, text, tasks, names, group.example, search))
+    return alerts
 
 
-def leaderless(shards: Iterable[str]) -> list[Trouble]:
+def check_leaderless_shards(shards: Iterable[str]) -> list[Alert]:
     """Return an alert for each of `shards`, which are the names of shards without a leader."""
     text = "has no leader: reads and writes are unavailable until it regains a quorum"
-    return [Trouble("peer", f"shard {name}", text, 0) for name in shards]
+    return [Alert("peer", f"shard {name}", text, 0) for name in shards]
 
 
-def of_peers(peers: Sequence[PeerNow], voters: Collection[str], now: datetime) -> list[Trouble]:
+def check_peers(peers: Sequence[PeerHealth], voters: Collection[str], now: datetime) -> list[Alert]:
     """Return alerts for peers that are unreachable or need an operator's attention.
 
     The checks cover injected faults, damaged state, low disk space, clock skew and certificate expiry.
@@ -227,42 +244,42 @@ def of_peers(peers: Sequence[PeerNow], voters: Collection[str], now: datetime) -
         voters: The names of the voters, used to report how many more failures the quorum tolerates.
         now: The current time.
     """
-    found = []
-    there = sum(peer.silent_since is None for peer in peers if peer.name in voters)
-    spare = there - (len(voters) // 2 + 1)
+    alerts = []
+    reachable_voters = sum(peer.unreachable_since is None for peer in peers if peer.name in voters)
+    tolerated_failures = reachable_voters - (len(voters) // 2 + 1)
     for peer in peers:
         if peer.faults:
             text = f"has injected faults: {', '.join(peer.faults)}; run `z4t fault clear` to remove them"
-            found.append(Trouble("peer", peer.name, text, 0))
-        if peer.silent_since is not None:
+            alerts.append(Alert("peer", peer.name, text, 0))
+        if peer.unreachable_since is not None:
             if peer.name not in voters:
-                means = "it is a learner, so the quorum is not affected"
-            elif spare < 0:
-                means = "quorum is lost, so writes and deliveries are unavailable"
+                impact = "it is a learner, so the quorum is not affected"
+            elif tolerated_failures < 0:
+                impact = "quorum is lost, so writes and deliveries are unavailable"
             else:
-                means = (
+                impact = (
                     "one more failure would lose quorum"
-                    if not spare
-                    else f"the quorum tolerates the failure of {spare} more"
+                    if not tolerated_failures
+                    else f"the quorum tolerates the failure of {tolerated_failures} more"
                 )
-            text = f"has been unreachable since {format_instant(peer.silent_since)}: {means}"
-            found.append(Trouble("peer", peer.name, text, 0))
+            text = f"has been unreachable since {format_timestamp(peer.unreachable_since)}: {impact}"
+            alerts.append(Alert("peer", peer.name, text, 0))
             continue
         if peer.state_damage:
             text = f"has damaged state and needs a healthy replica to recover from: {peer.state_damage}"
-            found.append(Trouble("peer", peer.name, text, 0))
+            alerts.append(Alert("peer", peer.name, text, 0))
         if peer.disk_low:
             text = f"has only {peer.disk_free_bytes / 1e6:,.0f} MB of free disk space"
             if peer.disk_error:
                 text = f"is low on disk space ({peer.disk_error})"
             text += ": free up space, or purge finished tasks"
-            found.append(Trouble("peer", peer.name, text, 0))
-        if abs(peer.clock_ahead) >= _CLOCK_AHEAD_MIN:
+            alerts.append(Alert("peer", peer.name, text, 0))
+        if abs(peer.clock_ahead) >= _MAX_CLOCK_SKEW:
             side = "behind" if peer.clock_ahead < timedelta(0) else "ahead of"
             text = f"has a clock {format_duration(abs(peer.clock_ahead))} {side} cluster time: check NTP"
-            found.append(Trouble("peer", peer.name, text, 0))
-        ends = peer.certificate_ends
-        if ends is not None and ends - now < _CERTIFICATE_LEFT_MIN:
-            text = f"has a certificate that expires at {format_instant(ends)}: renew it"
-            found.append(Trouble("peer", peer.name, text, 0))
-    return found
+            alerts.append(Alert("peer", peer.name, text, 0))
+        expires_at = peer.certificate_expires_at
+        if expires_at is not None and expires_at - now < _CERTIFICATE_WARNING_PERIOD:
+            text = f"has a certificate that expires at {format_timestamp(expires_at)}: renew it"
+            alerts.append(Alert("peer", peer.name, text, 0))
+    return alerts

@@ -29,7 +29,7 @@ from z4sql.tasks.model import (
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, STATE_NAMES, State
-from z4sql.times import format_instant
+from z4sql.times import format_timestamp
 
 PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 1_000
@@ -179,7 +179,7 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
         if lane.is_group and not lane.is_head(task.task_key):
             first = reader.task_at(task.task_key[:-SUFFIX_BYTES] + lane.heads[0].suffix, with_payload=False)
             if first is not None and first.next_attempt_at_us is not None:
-                at = format_instant(datetime.fromtimestamp(first.next_attempt_at_us / 1e6, UTC))
+                at = format_timestamp(datetime.fromtimestamp(first.next_attempt_at_us / 1e6, UTC))
                 return f"task {first.id}, which is due at {at}, comes first in {label}"
         limits = lane.limits(settings)
         if not limits.max_concurrency:

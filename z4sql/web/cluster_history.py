@@ -22,7 +22,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from z4sql.cluster.shards import known_shards
-from z4sql.diagnostics.alerts import PeerNow, Trouble, leaderless, of_peers
+from z4sql.diagnostics.alerts import Alert, PeerHealth, check_leaderless_shards, check_peers
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import HISTORY, Guard
@@ -31,7 +31,7 @@ from z4sql.rpc.methods import LocalCall
 from z4sql.rpc.redaction import clear_disk_figures
 from z4sql.services.admin import Admin
 from z4sql.services.context import ServiceContext
-from z4sql.times import format_instant
+from z4sql.times import format_timestamp
 from z4sql.web.gateway import CONTENT_TYPE, error_response
 
 _POLL_INTERVAL_S: Final = 5.0
@@ -95,7 +95,7 @@ class ClusterHistory:
             self._response_cache.clear()
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    def list_alerts(self) -> Sequence[Trouble]:
+    def list_alerts(self) -> Sequence[Alert]:
         """Return the alerts for leaderless shards and unhealthy peers."""
         status = self._host.status()
         if status is None:
@@ -103,7 +103,7 @@ class ClusterHistory:
         voters = {entry.name for entry in status.membership.members if entry.id in status.membership.voters}
         shards = [shard.name for shard in known_shards(self._host, self._registry) if not shard.place.leader]
         peers = [_to_peer_status(name, peer) for name, peer in self._peers.items()]
-        return [*leaderless(shards), *of_peers(peers, voters, datetime.now(UTC))]
+        return [*check_leaderless_shards(shards), *check_peers(peers, voters, datetime.now(UTC))]
 
     async def respond(self, request: Request) -> Response:
         try:
@@ -124,10 +124,10 @@ class ClusterHistory:
         points = () if brief or restricted else tuple(self._points)
         content = {
             "leader": self._leader,
-            "leader_since": self._leader_since and format_instant(self._leader_since),
+            "leader_since": self._leader_since and format_timestamp(self._leader_since),
             "peers": {
                 name: {
-                    "unreachable_since": format_instant(peer.since) if peer.info is None else None,
+                    "unreachable_since": format_timestamp(peer.since) if peer.info is None else None,
                     "version": peer.version,
                     "lag_entries": peer.lag_entries,
                     "host": None if peer.info is None or restricted else MessageToDict(peer.info.host),
@@ -138,10 +138,10 @@ class ClusterHistory:
                 }
                 for name, peer in sorted(self._peers.items())
             },
-            "points": [format_instant(at) for at, _ in points],
+            "points": [format_timestamp(at) for at, _ in points],
             "events": []
             if brief
-            else [{"at": format_instant(at), "text": text} for at, text in reversed(self._events)],
+            else [{"at": format_timestamp(at), "text": text} for at, text in reversed(self._events)],
         }
         return json.dumps(content).encode()
 
@@ -210,18 +210,18 @@ def _encode_report(report: pb.MemberReport, *, restricted: bool) -> dict[str, ob
     return MessageToDict(report)
 
 
-def _to_peer_status(name: str, peer: _Peer) -> PeerNow:
+def _to_peer_status(name: str, peer: _Peer) -> PeerHealth:
     if peer.info is None:
-        return PeerNow(name, silent_since=peer.since)
+        return PeerHealth(name, unreachable_since=peer.since)
     report, faults = peer.report, peer.info.faults
     ahead_ms = sum(member.clock_ahead_ms for member in peer.info.members if member.id == name)
     clock_ahead = timedelta(milliseconds=ahead_ms)
     if report is None:
-        return PeerNow(name, clock_ahead=clock_ahead, faults=faults)
+        return PeerHealth(name, clock_ahead=clock_ahead, faults=faults)
     expires_at = (
         report.certificate_expires_at.ToDatetime(UTC) if report.HasField("certificate_expires_at") else None
     )
     free_bytes, is_low, disk_error = report.disk_free_bytes, report.disk_low, report.disk_error
-    return PeerNow(
+    return PeerHealth(
         name, None, free_bytes, is_low, expires_at, clock_ahead, faults, disk_error, report.state_damage
     )

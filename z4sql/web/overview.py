@@ -26,15 +26,15 @@ from starlette.responses import Response
 from raftcore import StorageError
 from z4sql.access.users import EVERYTHING, Grant
 from z4sql.diagnostics.alerts import (
-    TASKS_MIN,
+    MIN_FAILING_TASKS,
+    Alert,
+    BlockedLane,
     ErrorGroup,
-    HeldUp,
-    Trouble,
-    Waiting,
-    failing,
-    held_up,
-    late,
-    late_schedule,
+    OverdueNamespace,
+    check_blocked_lanes,
+    check_errors,
+    check_overdue,
+    create_late_schedule_alert,
 )
 from z4sql.rpc.auth import OVERVIEW, Guard
 from z4sql.rpc.errors import CallError
@@ -44,7 +44,7 @@ from z4sql.services.live_tables import LiveTables
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import State
 from z4sql.tasks.schedules import find_error
-from z4sql.times import format_instant
+from z4sql.times import format_timestamp
 from z4sql.web.cluster_history import ClusterHistory
 from z4sql.web.gateway import CONTENT_TYPE, error_response
 from z4sql.web.sql import ANONYMOUS_USER, SqlQueries
@@ -144,7 +144,7 @@ class _Charts:
     """The number of tasks that were due within the last hour and are done."""
     attempted: Mapping[str, int] = field(default_factory=dict)
     """The number of recently attempted tasks, by namespace."""
-    held_up: Sequence[HeldUp] = ()
+    held_up: Sequence[BlockedLane] = ()
     counted: tuple[int, int] = (0, 0)
     """The numbers of all tasks and of finished tasks when these charts were computed."""
 
@@ -260,7 +260,11 @@ class Overview:
             view.started_s = 0.0
         overdue = {entry.namespace: entry for entry in waiting}
         blocked = [lane for lane in charts.held_up if lane.namespace not in overdue]
-        list_alerts = late(waiting, now) + held_up(blocked) + failing(charts.errors, charts.attempted)
+        list_alerts = (
+            check_overdue(waiting, now)
+            + check_blocked_lanes(blocked)
+            + check_errors(charts.errors, charts.attempted)
+        )
         list_alerts += await asyncio.to_thread(_find_late_schedules, reader, grant, self._clock.now_us())
         list_alerts = [*self._history.list_alerts(), *sorted(list_alerts, key=lambda alert: -alert.tasks)]
         alert_kinds = {name: alert.kind for alert in reversed(list_alerts) for name in alert.namespaces}
@@ -271,7 +275,7 @@ class Overview:
         oldest = min(waiting, key=lambda entry: entry.oldest, default=None)
         with_dead = max(namespaces, key=lambda entry: entry.tasks[State.DEAD], default=None)
         content = {
-            "at": format_instant(now),
+            "at": format_timestamp(now),
             "is_complete": is_complete,
             "chart_error": view.problem,
             "alerts": [asdict(alert) for alert in list_alerts],
@@ -279,7 +283,7 @@ class Overview:
             "overdue": sum(entry.tasks for entry in waiting),
             "overdue_is_exact": len(waiting) == sum(entry.due_since is not None for entry in namespaces)
             and all(entry.is_counted for entry in waiting),
-            "oldest_due": oldest and {"at": format_instant(oldest.oldest), "namespace": oldest.namespace},
+            "oldest_due": oldest and {"at": format_timestamp(oldest.oldest), "namespace": oldest.namespace},
             "running": sum(entry.tasks[State.LEASED] for entry in namespaces),
             "consumers": None if consumers is None else sum(len(items) for items in consumers.values()),
             "done_last_hour": charts.done,
@@ -287,8 +291,8 @@ class Overview:
             "most_dead": with_dead and {"namespace": with_dead.name, "tasks": with_dead.tasks[State.DEAD]},
             "charted_namespaces": len(charted),
             "step_s": _STEP_S,
-            "from": format_instant(charts.at - _WINDOW),
-            "to": format_instant(charts.at + _WINDOW),
+            "from": format_timestamp(charts.at - _WINDOW),
+            "to": format_timestamp(charts.at + _WINDOW),
             "bars": _sum_bars(charts.bars.values()),
             "lateness": list(charts.lateness),
             "namespaces": [
@@ -299,7 +303,7 @@ class Overview:
                     "scheduled": entry.tasks[State.SCHEDULED],
                     "leased": entry.tasks[State.LEASED],
                     "dead": entry.tasks[State.DEAD],
-                    "due_since": entry.due_since and format_instant(entry.due_since),
+                    "due_since": entry.due_since and format_timestamp(entry.due_since),
                     "overdue": overdue[entry.name].tasks if entry.name in overdue else 0,
                     "consumers": None if consumers is None else len(consumers.get(entry.name, ())),
                     "bars": charts.bars.get(entry.name, {}),
@@ -311,8 +315,8 @@ class Overview:
                     "example": group.example,
                     "namespaces": group.namespaces,
                     "tasks": group.tasks,
-                    "since": format_instant(group.since),
-                    "last": format_instant(group.last),
+                    "since": format_timestamp(group.since),
+                    "last": format_timestamp(group.last),
                     "search": group.search,
                 }
                 for group in charts.errors
@@ -378,7 +382,7 @@ class Overview:
             _group_errors(errors),
             sum(row["done"] or 0 for row in hour),
             {row["namespace"]: row["tried"] or 0 for row in hour},
-            [_to_blocked_lane(row) for row in blocked_rows if row["n"] >= TASKS_MIN],
+            [_to_blocked_lane(row) for row in blocked_rows if row["n"] >= MIN_FAILING_TASKS],
         )
 
     async def _select(
@@ -485,7 +489,7 @@ def _find_overdue(
     namespaces: Sequence[_Namespace],
     consumers: Mapping[str, Sequence[Row]] | None,
     now: datetime,
-) -> list[Waiting]:
+) -> list[OverdueNamespace]:
     """Return up to `_MAX_QUERIED` namespaces with overdue tasks, longest wait first. Run this in a thread."""
     since = {entry.name: entry.due_since for entry in namespaces if entry.due_since is not None}
     names = sorted(since, key=since.__getitem__)[:_MAX_QUERIED]
@@ -501,12 +505,14 @@ def _find_overdue(
         credit = sum(0 if entry["draining"] else entry["credit"] for entry in connected or ())
         consumer_count = None if connected is None else len(connected)
         found.append(
-            Waiting(name, max(1, tasks), since[name], consumer_count, credit, is_counted=tasks < limit)
+            OverdueNamespace(
+                name, max(1, tasks), since[name], consumer_count, credit, is_counted=tasks < limit
+            )
         )
     return found
 
 
-def _find_late_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[Trouble]:
+def _find_late_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[Alert]:
     """Return the latest schedules in the namespaces of ``grant``. This runs in a thread."""
     found = []
     try:
@@ -517,7 +523,7 @@ def _find_late_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[
             if (schedule := reader.schedule(namespace, name)) is not None and schedule.is_due(now_us):
                 error = find_error(schedule, reader.quotas_covering(namespace), now_us)
                 lateness = timedelta(microseconds=schedule.lateness_us(now_us))
-                found.append(late_schedule(namespace, name, lateness, str(error or "")))
+                found.append(create_late_schedule_alert(namespace, name, lateness, str(error or "")))
     except StorageError:
         return []  # A snapshot is replacing the state.
     return found
@@ -531,9 +537,9 @@ def _filter_with_lanes(reader: TaskReader, names: Iterable[str]) -> list[str]:
         return []  # The state is being replaced. The next charts will include them.
 
 
-def _to_blocked_lane(row: Row) -> HeldUp:
+def _to_blocked_lane(row: Row) -> BlockedLane:
     kind, name = ("group", row["group_name"]) if row["group_name"] else ("limit key", row["limit_key"])
-    return HeldUp(row["namespace"], kind, name, int(row["n"]), _from_sql(row["since"]))
+    return BlockedLane(row["namespace"], kind, name, int(row["n"]), _from_sql(row["since"]))
 
 
 def _count_tasks(namespaces: Iterable[_Namespace]) -> tuple[int, int]:
@@ -588,7 +594,7 @@ def _quantiles(rows: Sequence[Row]) -> list[Row]:
 
     return [
         {
-            "at": format_instant(datetime.fromtimestamp((slot + 0.5) * _STEP_S, UTC)),
+            "at": format_timestamp(datetime.fromtimestamp((slot + 0.5) * _STEP_S, UTC)),
             "p50_ms": quantile(sorted(sizes), 0.5),
             "p99_ms": quantile(sorted(sizes), 0.99),
         }
@@ -607,7 +613,7 @@ def _group_errors(rows: Sequence[Row]) -> list[ErrorGroup]:
             namespaces=[row["namespace"] for row in items],
             tasks=sum(row["n"] for row in items),
             dead=sum(row["dead"] for row in items),
-            died_of_late=sum(row["died"] or 0 for row in items),
+            recently_dead=sum(row["died"] or 0 for row in items),
             since=min(_from_sql(row["since"]) for row in items),
             last=max(_from_sql(row["last"] or row["since"]) for row in items),
         )

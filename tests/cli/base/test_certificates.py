@@ -41,9 +41,9 @@ async def test_peers_and_z4t_report_an_expired_certificate(ended: TlsFiles) -> N
                 one.send(address, heartbeat(attempts))
                 one.flush()
                 await until(lambda attempts=attempts: len(own.lost) >= attempts)
-        (told,) = [each for each in logs if each["event"] == "certificate_rejected"]
-        assert told["address"] == address
-        assert whose in told["reason"]
+        (reported,) = [each for each in logs if each["event"] == "certificate_rejected"]
+        assert reported["address"] == address
+        assert whose in reported["reason"]
         refused = await asyncio.to_thread(called, "z4t", "--ca", ended.authority, "-t", address, "info")
     assert f"cannot verify the certificate of {address}: {whose}" in refused.stderr
     arguments = ("--ca", ended.authority, "--cert", ended.certificate, "--key", ended.key, "-t", address)

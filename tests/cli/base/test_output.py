@@ -15,12 +15,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from z4sql.cli.base.completion import places, script
+from z4sql.cli.base.completion import collect_completions, generate_script
 from z4sql.cli.base.errors import CommandError
 from z4sql.cli.base.output import bytes_json, clip, confirm, print_pairs, print_table, task_json, width
 from z4sql.cli.cluster.status import print_status
 from z4sql.cli.tasks.bench import quantile
-from z4sql.cli.tasks.consume import first_generation
+from z4sql.cli.tasks.consume import legacy_task_json
 from z4sql.cli.tasks.produce import read_line
 from z4sql.cli.z4t import make_parser
 from z4sql.client import ConnectedConsumer, Namespace, Task, TaskEvent
@@ -60,24 +60,24 @@ def event(kind: str, at: datetime, attempt: int = 0, detail: str = "") -> TaskEv
     return TaskEvent(kind, at, attempt, detail)
 
 
-def said(task: Task, namespace: Namespace | None = NAMESPACE) -> str:
+def message(task: Task, namespace: Namespace | None = NAMESPACE) -> str:
     explanation = explain(task, namespace, NOW)
     return "\n".join([*explanation.lines, explanation.remedy]).strip()
 
 
 def test_explain_reports_the_due_time_of_a_future_task() -> None:
-    assert said(TASK) == "The task is not due yet: it will be due at 2022-04-16T13:00:00Z (in 3 h)."
+    assert message(TASK) == "The task is not due yet: it will be due at 2022-04-16T13:00:00Z (in 3 h)."
 
 
 def test_explain_reports_a_due_task_without_consumers() -> None:
     due = replace(TASK, next_attempt_at=NOW - timedelta(minutes=5))
-    text = said(due)
+    text = message(due)
     assert (
         "due since 2022-04-16T09:55:00Z (5 min ago), but has not been delivered: no consumer of 'emails'"
         in text
     )
     just_due = replace(TASK, next_attempt_at=NOW)
-    assert "about to be delivered" in said(just_due)
+    assert "about to be delivered" in message(just_due)
     ready = ConnectedConsumer("a", 0, 9, False)
     assert "about to be delivered" in explain(just_due, NAMESPACE, NOW, [ready]).lines[0]
     assert "has not been delivered: no consumer of 'emails'" in explain(just_due, NAMESPACE, NOW, []).lines[0]
@@ -107,11 +107,11 @@ def test_explain_describes_the_consumers_of_a_due_task() -> None:
 def test_explain_reports_a_paused_namespace_with_the_remedy() -> None:
     due = replace(TASK, next_attempt_at=NOW - timedelta(minutes=5))
     paused = replace(NAMESPACE, paused=True)
-    assert said(due, paused).startswith(
+    assert message(due, paused).startswith(
         "The namespace 'emails' is paused"
-    ) and "namespace resume emails" in said(due, paused)
-    assert "until 2022-04-16T11:00:00Z (in 1 h)" in said(due, replace(paused, paused_until=NOW + HOUR))
-    assert "paused" not in said(due, replace(paused, paused_until=NOW - HOUR))
+    ) and "namespace resume emails" in message(due, paused)
+    assert "until 2022-04-16T11:00:00Z (in 1 h)" in message(due, replace(paused, paused_until=NOW + HOUR))
+    assert "paused" not in message(due, replace(paused, paused_until=NOW - HOUR))
 
 
 def test_explain_reports_the_error_of_the_previous_attempt() -> None:
@@ -122,7 +122,7 @@ def test_explain_reports_the_error_of_the_previous_attempt() -> None:
         next_attempt_at=NOW + timedelta(seconds=20),
         events=(event("nacked", NOW - timedelta(seconds=10), 2, "OSError: no route"),),
     )
-    text = said(failed)
+    text = message(failed)
     assert "retried at 2022-04-16T10:00:20Z (in 20 s)" in text
     assert "Attempt 2 of at most 5 failed, at 2022-04-16T09:59:50Z (10 s ago): OSError: no route" in text
 
@@ -136,7 +136,7 @@ def test_explain_names_the_consumer_whose_lease_expired() -> None:
             event("lease_expired", NOW - timedelta(minutes=1), 1),
         ),
     )
-    assert "the lease expired before its consumer (worker-7)" in said(failed)
+    assert "the lease expired before its consumer (worker-7)" in message(failed)
 
 
 def test_explain_reports_the_lease_owner_and_expiry() -> None:
@@ -148,9 +148,9 @@ def test_explain_reports_the_lease_owner_and_expiry() -> None:
         lease_until=NOW + timedelta(minutes=4),
         last_attempt_at=NOW - timedelta(minutes=1),
     )
-    text = said(leased)
+    text = message(leased)
     assert "leased by 'worker-7' until 2022-04-16T10:04:00Z (in 4 min): attempt 1 of at most 5" in text
-    assert "will be redelivered" in said(replace(leased, lease_until=NOW - timedelta(seconds=1)))
+    assert "will be redelivered" in message(replace(leased, lease_until=NOW - timedelta(seconds=1)))
 
 
 def test_explain_describes_each_final_state() -> None:
@@ -163,18 +163,18 @@ def test_explain_describes_each_final_state() -> None:
         finished_at=NOW - HOUR + timedelta(seconds=1),
         events=(event("leased", NOW - HOUR, 1, "worker-7"),),
     )
-    assert "delivered to 'worker-7' at 2022-04-16T09:00:00.002Z, 2 ms after it was due" in said(done)
+    assert "delivered to 'worker-7' at 2022-04-16T09:00:00.002Z, 2 ms after it was due" in message(done)
     dead = replace(TASK, state="dead", attempts=5, finished_at=NOW - HOUR, last_error="boom")
-    assert "(5 of 5 used)" in said(dead) and "Last error: boom" in said(dead)
-    assert "permanent failure in attempt 2 of 5" in said(replace(dead, attempts=2))
-    assert "The task was canceled at" in said(replace(TASK, state="canceled", finished_at=NOW))
+    assert "(5 of 5 used)" in message(dead) and "Last error: boom" in message(dead)
+    assert "permanent failure in attempt 2 of 5" in message(replace(dead, attempts=2))
+    assert "The task was canceled at" in message(replace(TASK, state="canceled", finished_at=NOW))
     expired = replace(TASK, state="expired", expire_at=NOW - HOUR, finished_at=NOW - HOUR)
-    assert "The task expired" in said(expired)
+    assert "The task expired" in message(expired)
 
 
 def test_explain_warns_when_a_task_expires_before_it_is_due() -> None:
-    assert "It expires before that" in said(replace(TASK, expire_at=NOW + HOUR))
-    assert "It expires at" in said(replace(TASK, expire_at=NOW + 5 * HOUR))
+    assert "It expires before that" in message(replace(TASK, expire_at=NOW + HOUR))
+    assert "It expires at" in message(replace(TASK, expire_at=NOW + 5 * HOUR))
 
 
 def test_table_columns_align_with_wide_and_combining_characters() -> None:
@@ -297,7 +297,7 @@ def test_non_string_payload_is_encoded_as_compact_json() -> None:
 
 def test_legacy_task_output_formats_are_preserved() -> None:
     task = replace(TASK, attempts=2, last_attempt_at=NOW + timedelta(milliseconds=1))
-    assert first_generation(task, later=False) == {
+    assert legacy_task_json(task, later=False) == {
         "id": TASK.id,
         "namespace": "emails",
         "metadata": {"user": "42"},
@@ -306,7 +306,7 @@ def test_legacy_task_output_formats_are_preserved() -> None:
         "last_retry": {"seconds": 1650103200, "nanos": 1_000_000},
         "created_at": {"seconds": 1650099600},
     }
-    later = first_generation(replace(TASK, metadata={}, payload=b""), later=True)
+    later = legacy_task_json(replace(TASK, metadata={}, payload=b""), later=True)
     assert list(later) == ["id", "queue", "schedule_time", "created_at"]
 
 
@@ -319,18 +319,20 @@ class Terminal(io.StringIO):
         return True
 
 
-@pytest.mark.parametrize(("answer", "agreed"), [("y\n", True), ("YES\n", True), ("n\n", False), ("", False)])
+@pytest.mark.parametrize(
+    ("response", "agreed"), [("y\n", True), ("YES\n", True), ("n\n", False), ("", False)]
+)
 def test_confirmation_prompt_reads_the_answer_from_a_terminal(
-    answer: str, agreed: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    response: str, agreed: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(sys, "stdin", Terminal(answer))
+    monkeypatch.setattr(sys, "stdin", Terminal(response))
     if agreed:
         confirm("purge 3 tasks?", yes=False)
     else:
         with pytest.raises(CommandError, match="aborted"):
             confirm("purge 3 tasks?", yes=False)
-    said = capsys.readouterr()
-    assert (said.out, said.err) == ("", "purge 3 tasks? [y/N] ")
+    message = capsys.readouterr()
+    assert (message.out, message.err) == ("", "purge 3 tasks? [y/N] ")
 
 
 def completed(shell: str, tmp_path: Path, line: str) -> set[str]:
@@ -338,7 +340,7 @@ def completed(shell: str, tmp_path: Path, line: str) -> set[str]:
     if shutil.which(shell) is None:
         pytest.skip(f"{shell} is not installed")
     path = tmp_path / "script"
-    path.write_text(script(shell, places(make_parser())))
+    path.write_text(generate_script(shell, collect_completions(make_parser())))
     words = line.split(" ")
     array = " ".join(f"'{word}'" for word in words)
     where = f"COMP_WORDS=({array}); COMP_CWORD={len(words) - 1}"
@@ -376,6 +378,6 @@ def test_scripts_are_accepted_by_their_shells(shell: str, tmp_path: Path) -> Non
     if shutil.which(shell) is None:
         pytest.skip(f"{shell} is not installed")
     path = tmp_path / "script"
-    path.write_text(script(shell, places(make_parser())))
+    path.write_text(generate_script(shell, collect_completions(make_parser())))
     done = subprocess.run([shell, "-n", str(path)], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr

@@ -8,13 +8,21 @@ import pytest
 from tests.cli.cluster.test_members import answering
 from tests.system.idle_process import within
 from z4sql.cli.cluster import members
-from z4sql.cli.cluster.members import DIFFERENT, EQUAL, NOT_COMPARED, MemberState, check, judge, table
+from z4sql.cli.cluster.members import (
+    DIFFERENT,
+    EQUAL,
+    NOT_COMPARED,
+    MemberState,
+    check,
+    compare_states,
+    format_states,
+)
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 _TIMEOUT_S = 5.0
 A9, B9, A8 = MemberState("a", 9, "x"), MemberState("b", 9, "x"), MemberState("a", 8, "w")
-OTHER, SILENT = MemberState("c", 9, "y"), MemberState("c", problem="c: cannot reach nowhere:1")
+OTHER, UNREACHABLE = MemberState("c", 9, "y"), MemberState("c", problem="c: cannot reach nowhere:1")
 KEYS_A, KEYS_B = MemberState("a", 4, "k", shard="keys"), MemberState("b", 4, "k", shard="keys")
 KEYS_OTHER, KEYS_LATE = MemberState("b", 4, "l", shard="keys"), MemberState("b", 3, "m", shard="keys")
 
@@ -25,11 +33,11 @@ KEYS_OTHER, KEYS_LATE = MemberState("b", 4, "l", shard="keys"), MemberState("b",
         ([A9], EQUAL),
         ([A9, B9], EQUAL),
         ([A9, OTHER], DIFFERENT),
-        ([A9, B9, SILENT], NOT_COMPARED),
+        ([A9, B9, UNREACHABLE], NOT_COMPARED),
         ([A8, B9], NOT_COMPARED),
-        ([A9, OTHER, SILENT], DIFFERENT),
+        ([A9, OTHER, UNREACHABLE], DIFFERENT),
         ([A8, A9, OTHER], DIFFERENT),
-        ([SILENT], NOT_COMPARED),
+        ([UNREACHABLE], NOT_COMPARED),
         ([A9, B9, KEYS_A, KEYS_B], EQUAL),
         ([A9, B9, KEYS_A, KEYS_OTHER], DIFFERENT),
         ([A9, KEYS_A, KEYS_LATE], NOT_COMPARED),
@@ -39,21 +47,21 @@ KEYS_OTHER, KEYS_LATE = MemberState("b", 4, "l", shard="keys"), MemberState("b",
 def test_states_are_equal_only_when_all_members_match_at_the_same_index(
     answers: list[MemberState], verdict: int
 ) -> None:
-    assert judge(answers) == verdict
+    assert compare_states(answers) == verdict
 
 
 def test_table_shows_the_state_or_error_of_each_member() -> None:
-    rows = [line.split(maxsplit=2) for line in table([A9, SILENT]).splitlines()]
-    assert rows == [["MEMBER", "APPLIED", "STATE"], ["a", "9", "x"], ["c", "-", SILENT.problem]]
+    rows = [line.split(maxsplit=2) for line in format_states([A9, UNREACHABLE]).splitlines()]
+    assert rows == [["MEMBER", "APPLIED", "STATE"], ["a", "9", "x"], ["c", "-", UNREACHABLE.problem]]
 
 
 def test_check_distinguishes_a_missing_shard_from_concurrent_writes(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(members, "_ask_all", lambda *_: [A9, B9, KEYS_A])
+    monkeypatch.setattr(members, "_fetch_all_states", lambda *_: [A9, B9, KEYS_A])
     assert check("127.0.0.1:1", 0) == NOT_COMPARED
     assert "shard keys has no replica on b" in capsys.readouterr().err
-    monkeypatch.setattr(members, "_ask_all", lambda *_: [A8, B9])
+    monkeypatch.setattr(members, "_fetch_all_states", lambda *_: [A8, B9])
     assert check("127.0.0.1:1", 0) == NOT_COMPARED
     assert "stop all writes" in capsys.readouterr().err
 
@@ -69,17 +77,17 @@ class Defect(grpc.RpcError):
 def test_check_does_not_retry_an_internal_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    asked = []
+    requested = []
 
     def call(_address: str, method: str, *_: object) -> bytes:
-        asked.append(method)
+        requested.append(method)
         if method == Rpc.CHECK_STATE:
             raise Defect
         return pb.ClusterInfo(server_id="peer1").SerializeToString()
 
     monkeypatch.setattr(members, "_call_member", call)
     assert check("127.0.0.1:1", 60) == NOT_COMPARED
-    assert asked.count(Rpc.CHECK_STATE) == 1 and "internal error 7" in capsys.readouterr().err
+    assert requested.count(Rpc.CHECK_STATE) == 1 and "internal error 7" in capsys.readouterr().err
 
 
 def test_check_does_not_wait_for_a_peer_that_lost_its_membership(capsys: pytest.CaptureFixture[str]) -> None:

@@ -71,8 +71,8 @@ def test_fault_injection_is_rejected_unless_it_is_enabled(
 def test_error_reports_the_problem_of_each_endpoint(silent: str, capsys: pytest.CaptureFixture[str]) -> None:
     with within(_TIMEOUT_S):
         assert z4t.main(["-t", f"127.0.0.1:1,{silent}", "health"]) == 4
-    said = capsys.readouterr().err
-    assert "cannot reach 127.0.0.1:1" in said and f"request to {silent} timed out" in said
+    message = capsys.readouterr().err
+    assert "cannot reach 127.0.0.1:1" in message and f"request to {silent} timed out" in message
 
 
 @contextmanager
@@ -80,12 +80,12 @@ def answering(methods: Mapping[str, bytes]) -> Iterator[str]:
     """Run a stub peer with canned responses and yield its address. Other calls fail as UNAVAILABLE."""
 
     def handler(name: str) -> grpc.RpcMethodHandler:
-        def answer(_request: bytes, context: grpc.ServicerContext) -> bytes:
+        def response(_request: bytes, context: grpc.ServicerContext) -> bytes:
             if name not in methods:
                 context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
             return methods[name]
 
-        return grpc.unary_unary_rpc_method_handler(answer)
+        return grpc.unary_unary_rpc_method_handler(response)
 
     names = ("GetClusterInfo", "DrainMember", "GetPlan", "RemoveClusterMember")
     server = grpc.server(ThreadPoolExecutor(4))
@@ -103,10 +103,10 @@ def answering(methods: Mapping[str, bytes]) -> Iterator[str]:
 def test_drain_retries_on_another_peer_but_remove_reports_an_unknown_outcome(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    led = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
+    needs_leader = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
     with (
-        answering({"GetClusterInfo": led}) as ending,
-        answering({"GetClusterInfo": led, "DrainMember": b"", "GetPlan": b""}) as other,
+        answering({"GetClusterInfo": needs_leader}) as ending,
+        answering({"GetClusterInfo": needs_leader, "DrainMember": b"", "GetPlan": b""}) as other,
     ):
         chosen = iter([ending, other, other])
         monkeypatch.setattr(members, "wait_for_leader", lambda _options: next(chosen))
@@ -129,10 +129,10 @@ def test_check_reports_only_the_unreachable_member(
             assert z4t.main(["-t", first.service_address, "check"]) == 4
     finally:
         second.send_signal(signal.SIGCONT)
-    said = capsys.readouterr()
-    state_of_first = next(line for line in said.out.splitlines() if line.startswith(first.name))
+    message = capsys.readouterr()
+    state_of_first = next(line for line in message.out.splitlines() if line.startswith(first.name))
     assert len(state_of_first.split()) == 3, "a name, an index and a hash"
-    assert second.name in said.err and first.name not in said.err
+    assert second.name in message.err and first.name not in message.err
 
 
 _CHANGES: Final = (
@@ -162,9 +162,9 @@ def test_commands_fail_fast_and_name_the_unreachable_member_when_there_is_no_lea
             endpoints = f"{second.service_address},{first.service_address}"
             with within(_TIMEOUT_S, words):
                 assert z4t.main(["-t", endpoints, *words.split()]) == 4
-            said = capsys.readouterr().err
-            assert f"{second.name} ({second.service_address}) is unreachable" in said, said
-            assert first.name not in said and "nothing was changed" in said
+            message = capsys.readouterr().err
+            assert f"{second.name} ({second.service_address}) is unreachable" in message, message
+            assert first.name not in message and "nothing was changed" in message
     finally:
         second.send_signal(signal.SIGCONT)
 
@@ -186,9 +186,9 @@ def test_error_names_the_shard_without_a_leader(silent: str, capsys: pytest.Capt
         with within(_TIMEOUT_S):
             assert z4t.main(["-t", address, "kv", "get", "a"]) == 4
         server.stop(0)
-    said = capsys.readouterr().err
-    assert "the shard 'keys' has no leader, so nothing was changed: two" in said
-    assert "is unreachable, and a quorum needs 2 of 2" in said
+    message = capsys.readouterr().err
+    assert "the shard 'keys' has no leader, so nothing was changed: two" in message
+    assert "is unreachable, and a quorum needs 2 of 2" in message
 
 
 def test_quorum_error_names_the_member_that_lost_its_data(
@@ -217,19 +217,19 @@ def test_quorum_error_names_the_member_that_lost_its_data(
         assert z4t.main(["-t", survivor.members[0].service_address, "member", "list"]) == 0
         for server in servers:
             server.stop(0)
-    said = capsys.readouterr()
-    assert f"two ({address}) restarted without data, and a quorum needs 2 of 2" in said.err
-    assert "without data" in said.out
+    message = capsys.readouterr()
+    assert f"two ({address}) restarted without data, and a quorum needs 2 of 2" in message.err
+    assert "without data" in message.out
 
 
 def test_status_marks_an_sql_port_that_is_not_served(capsys: pytest.CaptureFixture[str]) -> None:
     info = pb.ClusterInfo(server_id="one", leader_id="one", version="0.2.0")
-    for name, is_away in (("one", True), ("two", False)):
+    for name, is_permanent in (("one", True), ("two", False)):
         member = info.members.add(id=name, voter=True, sql_address=f"{name}:3306")
-        member.report.sql_down = is_away
+        member.report.sql_down = is_permanent
     status.print_status(info, [])
-    said = capsys.readouterr().out
-    assert "one:3306 (down)" in said and "two:3306" in said and said.count("(down)") == 1
+    message = capsys.readouterr().out
+    assert "one:3306 (down)" in message and "two:3306" in message and message.count("(down)") == 1
 
 
 def test_peer_without_a_cluster_reports_that_it_is_waiting_to_be_added(
@@ -239,23 +239,23 @@ def test_peer_without_a_cluster_reports_that_it_is_waiting_to_be_added(
     for words in (["status"], ["namespace", "list"], ["task", "create", "mail"], ["top", "--once"]):
         with within(_TIMEOUT_S, words[0]):
             assert z4t.main(["-t", alone.service_address, *words]) == 4, words
-        said = capsys.readouterr().err
-        assert f"{alone.name} is not a cluster member: waiting to be added" in said, words
-        assert "has no join list" in said
+        message = capsys.readouterr().err
+        assert f"{alone.name} is not a cluster member: waiting to be added" in message, words
+        assert "has no join list" in message
 
 
 def test_members_fails_when_a_new_peer_knows_no_members_yet(capsys: pytest.CaptureFixture[str]) -> None:
     """The peer has just joined, and there is no leader to send it the membership."""
     with answering({"GetClusterInfo": pb.ClusterInfo(server_id="peer4").SerializeToString()}) as address:
         assert z4t.main(["-t", address, "member", "list"]) == 4
-    said = capsys.readouterr()
-    assert "peer4 has only just joined and does not know the other members yet" in said.err
-    assert not said.out
+    message = capsys.readouterr()
+    assert "peer4 has only just joined and does not know the other members yet" in message.err
+    assert not message.out
 
 
 def test_shards_fails_when_the_peer_has_no_shard_information(capsys: pytest.CaptureFixture[str]) -> None:
     """During an upgrade, the response may come from a peer that runs the previous release."""
-    led = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
-    with answering({"GetClusterInfo": led}) as address:
+    needs_leader = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
+    with answering({"GetClusterInfo": needs_leader}) as address:
         assert z4t.main(["-t", address, "shard", "list"]) == 4
     assert "peer1 has no shard information" in capsys.readouterr().err

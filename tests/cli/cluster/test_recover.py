@@ -20,44 +20,44 @@ from z4sql.tasks.machine import TaskMachine
 
 
 @contextmanager
-def log_of(place: Path) -> Iterator[RocksLogStore]:
-    store = RocksLogStore(place / "peer")
+def log_of(directory: Path) -> Iterator[RocksLogStore]:
+    store = RocksLogStore(directory / "peer")
     yield store
     store.close()
 
 
-def with_state(place: Path, node: NodeId = FIRST_NODE) -> None:
-    machine = TaskMachine(state_directory(place / "db", TASKS, node))
+def with_state(directory: Path, node: NodeId = FIRST_NODE) -> None:
+    machine = TaskMachine(state_directory(directory / "db", TASKS, node))
     machine.open()
     machine.close()
 
 
-def nothing(place: Path) -> None:
-    (place / "peer").mkdir()
+def nothing(directory: Path) -> None:
+    (directory / "peer").mkdir()
 
 
-def no_cluster(place: Path) -> None:
-    with log_of(place):
+def no_cluster(directory: Path) -> None:
+    with log_of(directory):
         pass
 
 
-def state_of_another(place: Path) -> None:
-    with log_of(place) as log:
+def state_of_another(directory: Path) -> None:
+    with log_of(directory) as log:
         form_cluster(log, "peer1", "127.0.0.1:1")
-    with_state(place, NodeId(7))
+    with_state(directory, NodeId(7))
 
 
-def no_state(place: Path) -> None:
-    with log_of(place) as log:
+def no_state(directory: Path) -> None:
+    with log_of(directory) as log:
         form_cluster(log, "peer1", "127.0.0.1:1")
         log.compact(TASKS, FIRST_NODE, Index(2))
 
 
-def damaged(place: Path) -> None:
-    with log_of(place) as log:
+def damaged(directory: Path) -> None:
+    with log_of(directory) as log:
         form_cluster(log, "peer1", "127.0.0.1:1")
-    with_state(place)
-    next((place / "peer").glob("MANIFEST-*")).write_bytes(b"damaged")
+    with_state(directory)
+    next((directory / "peer").glob("MANIFEST-*")).write_bytes(b"damaged")
 
 
 @pytest.mark.parametrize(
@@ -99,6 +99,10 @@ def test_recover_asks_to_stop_a_running_peer(tmp_path: Path) -> None:
     assert "stop the peer that is using this directory" in refused.stderr
 
 
-def recover(place: Path) -> subprocess.CompletedProcess[str]:
-    settings = ["--peer-id=peer1", f"--db-data-dir={place / 'db'}", f"--peer-data-dir={place / 'peer'}"]
+def recover(directory: Path) -> subprocess.CompletedProcess[str]:
+    settings = [
+        "--peer-id=peer1",
+        f"--db-data-dir={directory / 'db'}",
+        f"--peer-data-dir={directory / 'peer'}",
+    ]
     return called("z4", "recover", "--yes", *settings)

@@ -17,7 +17,7 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "cluster.yaml"
 @pytest.fixture(autouse=True)
 def free(monkeypatch: pytest.MonkeyPatch) -> None:
     """Report all ports as free, so that other programs on the machine do not affect these tests."""
-    monkeypatch.setattr(up, "taken", lambda _ports: [])
+    monkeypatch.setattr(up, "find_busy_ports", lambda _ports: [])
 
 
 def test_example_file_defines_three_peers_and_a_reader() -> None:
@@ -69,12 +69,12 @@ def test_invalid_file_error_names_the_line_and_field(
     file = tmp_path / "cluster.yaml"
     file.write_text(text)
     assert z4.main(["up", str(file)]) == 2
-    told = capsys.readouterr().err
-    assert told.startswith(f"z4 up: {file}{problem}") and told.count("\n") == 1, told
+    reported = capsys.readouterr().err
+    assert reported.startswith(f"z4 up: {file}{problem}") and reported.count("\n") == 1, reported
 
 
 def test_port_in_use_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(up, "taken", lambda ports: [ports[0].sql])
+    monkeypatch.setattr(up, "find_busy_ports", lambda ports: [ports[0].sql])
     file = tmp_path / "cluster.yaml"
     file.write_text("peers:\n  a:\n")
     with pytest.raises(up.FileError, match=":2: a: sql_port 3306 is in use by another program"):

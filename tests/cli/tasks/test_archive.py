@@ -19,15 +19,15 @@ async def test_each_round_creates_a_new_destination_to_reload_credentials(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An object store client keeps its initial credentials, so each round needs a new client."""
-    made: list[archive.Destination] = []
+    created: list[archive.Destination] = []
 
     async def round_of(_options: Namespace, archiver: archive.Archiver, stopping: Event) -> int:
-        assert archiver._destination not in made
-        made.append(archiver._destination)
-        if len(made) == 3:
+        assert archiver._destination not in created
+        created.append(archiver._destination)
+        if len(created) == 3:
             stopping.set()
         return 0
 
     monkeypatch.setattr(command, "_archive", round_of)
-    await command._keep_on(Namespace(to=str(tmp_path), every=timedelta(milliseconds=1)), None)
-    assert len(made) == 3
+    await command._archive_periodically(Namespace(to=str(tmp_path), every=timedelta(milliseconds=1)), None)
+    assert len(created) == 3

@@ -22,7 +22,7 @@ from z4sql.client import Client, TaskFailed
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
 
-SAYS = {
+RESPONSES = {
     "ok": (200, {}, b"thanks"),
     "later": (503, {"retry-after": "0"}, b"deploying"),
     "gone": (410, {}, b"no such customer"),
@@ -50,14 +50,16 @@ class Hook(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["content-length"]))
         # `verify` raises if no signature matches the secret.
-        (said,) = {Webhook(each).verify(body, dict(self.headers))["answer"] for each in self.server.secrets}
+        (message,) = {
+            Webhook(each).verify(body, dict(self.headers))["answer"] for each in self.server.secrets
+        }
         metadata = json.loads(self.headers.get("z4-metadata", "{}"))
-        assert metadata == ({} if said == "much" else {"ort": "Köln", "content-type": "Köln"})
+        assert metadata == ({} if message == "much" else {"ort": "Köln", "content-type": "Köln"})
         self.server.ids.append(self.headers["webhook-id"])
-        if said == "later" and self.server.delayed >= 3:
-            said = "ok"
-        self.server.delayed += said == "later"
-        status, headers, content = SAYS[said]
+        if message == "later" and self.server.delayed >= 3:
+            message = "ok"
+        self.server.delayed += message == "later"
+        status, headers, content = RESPONSES[message]
         self.send_response(status)
         for name, value in {**headers, "content-length": str(len(content))}.items():
             self.send_header(name, value)
@@ -103,9 +105,11 @@ def test_push_signs_each_task_and_settles_it_by_the_http_response(
         assert file.stat().st_mode & 0o777 == 0o600
         assert re.search(r"tasks of 'hooks' go to http://[^/]+$", pushing.stderr.readline())
 
-        def create(answer: str) -> str:
-            payload = json.dumps({"answer": answer}).encode()
-            metadata = {"long": "x" * 16_000} if answer == "much" else {"ort": "Köln", "content-type": "Köln"}
+        def create(response: str) -> str:
+            payload = json.dumps({"answer": response}).encode()
+            metadata = (
+                {"long": "x" * 16_000} if response == "much" else {"ort": "Köln", "content-type": "Köln"}
+            )
             return client.create("hooks", payload=payload, metadata=metadata)
 
         # The endpoint is not listening yet, which must not use up an attempt.
@@ -116,8 +120,8 @@ def test_push_signs_each_task_and_settles_it_by_the_http_response(
         with Hooks(port, former, new) as hooks:
             threading.Thread(target=hooks.serve_forever).start()
             try:
-                ids = {answer: create(answer) for answer in SAYS}
-                assert {answer: ended(client, task_id) for answer, task_id in ids.items()} == {
+                ids = {response: create(response) for response in RESPONSES}
+                assert {response: ended(client, task_id) for response, task_id in ids.items()} == {
                     "ok": "thanks",
                     "later": "thanks",
                     "gone": "dead: HTTP 410: no such customer",

@@ -33,34 +33,36 @@ class Completion:
     """The name and help text of each flag, and whether it takes a value."""
 
 
-def places(parser: argparse.ArgumentParser, path: tuple[str, ...] = ()) -> list[Completion]:
+def collect_completions(parser: argparse.ArgumentParser, path: tuple[str, ...] = ()) -> list[Completion]:
     """Return the completions for `parser` and, recursively, for all its subcommands."""
     commands: list[tuple[str, str]] = []
     flags: list[tuple[str, str, bool]] = []
-    below: list[Completion] = []
+    nested: list[Completion] = []
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             commands += [(choice.dest, choice.help or "") for choice in action._choices_actions]
             for name, child in action.choices.items():
-                below += places(child, (*path, name))
+                nested += collect_completions(child, (*path, name))
         elif action.help != argparse.SUPPRESS:
             flags += [(name, action.help or "", action.nargs != 0) for name in action.option_strings]
             if not action.option_strings and action.choices:
                 commands += [(str(choice), action.help or "") for choice in action.choices]
-    return [Completion(path, tuple(commands), tuple(flags)), *below]
+    return [Completion(path, tuple(commands), tuple(flags)), *nested]
 
 
-def script(shell: str, found: list[Completion]) -> str:
+def generate_script(shell: str, completions: list[Completion]) -> str:
     """Generate the completion script for `shell`, which must be one of `SHELLS`."""
-    return {"bash": _bash, "zsh": _zsh, "fish": _fish}[shell](found)
+    return {"bash": _generate_bash, "zsh": _generate_zsh, "fish": _generate_fish}[shell](completions)
 
 
 def _print(options: argparse.Namespace) -> None:
-    print(script(options.shell, places(options.program)), end="")
+    print(generate_script(options.shell, collect_completions(options.program)), end="")
 
 
-def _bash(found: list[Completion]) -> str:
-    valued = sorted({name for place in found for name, _, takes in place.flags if takes})
+def _generate_bash(completions: list[Completion]) -> str:
+    value_flags = sorted(
+        {name for completion in completions for name, _, takes_value in completion.flags if takes_value}
+    )
     lines = [
         "# bash completion for z4t",
         "_z4t() {",
@@ -68,12 +70,14 @@ def _bash(found: list[Completion]) -> str:
         '    for word in "${COMP_WORDS[@]:1:$((COMP_CWORD - 1))}"; do',
         "        if [[ -n $skip ]]; then skip=; continue; fi",
         '        case "$word" in',
-        f"            {'|'.join(valued)}) skip=1 ;;",
+        f"            {'|'.join(value_flags)}) skip=1 ;;",
         "            -*) ;;",
         '            *) case "$place $word" in',
     ]
-    for place in found[1:]:
-        lines.append(f'                " {" ".join(place.path)}") place=" {" ".join(place.path)}" ;;')
+    for completion in completions[1:]:
+        lines.append(
+            f'                " {" ".join(completion.path)}") place=" {" ".join(completion.path)}" ;;'
+        )
     lines += [
         "            esac ;;",
         "        esac",
@@ -81,14 +85,16 @@ def _bash(found: list[Completion]) -> str:
         '    if [[ -n $skip ]]; then COMPREPLY=($(compgen -f -- "$current")); return; fi',
         '    case "$place" in',
     ]
-    for place in found:
-        words = " ".join([*(name for name, _ in place.commands), *(name for name, _, _ in place.flags)])
-        key = f" {' '.join(place.path)}" if place.path else ""
+    for completion in completions:
+        words = " ".join(
+            [*(name for name, _ in completion.commands), *(name for name, _, _ in completion.flags)]
+        )
+        key = f" {' '.join(completion.path)}" if completion.path else ""
         lines.append(f'        "{key}") COMPREPLY=($(compgen -W "{words}" -- "$current")) ;;')
     return "\n".join([*lines, "    esac", "}", "complete -o default -F _z4t z4t", ""])
 
 
-def _zsh(found: list[Completion]) -> str:
+def _generate_zsh(completions: list[Completion]) -> str:
     """Generate the zsh script, which loads the bash script through bashcompinit.
 
     The bash script must therefore avoid variable names that zsh reserves, such as ``path``.
@@ -97,31 +103,34 @@ def _zsh(found: list[Completion]) -> str:
         "(( $+functions[compdef] )) || { autoload -U +X compinit && compinit; }\n"
         "autoload -U +X bashcompinit && bashcompinit\n"
     )
-    return _bash(found).replace("# bash completion for z4t\n", "# zsh completion for z4t\n" + start)
+    return _generate_bash(completions).replace(
+        "# bash completion for z4t\n", "# zsh completion for z4t\n" + start
+    )
 
 
-def _fish(found: list[Completion]) -> str:
+def _generate_fish(completions: list[Completion]) -> str:
     lines = ["# fish completion for z4t", "complete -c z4t -f"]
-    for place in found:
-        here = _fish_condition(place)
-        for name, explanation in place.commands:
-            lines.append(f"complete -c z4t -n '{here}' -a {name} -d '{_quoted(explanation)}'")
-        for name, explanation, takes in place.flags:
+    for completion in completions:
+        condition = _fish_condition(completion)
+        for name, explanation in completion.commands:
+            lines.append(f"complete -c z4t -n '{condition}' -a {name} -d '{_escape_fish(explanation)}'")
+        for name, explanation, takes_value in completion.flags:
             kind = "-l" if name.startswith("--") else "-s" if len(name) == 2 else "-o"
-            value = " -r" if takes else ""
+            value = " -r" if takes_value else ""
             lines.append(
-                f"complete -c z4t -n '{here}' {kind} {name.lstrip('-')}{value} -d '{_quoted(explanation)}'"
+                f"complete -c z4t -n '{condition}' {kind} {name.lstrip('-')}{value} "
+                f"-d '{_escape_fish(explanation)}'"
             )
     return "\n".join([*lines, ""])
 
 
-def _fish_condition(place: Completion) -> str:
-    conditions = [f"__fish_seen_subcommand_from {word}" for word in place.path]
-    if place.commands:
-        names = " ".join(name for name, _ in place.commands)
+def _fish_condition(completion: Completion) -> str:
+    conditions = [f"__fish_seen_subcommand_from {word}" for word in completion.path]
+    if completion.commands:
+        names = " ".join(name for name, _ in completion.commands)
         conditions.append(f"not __fish_seen_subcommand_from {names}")
     return "; and ".join(conditions) or "true"
 
 
-def _quoted(text: str) -> str:
+def _escape_fish(text: str) -> str:
     return text.replace("\\", "\\\\").replace("'", "\\'")

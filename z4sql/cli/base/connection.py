@@ -27,19 +27,19 @@ if TYPE_CHECKING:
     from z4sql.proto import z4_pb2 as pb
 
 DEFAULT_ENDPOINT: Final = "127.0.0.1:6355"
-TASKS: Final = "tasks"
+TASK_SHARD: Final = "tasks"
 """Name of the shard that stores tasks. Its leader is the leader of the cluster."""
 TIMEOUT_S: Final = 10.0
 """Default timeout of a client call."""
-ANSWER_TIMEOUT_S: Final = 3.0
+RESPONSE_TIMEOUT_S: Final = 3.0
 """Maximum time to wait for the first response from a peer."""
 _PROBE_TIMEOUT_S: Final = 1.0
-_PAUSE_S: Final = 0.2
+_RETRY_INTERVAL_S: Final = 0.2
 _ELECTION_WAIT_S: Final = 2.0
 """Default time to wait for the election of a new leader."""
 _MAX_CLOCK_SKEW: Final = timedelta(seconds=5)
 _MAX_PORT: Final = 65_535
-_REFUSED_CERTIFICATE: Final = "CERTIFICATE_VERIFY_FAILED: "
+_CERTIFICATE_ERROR_PREFIX: Final = "CERTIFICATE_VERIFY_FAILED: "
 """Text that precedes the reason, such as ``certificate has expired``, in gRPC's error message."""
 _NAME_MISMATCH: Final = "Hostname Verification"
 """Text in gRPC's error message if a valid certificate does not match the host name."""
@@ -47,17 +47,21 @@ _report_once = cache(report)
 
 
 @contextmanager
-def connect(options: argparse.Namespace, *, led: bool = False, shard: str = TASKS) -> Iterator[Client]:
+def connect(
+    options: argparse.Namespace, *, needs_leader: bool = False, shard: str = TASK_SHARD
+) -> Iterator[Client]:
     """Open a client for the cluster. The arguments and errors are those of `order_endpoints`."""
     # Skip the endpoints that just timed out, or the client would wait for them again.
     found = [
-        one for one in order_endpoints(options, led=led, shard=shard) if one not in options.silent_endpoints
+        one
+        for one in order_endpoints(options, needs_leader=needs_leader, shard=shard)
+        if one not in options.unresponsive_endpoints
     ]
-    shown = read_access(options)
+    access = read_access(options)
     from z4sql.client import Client
 
     timeout_s = options.timeout_s or TIMEOUT_S
-    with Client(found, timeout_s=timeout_s, token=shown.token, tls=shown.tls) as client:
+    with Client(found, timeout_s=timeout_s, token=access.token, tls=access.tls) as client:
         yield client
 
 
@@ -65,8 +69,10 @@ def create_async_client(options: argparse.Namespace, endpoints: list[str], timeo
     """Create a client for concurrent calls. ``--timeout`` overrides the default `timeout_s`."""
     from z4sql.client import AsyncClient
 
-    shown = read_access(options)
-    return AsyncClient(endpoints, timeout_s=options.timeout_s or timeout_s, token=shown.token, tls=shown.tls)
+    access = read_access(options)
+    return AsyncClient(
+        endpoints, timeout_s=options.timeout_s or timeout_s, token=access.token, tls=access.tls
+    )
 
 
 def read_endpoints(options: argparse.Namespace) -> list[str]:
@@ -75,13 +81,13 @@ def read_endpoints(options: argparse.Namespace) -> list[str]:
     Raises:
         CommandError: An address is not of the form HOST:PORT.
     """
-    given = options.endpoints or os.environ.get("Z4_ENDPOINT") or DEFAULT_ENDPOINT
-    found = [one.strip() for one in given.split(",") if one.strip()]
-    for one in found or [given]:
+    text = options.endpoints or os.environ.get("Z4_ENDPOINT") or DEFAULT_ENDPOINT
+    found = [one.strip() for one in text.split(",") if one.strip()]
+    for one in found or [text]:
         host, _, port = one.rpartition(":")
         # Reject URLs and IPv6 addresses without brackets here, because gRPC only reports them as unreachable.
-        is_one = host.startswith("[") or ":" not in host
-        if not host or not is_one or not port.isdecimal() or not 0 < int(port) <= _MAX_PORT:
+        is_valid_host = host.startswith("[") or ":" not in host
+        if not host or not is_valid_host or not port.isdecimal() or not 0 < int(port) <= _MAX_PORT:
             raise CommandError(
                 f"-t: invalid endpoint {one!r}: expected HOST:PORT, such as {DEFAULT_ENDPOINT}", USAGE
             )
@@ -98,36 +104,36 @@ def read_access(options: argparse.Namespace) -> Access:
 
     token: str | TokenFile = os.environ.get("Z4_TOKEN", "")
     token_file = options.token_file or ("" if token else os.environ.get("Z4_TOKEN_FILE"))
-    authority = options.ca_file or os.environ.get("Z4_TLS_CA_FILE")
+    ca_file = options.ca_file or os.environ.get("Z4_TLS_CA_FILE")
     try:
         if token_file:
             token = TokenFile(token_file)
-        shown = Access(
-            token, Tls(authority, options.certificate_file, options.key_file) if authority else None
-        )
-        if shown.tls is not None:
-            shown.tls.credentials()
+        access = Access(token, Tls(ca_file, options.certificate_file, options.key_file) if ca_file else None)
+        if access.tls is not None:
+            access.tls.credentials()
         for endpoint in read_endpoints(options):
-            shown.check(endpoint)
+            access.check(endpoint)
     except OSError as problem:
         raise CommandError(f"{problem.filename}: {problem.strerror}", USAGE) from None
     except ValueError as problem:
         raise CommandError(str(problem), USAGE) from None
-    return shown
+    return access
 
 
-def order_endpoints(options: argparse.Namespace, *, led: bool = False, shard: str = TASKS) -> list[str]:
+def order_endpoints(
+    options: argparse.Namespace, *, needs_leader: bool = False, shard: str = TASK_SHARD
+) -> list[str]:
     """Return all endpoints, with the preferred one first.
 
     Args:
         options: The parsed command line.
-        led: Whether the command needs a leader. If so, wait for one.
+        needs_leader: Whether the command needs a leader. If so, wait for one.
         shard: The shard that needs a leader.
 
     Raises:
         CommandError: No endpoint is usable, or a leader is needed and there is none.
     """
-    first = wait_for_leader(options, shard) if led else choose_endpoint(options)
+    first = wait_for_leader(options, shard) if needs_leader else choose_endpoint(options)
     return [first, *(other for other in read_endpoints(options) if other != first)]
 
 
@@ -143,20 +149,20 @@ def choose_endpoint(options: argparse.Namespace) -> str:
     return endpoint
 
 
-def wait_for_leader(options: argparse.Namespace, shard: str = TASKS) -> str:
+def wait_for_leader(options: argparse.Namespace, shard: str = TASK_SHARD) -> str:
     """Wait until both the cluster and `shard` have a leader, and return an endpoint that reports this.
 
     Raises:
         CommandError: No leader was elected in time. The message names the missing voters.
     """
-    until_s = time.monotonic() + (options.timeout_s or _ELECTION_WAIT_S)
+    deadline_s = time.monotonic() + (options.timeout_s or _ELECTION_WAIT_S)
     while True:
         endpoint, info = probe_endpoints(options)
         if info is None or (info.leader_address and not _is_leaderless(info, shard)):
             return endpoint
-        if time.monotonic() + _PAUSE_S >= until_s:
+        if time.monotonic() + _RETRY_INTERVAL_S >= deadline_s:
             raise CommandError(_describe_missing_leader(options, info, shard), UNAVAILABLE)
-        time.sleep(_PAUSE_S)
+        time.sleep(_RETRY_INTERVAL_S)
 
 
 def _is_leaderless(info: pb.ClusterInfo, shard: str) -> bool:
@@ -175,22 +181,22 @@ def probe_endpoints(options: argparse.Namespace) -> tuple[str, pb.ClusterInfo | 
     Raises:
         CommandError: No endpoint responds, or the endpoints belong to different clusters.
     """
-    found, shown = read_endpoints(options), read_access(options)
+    found, access = read_endpoints(options), read_access(options)
     import grpc
 
     from z4sql.proto import z4_pb2 as pb
 
-    timeout_s = min(options.timeout_s or ANSWER_TIMEOUT_S, ANSWER_TIMEOUT_S)
+    timeout_s = min(options.timeout_s or RESPONSE_TIMEOUT_S, RESPONSE_TIMEOUT_S)
     views: dict[str, pb.ClusterInfo | None] = {}
     problems: dict[str, str] = {}
-    asked_at = datetime.now(UTC)
-    for one, call in call_each(found, shown, timeout_s):
+    sent_at = datetime.now(UTC)
+    for one, call in call_each(found, access, timeout_s):
         if call.code() is grpc.StatusCode.OK:
             info = views[one] = pb.ClusterInfo.FromString(call.result())
-            if info.HasField("now") and (problem := describe_clock_skew(asked_at, info.now.ToDatetime(UTC))):
+            if info.HasField("now") and (problem := describe_clock_skew(sent_at, info.now.ToDatetime(UTC))):
                 _report_once(problem)
             if info.leader_address and options.cluster_id and info.cluster_id == options.cluster_id:
-                options.silent_endpoints -= {one}
+                options.unresponsive_endpoints -= {one}
                 return one, info
         elif problem := describe_unreachable(one, call):
             problems[one] = problem
@@ -200,7 +206,7 @@ def probe_endpoints(options: argparse.Namespace) -> tuple[str, pb.ClusterInfo | 
             views[one] = None
     if not views:
         raise CommandError("; ".join([*_check_own_certificate(options), *problems.values()]), UNAVAILABLE)
-    options.silent_endpoints = frozenset(found).difference(views, problems)
+    options.unresponsive_endpoints = frozenset(found).difference(views, problems)
     _pin_cluster(options, views)
     return max(views.items(), key=lambda one: _rank(one[1]))
 
@@ -223,7 +229,7 @@ def _pin_cluster(options: argparse.Namespace, views: Mapping[str, pb.ClusterInfo
 
     cluster_ids = {one: info.cluster_id for one, info in views.items() if info is not None}
     denied = [one for one, info in views.items() if info is None]
-    cluster_ids |= identify_each(denied, read_access(options), ANSWER_TIMEOUT_S)[0]
+    cluster_ids |= identify_each(denied, read_access(options), RESPONSE_TIMEOUT_S)[0]
     try:
         check_one_cluster(cluster_ids)
     except ClusterMismatch as error:
@@ -235,7 +241,7 @@ def _pin_cluster(options: argparse.Namespace, views: Mapping[str, pb.ClusterInfo
 
 
 def identify_each(
-    addresses: Sequence[str], shown: Access, timeout_s: float
+    addresses: Sequence[str], access: Access, timeout_s: float
 ) -> tuple[dict[str, str], dict[str, str]]:
     """Query the cluster ID at all addresses concurrently, without sending the token.
 
@@ -247,7 +253,7 @@ def identify_each(
 
     from z4sql.proto import z4_pb2 as pb
 
-    anonymous = replace(shown, token="")
+    anonymous = replace(access, token="")
     cluster_ids: dict[str, str] = {}
     problems = {one: f"request to {one} timed out: check that the peer is healthy" for one in addresses}
     # Release 0.2.0 reports its cluster ID only in the second call.
@@ -267,7 +273,7 @@ def identify_each(
 
 
 def call_each(
-    addresses: Sequence[str], shown: Access, timeout_s: float, rpc: Rpc = Rpc.GET_CLUSTER_INFO
+    addresses: Sequence[str], access: Access, timeout_s: float, rpc: Rpc = Rpc.GET_CLUSTER_INFO
 ) -> Iterator[tuple[str, Any]]:
     """Call an Admin method at all addresses concurrently, and yield each address with its completed call.
 
@@ -276,20 +282,20 @@ def call_each(
     """
     import grpc
 
-    ended: SimpleQueue[tuple[str, Any]] = SimpleQueue()
-    left_s: float | None = None
+    completed: SimpleQueue[tuple[str, Any]] = SimpleQueue()
+    wait_s: float | None = None
     with ExitStack() as stack:
         for one in addresses:
-            ask = stack.enter_context(shown.dial_blocking(one)).unary_unary(rpc)
-            call = ask.future(b"", timeout=timeout_s, metadata=shown.metadata(one))
-            call.add_done_callback(lambda call, one=one: ended.put((one, call)))
+            method = stack.enter_context(access.dial_blocking(one)).unary_unary(rpc)
+            call = method.future(b"", timeout=timeout_s, metadata=access.metadata(one))
+            call.add_done_callback(lambda call, one=one: completed.put((one, call)))
         for _ in addresses:
             try:
-                one, call = ended.get(timeout=left_s)
+                one, call = completed.get(timeout=wait_s)
             except Empty:
                 return
             if call.code() is grpc.StatusCode.OK:
-                left_s = _PROBE_TIMEOUT_S
+                wait_s = _PROBE_TIMEOUT_S
             yield one, call
 
 
@@ -302,16 +308,16 @@ def _check_own_certificate(options: argparse.Namespace) -> Iterator[str]:
             yield f"--cert {options.certificate_file}: {problem}"
 
 
-def describe_clock_skew(asked_at: datetime, told: datetime) -> str:
+def describe_clock_skew(sent_at: datetime, cluster_time: datetime) -> str:
     """Return a warning if the local clock differs from the cluster's, or else an empty string.
 
     Relative times on the command line are resolved with the local clock, so skew shifts them.
 
     Args:
-        asked_at: Local time at which the request was sent.
-        told: Cluster time in the response.
+        sent_at: Local time at which the request was sent.
+        cluster_time: Cluster time in the response.
     """
-    behind, ahead = told - datetime.now(UTC), asked_at - told
+    behind, ahead = cluster_time - datetime.now(UTC), sent_at - cluster_time
     if max(behind, ahead) < _MAX_CLOCK_SKEW:
         return ""
     differs = f"{format_duration(behind)} behind" if behind > ahead else f"{format_duration(ahead)} ahead of"
@@ -325,37 +331,39 @@ def _is_removed(call: Any) -> bool:
     return CallError.from_rpc_error(call).reason == REMOVED
 
 
-def _describe_missing_leader(options: argparse.Namespace, info: pb.ClusterInfo, shard: str = TASKS) -> str:
+def _describe_missing_leader(
+    options: argparse.Namespace, info: pb.ClusterInfo, shard: str = TASK_SHARD
+) -> str:
     """Probe the voters that `info` lists, and return a message that explains why there is no leader."""
     if info.not_member_reason:
         return f"{info.server_id} is not a cluster member: {info.not_member_reason}"
     voters = {one.id for one in info.members if one.voter}
-    what = "there is no leader"
+    summary = "there is no leader"
     if info.leader_address:
-        what = f"the shard {shard!r} has no leader"
+        summary = f"the shard {shard!r} has no leader"
         voters = {one for each in info.shards if each.name == shard for one in each.member_ids}
     others = (one for one in info.members if one.id in voters and one.id != info.server_id)
-    places = {one.service_address: one.id for one in others if one.service_address}
-    cluster_ids, _ = identify_each(list(places), read_access(options), _PROBE_TIMEOUT_S)
-    answered = {one for one, found in cluster_ids.items() if found in ("", info.cluster_id)}
-    silent = sorted(f"{places[one]} ({one})" for one in places.keys() - answered)
-    emptied = sorted(f"{places[one]} ({one})" for one in answered if not cluster_ids[one])
-    verified = [one for one in answered if cluster_ids[one] == info.cluster_id]
+    ids_by_address = {one.service_address: one.id for one in others if one.service_address}
+    cluster_ids, _ = identify_each(list(ids_by_address), read_access(options), _PROBE_TIMEOUT_S)
+    responding = {one for one, found in cluster_ids.items() if found in ("", info.cluster_id)}
+    unreachable = sorted(f"{ids_by_address[one]} ({one})" for one in ids_by_address.keys() - responding)
+    wiped = sorted(f"{ids_by_address[one]} ({one})" for one in responding if not cluster_ids[one])
+    verified = [one for one in responding if cluster_ids[one] == info.cluster_id]
     calls = call_each(verified, read_access(options), _PROBE_TIMEOUT_S)
-    repairing = sorted(f"{places[one]} ({one})" for one, call in calls if _is_repairing(call))
+    repairing = sorted(f"{ids_by_address[one]} ({one})" for one, call in calls if _is_repairing(call))
     if info.log_damage:
         repairing += [f"{one.id} ({one.service_address})" for one in info.members if one.id == info.server_id]
-    if not silent and not emptied and not repairing:
-        return f"{what}, so nothing was changed. All members are reachable: retry, or check their logs"
-    lacking = []
-    if silent:
-        lacking.append(f"{' and '.join(silent)} {'is' if len(silent) == 1 else 'are'} unreachable")
-    if emptied:
-        lacking.append(f"{' and '.join(emptied)} restarted without data")
+    if not unreachable and not wiped and not repairing:
+        return f"{summary}, so nothing was changed. All members are reachable: retry, or check their logs"
+    causes = []
+    if unreachable:
+        causes.append(f"{' and '.join(unreachable)} {'is' if len(unreachable) == 1 else 'are'} unreachable")
+    if wiped:
+        causes.append(f"{' and '.join(wiped)} restarted without data")
     if repairing:
-        lacking.append(f"{' and '.join(repairing)} cannot vote with a damaged log")
+        causes.append(f"{' and '.join(repairing)} cannot vote with a damaged log")
     return (
-        f"{what}, so nothing was changed: {', '.join(lacking)}, and a quorum needs "
+        f"{summary}, so nothing was changed: {', '.join(causes)}, and a quorum needs "
         f"{len(voters) // 2 + 1} of {len(voters)} voters"
     )
 
@@ -381,10 +389,10 @@ def describe_unreachable(address: str, call: Any) -> str:
             return f"no z4 service at {address}: check that this is the peer's service port"
         case grpc.StatusCode.UNAVAILABLE if "connect to remote host" in details or "resol" in details:
             return f"cannot reach {address}: check that the peer is running and that this is its service port"
-        case grpc.StatusCode.UNAVAILABLE if _REFUSED_CERTIFICATE in details:
+        case grpc.StatusCode.UNAVAILABLE if _CERTIFICATE_ERROR_PREFIX in details:
             from h2rpc.certificates import problem_at
 
-            reason = details.partition(_REFUSED_CERTIFICATE)[2].partition(":")[0]
+            reason = details.partition(_CERTIFICATE_ERROR_PREFIX)[2].partition(":")[0]
             reason = problem_at(address) or f"{reason}; pass its CA certificate with --ca"
             return f"cannot verify the certificate of {address}: {reason}"
         case grpc.StatusCode.UNAVAILABLE if _NAME_MISMATCH in details:

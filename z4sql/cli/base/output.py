@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, TextIO
 
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.terminal import data_stdout
-from z4sql.times import format_both, format_duration, format_instant, format_relative
+from z4sql.times import describe_time, format_duration, format_relative, format_timestamp
 
 if TYPE_CHECKING:
     from z4sql.client import Limit, Namespace, Task
@@ -29,7 +29,7 @@ NAMESPACE_TITLES: Final = (
 )
 LIMIT_TITLES: Final = ("LIMIT KEY", "LIMITS", "SET FOR", "RUNNING", "WAITING")
 EVENT_TITLES: Final = ("AT", "", "EVENT", "ATTEMPT", "DETAIL")
-_CONTENT_SHOWN: Final = 200
+_MAX_PREVIEW_LENGTH: Final = 200
 
 
 def task_json(task: Task, *, with_payload: bool = True, with_events: bool = False) -> dict[str, object]:
@@ -37,40 +37,40 @@ def task_json(task: Task, *, with_payload: bool = True, with_events: bool = Fals
 
     A payload that is not valid UTF-8 is stored as ``payload_base64`` instead of ``payload``.
     """
-    shown: dict[str, object] = {
+    fields: dict[str, object] = {
         "id": task.id,
         "namespace": task.namespace,
         "state": task.state,
-        "deliver_at": format_instant(task.deliver_at),
-        "created_at": format_instant(task.created_at),
+        "deliver_at": format_timestamp(task.deliver_at),
+        "created_at": format_timestamp(task.created_at),
         "attempts": task.attempts,
     }
     for name in ("last_attempt_at", "next_attempt_at", "lease_until", "finished_at", "expire_at"):
         at = getattr(task, name)
         if at is not None:
-            shown[name] = format_instant(at)
+            fields[name] = format_timestamp(at)
     if task.priority:
-        shown["priority"] = task.priority
+        fields["priority"] = task.priority
     for name in ("group", "limit_key", "unique_key", "lease_owner", "last_error", "request_id", "etag"):
         text = getattr(task, name)
         if text:
-            shown[name] = text
-    shown["metadata"] = dict(sorted(task.metadata.items()))
+            fields[name] = text
+    fields["metadata"] = dict(sorted(task.metadata.items()))
     if with_payload:
-        shown |= bytes_json("payload", task.payload)
+        fields |= bytes_json("payload", task.payload)
     if task.result:
-        shown |= bytes_json("result", task.result)
+        fields |= bytes_json("result", task.result)
     if with_events:
-        shown["events"] = [
+        fields["events"] = [
             {
-                "at": format_instant(event.at),
+                "at": format_timestamp(event.at),
                 "kind": event.kind,
                 "attempt": event.attempt,
                 "detail": event.detail,
             }
             for event in task.events
         ]
-    return shown
+    return fields
 
 
 def bytes_json(name: str, content: bytes) -> dict[str, str]:
@@ -86,14 +86,14 @@ def task_row(task: Task, now: datetime) -> tuple[str, ...]:
     return (
         task.id,
         task.state,
-        format_instant(task.deliver_at.replace(microsecond=0)),
-        _when(task, now),
+        format_timestamp(task.deliver_at.replace(microsecond=0)),
+        _format_due_time(task, now),
         str(task.attempts),
         task.last_error,
     )
 
 
-def _when(task: Task, now: datetime) -> str:
+def _format_due_time(task: Task, now: datetime) -> str:
     """Format the delivery time relative to `now`, or the next attempt's time if the task waits for that."""
     due_at = task.next_attempt_at
     if task.state != "scheduled" or due_at is None or due_at == task.deliver_at:
@@ -107,24 +107,24 @@ def task_pairs(task: Task, now: datetime) -> list[tuple[str, str]]:
         ("id", task.id),
         ("namespace", task.namespace),
         ("state", task.state),
-        ("deliver at", format_both(task.deliver_at, now)),
-        ("created at", format_both(task.created_at, now)),
+        ("deliver at", describe_time(task.deliver_at, now)),
+        ("created at", describe_time(task.created_at, now)),
         ("attempts", str(task.attempts)),
-        ("last attempt at", format_both(task.last_attempt_at, now)),
-        ("next attempt at", format_both(task.next_attempt_at, now)),
+        ("last attempt at", describe_time(task.last_attempt_at, now)),
+        ("next attempt at", describe_time(task.next_attempt_at, now)),
         ("leased by", task.lease_owner),
-        ("leased until", format_both(task.lease_until, now)),
+        ("leased until", describe_time(task.lease_until, now)),
         ("last error", task.last_error),
-        ("finished at", format_both(task.finished_at, now)),
-        ("expires at", format_both(task.expire_at, now)),
+        ("finished at", describe_time(task.finished_at, now)),
+        ("expires at", describe_time(task.expire_at, now)),
         ("request id", task.request_id),
         ("priority", str(task.priority) if task.priority else ""),
         ("group", task.group),
         ("limit key", task.limit_key),
         ("unique key", task.unique_key),
         ("metadata", ", ".join(f"{name}={value}" for name, value in sorted(task.metadata.items()))),
-        ("payload", _content_text(task.payload)),
-        ("result", _content_text(task.result)),
+        ("payload", _format_content(task.payload)),
+        ("result", _format_content(task.result)),
     ]
 
 
@@ -132,7 +132,7 @@ def event_rows(task: Task, now: datetime) -> list[tuple[str, ...]]:
     """Format a task's history as table rows with the columns in `EVENT_TITLES`."""
     return [
         (
-            format_instant(event.at),
+            format_timestamp(event.at),
             format_relative(event.at, now),
             event.kind,
             str(event.attempt) if event.attempt else "",
@@ -144,7 +144,7 @@ def event_rows(task: Task, now: datetime) -> list[tuple[str, ...]]:
 
 def namespace_json(namespace: Namespace) -> dict[str, object]:
     """Convert a namespace's settings and task counts to a JSON object, omitting unset fields."""
-    shown: dict[str, object] = {
+    fields: dict[str, object] = {
         "name": namespace.name,
         "paused": namespace.paused,
         "ack_deadline_seconds": namespace.ack_deadline // timedelta(seconds=1),
@@ -153,43 +153,43 @@ def namespace_json(namespace: Namespace) -> dict[str, object]:
         "max_backoff_ms": namespace.max_backoff // timedelta(milliseconds=1),
         "backoff_multiplier": namespace.backoff_multiplier,
         "retention_seconds": namespace.retention // timedelta(seconds=1),
-        "created_at": format_instant(namespace.created_at),
+        "created_at": format_timestamp(namespace.created_at),
     }
-    shown["tasks"] = dict(namespace.tasks)
+    fields["tasks"] = dict(namespace.tasks)
     if namespace.due_since is not None:
-        shown["due_since"] = format_instant(namespace.due_since)
+        fields["due_since"] = format_timestamp(namespace.due_since)
     if namespace.paused_until is not None:
-        shown["paused_until"] = format_instant(namespace.paused_until)
+        fields["paused_until"] = format_timestamp(namespace.paused_until)
     if namespace.archive:
-        shown["archive"] = namespace.archive
+        fields["archive"] = namespace.archive
     if namespace.archived_until is not None:
-        shown["archived_until"] = format_instant(namespace.archived_until)
+        fields["archived_until"] = format_timestamp(namespace.archived_until)
     from z4sql.client.model import LIMITS
 
     for name in LIMITS:
         if (limit := getattr(namespace, name)) is not None:
-            shown[name] = limit
-    return shown
+            fields[name] = limit
+    return fields
 
 
-def pause_text(namespace: Namespace, now: datetime) -> str:
+def format_pause_state(namespace: Namespace, now: datetime) -> str:
     """Describe whether a namespace is paused: ``no``, ``yes`` or ``until TIME``."""
     if not namespace.is_paused(now):
         return "no"
-    return "yes" if namespace.paused_until is None else f"until {format_both(namespace.paused_until, now)}"
+    return "yes" if namespace.paused_until is None else f"until {describe_time(namespace.paused_until, now)}"
 
 
 def namespace_row(namespace: Namespace, now: datetime) -> tuple[str, ...]:
     """Format a namespace as a table row with the columns in `NAMESPACE_TITLES`."""
     return (
         namespace.name,
-        pause_text(namespace, now),
+        format_pause_state(namespace, now),
         *(str(namespace.tasks.get(state, 0)) for state in ("scheduled", "leased", "dead")),
         str(namespace.max_attempts),
-        _seconds(namespace.ack_deadline),
-        _backoff(namespace),
-        _seconds(namespace.retention),
-        format_instant(namespace.created_at),
+        _format_seconds(namespace.ack_deadline),
+        _format_backoff(namespace),
+        _format_seconds(namespace.retention),
+        format_timestamp(namespace.created_at),
     )
 
 
@@ -198,29 +198,29 @@ def namespace_pairs(namespace: Namespace, now: datetime) -> list[tuple[str, str]
     since = namespace.due_since
     return [
         ("name", namespace.name),
-        ("paused", pause_text(namespace, now)),
+        ("paused", format_pause_state(namespace, now)),
         ("tasks", ", ".join(f"{count} {state}" for state, count in namespace.tasks.items()) or "none"),
-        ("due since", "no tasks are due" if since is None else format_both(since, now)),
+        ("due since", "no tasks are due" if since is None else describe_time(since, now)),
         ("max attempts", str(namespace.max_attempts)),
-        ("ack deadline", _seconds(namespace.ack_deadline)),
-        ("backoff", _backoff(namespace)),
-        ("retention", _seconds(namespace.retention)),
-        ("archived until", _archived_text(namespace, now)),
-        ("limits", limits_text(namespace.max_concurrency, namespace.rate_limit)),
-        ("limits per key", limits_text(namespace.max_concurrency_per_key, namespace.rate_limit_per_key)),
-        ("created at", format_both(namespace.created_at, now)),
+        ("ack deadline", _format_seconds(namespace.ack_deadline)),
+        ("backoff", _format_backoff(namespace)),
+        ("retention", _format_seconds(namespace.retention)),
+        ("archived until", _format_archive_state(namespace, now)),
+        ("limits", format_limits(namespace.max_concurrency, namespace.rate_limit)),
+        ("limits per key", format_limits(namespace.max_concurrency_per_key, namespace.rate_limit_per_key)),
+        ("created at", describe_time(namespace.created_at, now)),
     ]
 
 
-def _archived_text(namespace: Namespace, now: datetime) -> str:
+def _format_archive_state(namespace: Namespace, now: datetime) -> str:
     """Describe the progress and location of a namespace's archive, or return "" if it has none."""
     if not namespace.archive:
         return ""
     until = namespace.archived_until
-    return f"{'nothing yet' if until is None else format_both(until, now)}, in {namespace.archive}"
+    return f"{'nothing yet' if until is None else describe_time(until, now)}, in {namespace.archive}"
 
 
-def limits_text(max_concurrency: int | None, rate_limit: float | None) -> str:
+def format_limits(max_concurrency: int | None, rate_limit: float | None) -> str:
     """Describe a concurrency limit and a rate limit, or return "" if both are None."""
     running = "" if max_concurrency is None else f"concurrency {max_concurrency}"
     starts = "" if rate_limit is None else f"rate {rate_limit:g}/s"
@@ -234,26 +234,26 @@ def limit_json(limit: Limit) -> dict[str, object]:
 
 def limit_row(limit: Limit) -> tuple[str, ...]:
     """Format a limit key as a table row with the columns in `LIMIT_TITLES`."""
-    limits = limits_text(limit.max_concurrency, limit.rate_limit)
+    limits = format_limits(limit.max_concurrency, limit.rate_limit)
     set_for = ("this key" if limit.overrides_defaults else "each key") if limits else ""
     return limit.limit_key, limits or "none", set_for, str(limit.running), str(limit.waiting)
 
 
-def _content_text(content: bytes) -> str:
+def _format_content(content: bytes) -> str:
     """Return a truncated preview of a payload or result, followed by its size."""
     if not content:
         return ""
-    shown = bytes_json("content", content)
-    text = shown.get("content") or f"base64 {shown.get('content_base64')}"
-    clipped = text if len(text) <= _CONTENT_SHOWN else text[:_CONTENT_SHOWN] + "…"
+    fields = bytes_json("content", content)
+    text = fields.get("content") or f"base64 {fields.get('content_base64')}"
+    clipped = text if len(text) <= _MAX_PREVIEW_LENGTH else text[:_MAX_PREVIEW_LENGTH] + "…"
     return f"{clipped} ({format_count(len(content), 'byte')})"
 
 
-def _seconds(duration: timedelta) -> str:
+def _format_seconds(duration: timedelta) -> str:
     return format_duration(duration) if duration else "0 s"
 
 
-def _backoff(namespace: Namespace) -> str:
+def _format_backoff(namespace: Namespace) -> str:
     low, high = format_duration(namespace.min_backoff), format_duration(namespace.max_backoff)
     return f"{low} × {namespace.backoff_multiplier:g} to {high}"
 
@@ -283,13 +283,13 @@ def clip(text: str, columns: int) -> str:
     """Truncate `text` to `columns` terminal columns, with a final ellipsis if it was too long."""
     if width(text) <= columns:
         return text
-    taken, used = [], 0
+    characters, used = [], 0
     for character in text:
         used += width(character)
         if used > columns - 1:
             break
-        taken.append(character)
-    return "".join(taken) + "…"
+        characters.append(character)
+    return "".join(characters) + "…"
 
 
 def print_table(titles: Sequence[str], rows: Iterable[Sequence[str]], out: TextIO | None = None) -> int:
@@ -298,7 +298,7 @@ def print_table(titles: Sequence[str], rows: Iterable[Sequence[str]], out: TextI
     On a terminal, lines are truncated to its width. Nothing is printed if there are no rows.
     """
     out = out or sys.stdout
-    columns_max = shutil.get_terminal_size((200, 25)).columns if out.isatty() else None
+    max_columns = shutil.get_terminal_size((200, 25)).columns if out.isatty() else None
     count = 0
     block: list[list[str]] = []
     widths = [width(title) for title in titles]
@@ -309,7 +309,7 @@ def print_table(titles: Sequence[str], rows: Iterable[Sequence[str]], out: TextI
                 widths[at] = max(widths[at], width(cell))
         for row in [list(titles), *block] if first else block:
             line = _GAP.join(cell + " " * (widths[at] - width(cell)) for at, cell in enumerate(row)).rstrip()
-            print(line if columns_max is None else clip(line, columns_max), file=out)
+            print(line if max_columns is None else clip(line, max_columns), file=out)
         block.clear()
 
     first = True
@@ -326,9 +326,9 @@ def print_table(titles: Sequence[str], rows: Iterable[Sequence[str]], out: TextI
 
 def print_pairs(pairs: Iterable[tuple[str, str]], out: TextIO | None = None) -> None:
     """Print each (label, value) pair on an aligned line, skipping empty values."""
-    shown = [(name, clean(value)) for name, value in pairs if value]
-    longest = max((width(name) for name, _ in shown), default=0)
-    for name, value in shown:
+    fields = [(name, clean(value)) for name, value in pairs if value]
+    longest = max((width(name) for name, _ in fields), default=0)
+    for name, value in fields:
         print(f"{name}{' ' * (longest - width(name))}{_GAP}{value}", file=out or sys.stdout)
 
 
@@ -363,27 +363,29 @@ def confirm(question: str, *, yes: bool) -> None:
 
 
 @contextmanager
-def open_output(name: str, not_text: str = "") -> Iterator[BinaryIO]:
+def open_output(name: str, binary_format: str = "") -> Iterator[BinaryIO]:
     """Open a file for writing. A regular file is replaced atomically when the block succeeds.
 
     Args:
         name: The path, or ``-`` for standard output.
-        not_text: The name of the format if it is binary. Binary data is not written to a terminal.
+        binary_format: The name of the format if it is binary. Binary data is not written to a terminal.
 
     Raises:
         CommandError: The file cannot be written, or binary data would go to a terminal.
     """
     if name == "-":
-        if not_text and sys.stdout.isatty():
-            raise CommandError(f"cannot write {not_text} to a terminal: specify a file, or use a pipe", USAGE)
+        if binary_format and sys.stdout.isatty():
+            raise CommandError(
+                f"cannot write {binary_format} to a terminal: specify a file, or use a pipe", USAGE
+            )
         yield data_stdout()
         sys.stdout.buffer.flush()
         return
     # Replace the target of a symbolic link, not the link. Pipes and devices are written directly, because
     # their only name may be a link in /dev/fd.
-    given = Path(name)
-    target, is_replaced = given.resolve(), given.is_file() or not given.exists()
-    part = target.with_name(f"{target.name}.part") if is_replaced else given
+    path = Path(name)
+    target, is_replaced = path.resolve(), path.is_file() or not path.exists()
+    part = target.with_name(f"{target.name}.part") if is_replaced else path
     try:
         with part.open("wb") as file:
             yield file

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from z4sql.cli.base.connection import DEFAULT_ENDPOINT
 from z4sql.cli.base.errors import USAGE, CommandError
-from z4sql.times import parse_duration, parse_instant
+from z4sql.times import parse_duration, parse_timestamp
 from z4sql.versions import RELEASE
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class Parser(argparse.ArgumentParser):
             self.add_argument_group(title)._group_actions.extend(entries[name] for name in names)
             self._action_groups.insert(position, self._action_groups.pop())
 
-    def refuse_rest(self, words: Sequence[str]) -> NoReturn:
+    def reject_unrecognized(self, words: Sequence[str]) -> NoReturn:
         """Exit with an error for the unrecognized `words`, and suggest a similar flag if there is one."""
         flag = next((word for word in words if word.startswith("-")), None)
         if flag is None:
@@ -79,8 +79,8 @@ class PrintVersion(argparse.Action):
 
 
 def _describe_unknown(kind: str, given: str, known: Sequence[str]) -> str:
-    near = get_close_matches(given, known, n=1)
-    return f"unknown {kind} {given!r}" + (f", did you mean {near[0]!r}" if near else "")
+    matches = get_close_matches(given, known, n=1)
+    return f"unknown {kind} {given!r}" + (f", did you mean {matches[0]!r}" if matches else "")
 
 
 def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
@@ -95,7 +95,7 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
 
     flags = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     # `probe_endpoints` stores what it learns about the endpoints here.
-    flags.set_defaults(cluster_id="", silent_endpoints=frozenset())
+    flags.set_defaults(cluster_id="", unresponsive_endpoints=frozenset())
     group = flags.add_argument_group("connection and output")
     group.add_argument(
         *("-t", "--endpoint"),
@@ -126,7 +126,7 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
         default=default(None),
         help="namespace, for commands that take one (default: the NAMESPACE argument)",
     )
-    for flag, name, meaning in (
+    for flag, name, help_text in (
         (
             "--token-file",
             "token_file",
@@ -136,7 +136,7 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
         ("--cert", "certificate_file", "client certificate, if the peers require one (default: none)"),
         ("--key", "key_file", "private key of the client certificate (default: none)"),
     ):
-        group.add_argument(flag, dest=name, metavar="FILE", default=default(None), help=meaning)
+        group.add_argument(flag, dest=name, metavar="FILE", default=default(None), help=help_text)
     group.add_argument("-q", dest="queue", metavar="NAME", default=default(None), help=argparse.SUPPRESS)
     return flags
 
@@ -215,7 +215,7 @@ def parse_time_argument(text: str) -> datetime:
         argparse.ArgumentTypeError: The text is not a time.
     """
     try:
-        return parse_instant(text, datetime.now(UTC))
+        return parse_timestamp(text, datetime.now(UTC))
     except ValueError as problem:
         raise argparse.ArgumentTypeError(str(problem)) from None
 

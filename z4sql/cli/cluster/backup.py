@@ -82,7 +82,7 @@ def _save(options: argparse.Namespace, file: str) -> None:
         tries -= 1
         try:
             with open_output(file, "a backup") as written:
-                info, size_bytes = _received(options, written)
+                info, size_bytes = _download(options, written)
             break
         except grpc.RpcError as error:
             said = CallError.from_rpc_error(error)
@@ -94,7 +94,7 @@ def _save(options: argparse.Namespace, file: str) -> None:
         _tell(options, info, f"saved {size_bytes / 1e6:.1f} MB to {file}")
 
 
-def _received(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo, int]:
+def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo, int]:
     """Download a backup to `target`, and return its metadata and the size of its state in bytes.
 
     Warn if the peer knows no leader. It may have been partitioned for a long time, and a cron job that

@@ -22,35 +22,35 @@ def add(commands: Commands) -> None:
         "inject faults for testing (requires Z4_FAULT_INJECTION=true)",
         example="z4t fault drop peer2",
     )
-    switches = fault.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    dropping = add_command(
-        switches,
+    subcommands = fault.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
+    drop_parser = add_command(
+        subcommands,
         "drop",
         _drop,
         "partition a peer from all other peers, or from one",
         example="z4t fault drop peer2",
     )
-    delaying = add_command(
-        switches,
+    delay_parser = add_command(
+        subcommands,
         "delay",
         _delay,
         "add latency to a peer's messages to and from other peers",
         example="z4t fault delay peer2 200ms",
     )
-    refusing = add_command(
-        switches,
+    grpc_parser = add_command(
+        subcommands,
         "grpc",
-        _grpc,
+        _reject_clients,
         "reject client requests on a peer, which remains a member",
         example="z4t fault grpc off peer2",
     )
-    refusing.add_argument("switch", choices=("off",), help="state to put the client API in")
-    for parser in (dropping, delaying, refusing):
+    grpc_parser.add_argument("switch", choices=("off",), help="state to put the client API in")
+    for parser in (drop_parser, delay_parser, grpc_parser):
         parser.add_argument("peer", metavar="PEER", help="ID of the peer")
-    delaying.add_argument(
+    delay_parser.add_argument(
         "delay", type=parse_duration_argument, metavar="DURATION", help="latency to add, such as 200ms"
     )
-    for parser in (dropping, delaying):
+    for parser in (drop_parser, delay_parser):
         parser.add_argument(
             "--from",
             dest="other",
@@ -58,14 +58,14 @@ def add(commands: Commands) -> None:
             metavar="PEER",
             help="peer at the other end of the affected link (default: all other peers)",
         )
-    ending = add_command(
-        switches,
+    clear_parser = add_command(
+        subcommands,
         "clear",
-        _none,
+        _clear,
         "clear the injected faults of one peer or of all peers",
         example="z4t fault clear",
     )
-    ending.add_argument(
+    clear_parser.add_argument(
         "peer", nargs="?", default="", metavar="PEER", help="ID of the peer (default: all peers)"
     )
 
@@ -81,12 +81,12 @@ def _delay(options: argparse.Namespace) -> None:
     print(f"added {delay_ms} ms of latency between {options.peer} and {options.other or 'all other peers'}")
 
 
-def _grpc(options: argparse.Namespace) -> None:
+def _reject_clients(options: argparse.Namespace) -> None:
     _set(options, refuse_clients=True)
     print(f"{options.peer} now rejects client requests")
 
 
-def _none(options: argparse.Namespace) -> None:
+def _clear(options: argparse.Namespace) -> None:
     _set(options)
     print(f"cleared the faults of {options.peer or 'all peers'}")
 

@@ -27,62 +27,62 @@ def add(commands: Commands) -> None:
     """Register the ``kv`` command and its subcommands."""
     group = add_command(commands, "kv", None, "read and write the key-value store", example="z4t kv get mode")
     verbs = group.add_subparsers(dest="verb", required=True, metavar="COMMAND")
-    setting = add_command(
+    set_parser = add_command(
         verbs, "set", _set, "set the value of a key", example="z4t kv set mode quiet --ttl 1h"
     )
-    setting.add_argument("key", metavar="KEY", help="name of the key")
-    setting.add_argument("value", metavar="VALUE", help="new value, or - to read it from stdin")
-    setting.add_argument(
+    set_parser.add_argument("key", metavar="KEY", help="name of the key")
+    set_parser.add_argument("value", metavar="VALUE", help="new value, or - to read it from stdin")
+    set_parser.add_argument(
         "--ttl", type=parse_duration_argument, metavar="DURATION", help="time to live (default: no expiry)"
     )
-    setting.add_argument(
+    set_parser.add_argument(
         "--lease",
         default="",
         metavar="NAME",
         help="lease to attach; the key is deleted when the lease expires (default: none)",
     )
-    setting.add_argument(
+    set_parser.add_argument(
         "--if-version",
         type=int,
         metavar="N",
         help="version that the key must have, or 0 if it must not exist (default: no check)",
     )
-    getting = add_command(
+    get_parser = add_command(
         verbs,
         "get",
         _get,
         "print the value of a key; exit with 1 if it does not exist",
         example="z4t kv get mode",
     )
-    getting.add_argument("key", metavar="KEY", help="name of the key")
-    scanning = add_command(
-        verbs, "list", _scan, "list the keys that start with a prefix", example="z4t kv list config/"
+    get_parser.add_argument("key", metavar="KEY", help="name of the key")
+    list_parser = add_command(
+        verbs, "list", _list, "list the keys that start with a prefix", example="z4t kv list config/"
     )
-    scanning.add_argument(
+    list_parser.add_argument(
         "prefix", nargs="?", default="", metavar="PREFIX", help="key prefix (default: all keys)"
     )
-    scanning.add_argument(
+    list_parser.add_argument(
         "--limit", type=parse_count_argument, metavar="N", help="maximum number of keys (default: no limit)"
     )
-    deleting = add_command(
+    delete_parser = add_command(
         verbs,
         "delete",
         _delete,
         "delete a key and print its value; exit with 1 if it does not exist",
         example="z4t kv delete mode",
     )
-    deleting.add_argument("key", metavar="KEY", help="name of the key")
-    watching = add_command(
+    delete_parser.add_argument("key", metavar="KEY", help="name of the key")
+    watch_parser = add_command(
         verbs,
         "watch",
         _watch,
         "print the current keys, then stream their changes",
         example="z4t kv watch config/",
     )
-    watching.add_argument(
+    watch_parser.add_argument(
         "prefix", nargs="?", default="", metavar="PREFIX", help="key prefix (default: all keys)"
     )
-    watching.add_argument(
+    watch_parser.add_argument(
         "--count",
         type=parse_count_argument,
         metavar="N",
@@ -99,14 +99,14 @@ def add(commands: Commands) -> None:
 
 
 @contextmanager
-def _keys(options: argparse.Namespace) -> Iterator[BlockingKeys]:
-    with connect(options, led=True, shard=options.shard) as client:
+def _open_store(options: argparse.Namespace) -> Iterator[BlockingKeys]:
+    with connect(options, needs_leader=True, shard=options.shard) as client:
         yield client.keys if options.shard == _SHARD else client.keys.in_shard(options.shard)
 
 
 def _set(options: argparse.Namespace) -> None:
     value = sys.stdin.buffer.read() if options.value == "-" else os.fsencode(options.value)
-    with _keys(options) as keys:
+    with _open_store(options) as keys:
         version = keys.set(
             options.key,
             value,
@@ -119,14 +119,14 @@ def _set(options: argparse.Namespace) -> None:
 
 
 def _get(options: argparse.Namespace) -> int:
-    with _keys(options) as keys:
+    with _open_store(options) as keys:
         return _print(options, keys.get(options.key))
 
 
 def _delete(options: argparse.Namespace) -> int:
     from z4sql.client import AccessDenied, PreconditionFailed
 
-    with _keys(options) as keys:
+    with _open_store(options) as keys:
         while True:
             try:
                 if (found := keys.get(options.key)) is not None:
@@ -143,18 +143,18 @@ def _print(options: argparse.Namespace, found: Key | None) -> int:
     if found is None:
         return FAILED
     if options.output == "json":
-        print_json(_shown(found))
+        print_json(_key_json(found))
     else:
         data_stdout().write(found.value + b"\n")
         sys.stdout.flush()
     return OK
 
 
-def _scan(options: argparse.Namespace) -> None:
-    with _keys(options) as keys:
+def _list(options: argparse.Namespace) -> None:
+    with _open_store(options) as keys:
         for number, found in enumerate(keys.list(options.prefix), 1):
             if options.output == "json":
-                print_json(_shown(found), lines=True)
+                print_json(_key_json(found), lines=True)
             else:
                 print(clean(found.key))
             if number == options.limit:
@@ -162,27 +162,27 @@ def _scan(options: argparse.Namespace) -> None:
 
 
 def _watch(options: argparse.Namespace) -> None:
-    left = options.count
-    with _keys(options) as keys:
+    remaining = options.count
+    with _open_store(options) as keys:
         for change in keys.watch(options.prefix):
             if options.output == "json":
-                print_json(_changed(change), lines=True)
+                print_json(_change_json(change), lines=True)
             elif change.key:
                 print(change.kind, clean(change.key), clean(change.value.decode(errors="replace")))
             sys.stdout.flush()
-            if left is not None and change.key:
-                left -= 1
-                if not left:
+            if remaining is not None and change.key:
+                remaining -= 1
+                if not remaining:
                     return
 
 
-def _shown(found: Key) -> dict[str, object]:
-    shown = {"key": found.key, **bytes_json("value", found.value), "version": found.version}
-    return shown | ({"lease": found.lease} if found.lease else {})
+def _key_json(found: Key) -> dict[str, object]:
+    fields = {"key": found.key, **bytes_json("value", found.value), "version": found.version}
+    return fields | ({"lease": found.lease} if found.lease else {})
 
 
-def _changed(change: KeyChange) -> dict[str, object]:
-    shown: dict[str, object] = {"kind": change.kind}
+def _change_json(change: KeyChange) -> dict[str, object]:
+    fields: dict[str, object] = {"kind": change.kind}
     if change.key:
-        shown |= {"key": change.key, "version": change.version}
-    return shown | (bytes_json("value", change.value) if change.kind == "set" else {})
+        fields |= {"key": change.key, "version": change.version}
+    return fields | (bytes_json("value", change.value) if change.kind == "set" else {})

@@ -16,57 +16,57 @@ def add(commands: Commands) -> None:
     leader = add_command(
         commands, "leader", None, "transfer leadership to another peer", example="z4t leader move peer2"
     )
-    offered = leader.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    moving = add_command(
-        offered, "move", _move, "transfer leadership to a peer", example="z4t leader move peer2"
+    subcommands = leader.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
+    move_parser = add_command(
+        subcommands, "move", _move, "transfer leadership to a peer", example="z4t leader move peer2"
     )
-    moving.add_argument(
+    move_parser.add_argument(
         "peer",
         nargs="?",
         default="",
         metavar="PEER",
         help="ID of the new leader (default: the most up-to-date voter)",
     )
-    shuffling = add_command(
-        offered,
+    shuffle_parser = add_command(
+        subcommands,
         "shuffle",
         _shuffle,
         "transfer leadership periodically to test failover",
         example="z4t leader shuffle --every 1m",
     )
-    shuffling.add_argument(
+    shuffle_parser.add_argument(
         "--every",
         type=parse_duration_argument,
         default=timedelta(seconds=30),
         metavar="DURATION",
         help="interval between transfers (default: 30s)",
     )
-    shuffling.add_argument(
+    shuffle_parser.add_argument(
         "--count", type=int, default=0, metavar="N", help="number of transfers (default: no limit)"
     )
 
 
 def _move(options: argparse.Namespace) -> None:
-    print(f"{_moved(options, options.peer)} is the leader")
+    print(f"{_transfer_leadership(options, options.peer)} is the leader")
 
 
 def _shuffle(options: argparse.Namespace) -> None:
     moves = 0
     while True:
-        print(f"{_moved(options, '')} is the leader", flush=True)
+        print(f"{_transfer_leadership(options, '')} is the leader", flush=True)
         moves += 1
         if moves == options.count:
             return
         time.sleep(options.every.total_seconds())
 
 
-def _moved(options: argparse.Namespace, peer: str) -> str:
+def _transfer_leadership(options: argparse.Namespace, peer: str) -> str:
     """Transfer leadership to `peer`, or to the most up-to-date peer if it is empty.
 
     Return the ID of the new leader.
     """
     from z4sql.proto import z4_pb2 as pb
 
-    answer = pb.MoveLeaderResponse()
-    call_admin(options, Rpc.MOVE_LEADER, pb.MoveLeaderRequest(member_id=peer), answer, led=True)
-    return answer.leader_id
+    response = pb.MoveLeaderResponse()
+    call_admin(options, Rpc.MOVE_LEADER, pb.MoveLeaderRequest(member_id=peer), response, needs_leader=True)
+    return response.leader_id

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from z4sql.cli.base.connection import (
-    ANSWER_TIMEOUT_S,
+    RESPONSE_TIMEOUT_S,
     choose_endpoint,
     describe_unreachable,
     identify_each,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from z4sql.proto import z4_pb2 as pb
 
 _TIMEOUT_S = 60.0
-_AGAIN_S = 3.0
+_RETRY_PERIOD_S = 3.0
 """Time during which `call_admin` retries after a peer becomes unavailable, in seconds."""
 
 
@@ -54,24 +54,24 @@ def add(commands: Commands) -> None:
         "check that a peer is up and knows the leader",
         example="z4t -t 127.0.0.1:6355 health",
     )
-    adding = add_command(
+    add_parser = add_command(
         commands,
         "add-peer",
         _add_peer,
         "add a peer to the cluster and wait until it has caught up",
         example="z4t -t 127.0.0.1:6355 -p peer2:6356 -id peer2 add-peer",
     )
-    removing = add_command(
+    remove_parser = add_command(
         commands,
         "remove-peer",
         _remove_peer,
         "remove a peer from the cluster",
         example="z4t -id peer2 remove-peer",
     )
-    removing.add_argument(
+    remove_parser.add_argument(
         "--force", action="store_true", help="remove the peer even if the cluster loses quorum"
     )
-    for parser in (adding, removing):
+    for parser in (add_parser, remove_parser):
         add_member_flags(parser, suppress=True)
     add_command(
         commands,
@@ -117,7 +117,7 @@ def _info(options: argparse.Namespace) -> None:
     if info.leader_address:
         shown["leader_address"] = info.leader_address
     if info.members:
-        shown["members"] = [_member(member) for member in info.members]
+        shown["members"] = [_member_json(member) for member in info.members]
     if info.not_member_reason:
         shown["not_member_reason"] = info.not_member_reason
     shown |= {"version": info.version, "cluster_version": info.cluster_version}
@@ -157,27 +157,27 @@ def list_shards(options: argparse.Namespace) -> None:
                 lines=True,
             )
         return
-    has_listeners = any(shard.learner_ids for shard in shards)
+    has_learners = any(shard.learner_ids for shard in shards)
     print_table(
-        ("SHARD", "LEADER", "APPLIED", "MEMBERS", *(["LEARNERS"] if has_listeners else [])),
+        ("SHARD", "LEADER", "APPLIED", "MEMBERS", *(["LEARNERS"] if has_learners else [])),
         (
             (
                 shard.name,
                 shard.leader_id or "none",
                 str(shard.applied_index or "-"),
                 " ".join(shard.member_ids),
-                *([" ".join(shard.learner_ids)] if has_listeners else []),
+                *([" ".join(shard.learner_ids)] if has_learners else []),
             )
             for shard in shards
         ),
     )
     if not info.leader_id:
         print(f"{info.server_id} has no contact with a leader, so this list may be stale", file=sys.stderr)
-    elif missed := [shard.name for shard in shards if not shard.leader_id]:
-        print(f"no leader for {' and '.join(missed)}: showing the last known replicas", file=sys.stderr)
+    elif leaderless := [shard.name for shard in shards if not shard.leader_id]:
+        print(f"no leader for {' and '.join(leaderless)}: showing the last known replicas", file=sys.stderr)
 
 
-def _member(member: pb.Server) -> dict[str, object]:
+def _member_json(member: pb.Server) -> dict[str, object]:
     shown: dict[str, object] = {"id": member.id, "address": member.address, "version": member.version}
     if member.tags:
         shown["tags"] = list(member.tags)
@@ -201,24 +201,24 @@ def _add_peer(options: argparse.Namespace) -> None:
     Without ``--timeout``, the call lasts as long as the peer makes progress. Cancelling it undoes the
     addition.
     """
-    _need(options, ("-p HOST:PORT", options.peer_address), ("-id NAME", options.id))
+    _require_flags(options, ("-p HOST:PORT", options.peer_address), ("-id NAME", options.id))
     from google.protobuf.empty_pb2 import Empty
 
     from z4sql.proto import z4_pb2 as pb
 
     request = pb.AddClusterMemberRequest(member_address=options.peer_address, member_id=options.id)
-    call_admin(options, Rpc.ADD_CLUSTER_MEMBER, request, Empty(), timeout_s=None, led=True)
+    call_admin(options, Rpc.ADD_CLUSTER_MEMBER, request, Empty(), timeout_s=None, needs_leader=True)
     print("peer added")
 
 
 def _remove_peer(options: argparse.Namespace) -> None:
-    _need(options, ("-id NAME", options.id))
+    _require_flags(options, ("-id NAME", options.id))
     from google.protobuf.empty_pb2 import Empty
 
     from z4sql.proto import z4_pb2 as pb
 
     request = pb.RemoveClusterMemberRequest(member_id=options.id, force=options.force)
-    call_admin(options, Rpc.REMOVE_CLUSTER_MEMBER, request, Empty(), led=True)
+    call_admin(options, Rpc.REMOVE_CLUSTER_MEMBER, request, Empty(), needs_leader=True)
     print("peer removed")
 
 
@@ -226,7 +226,7 @@ def _check(options: argparse.Namespace) -> int:
     return check(choose_endpoint(options), options.timeout_s or _TIMEOUT_S, read_access(options))
 
 
-def _need(options: argparse.Namespace, *flags: tuple[str, str | None]) -> None:
+def _require_flags(options: argparse.Namespace, *flags: tuple[str, str | None]) -> None:
     for flag, value in flags:
         if not value:
             options.parser.error(f"missing {flag}")
@@ -236,10 +236,10 @@ def call_admin(
     options: argparse.Namespace,
     rpc: Rpc,
     request: Message,
-    answer: Message,
+    response: Message,
     timeout_s: float | None = _TIMEOUT_S,
     *,
-    led: bool = False,
+    needs_leader: bool = False,
     target: str = "",
 ) -> None:
     """Call a unary Admin method, and retry for a short time if the peer or the leader fails.
@@ -248,9 +248,9 @@ def call_admin(
         options: The parsed command line.
         rpc: The method to call.
         request: The request message.
-        answer: The message into which the response is parsed.
+        response: The message into which the response is parsed.
         timeout_s: The timeout of each attempt in seconds, or None for none. ``--timeout`` overrides it.
-        led: Whether to wait for a leader first.
+        needs_leader: Whether to wait for a leader first.
         target: The address to call, without retries. By default, any responding endpoint is used.
 
     Raises:
@@ -261,31 +261,33 @@ def call_admin(
 
     from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError
 
-    shown, until_s, unknown = read_access(options), time.monotonic() + _AGAIN_S, ""
+    shown, deadline_s, unknown_outcome = read_access(options), time.monotonic() + _RETRY_PERIOD_S, ""
     while True:
         try:
-            chosen = target or (wait_for_leader(options) if led else choose_endpoint(options))
+            chosen = target or (wait_for_leader(options) if needs_leader else choose_endpoint(options))
         except CommandError as problem:
-            raise CommandError(unknown, problem.code) if unknown else problem from None
+            raise CommandError(unknown_outcome, problem.code) if unknown_outcome else problem from None
         try:
             peer = _Peer(chosen, options.cluster_id, shown)
             data = peer.call(rpc, request.SerializeToString(), options.timeout_s or timeout_s)
-            answer.ParseFromString(data)
+            response.ParseFromString(data)
             return
         except grpc.RpcError as error:
-            said, code = CallError.from_rpc_error(error), error.code()
-            if said.reason == OUTCOME_UNKNOWN or (said.is_lost and code is grpc.StatusCode.UNAVAILABLE):
-                unknown = (
+            call_error, code = CallError.from_rpc_error(error), error.code()
+            if call_error.reason == OUTCOME_UNKNOWN or (
+                call_error.is_lost and code is grpc.StatusCode.UNAVAILABLE
+            ):
+                unknown_outcome = (
                     f"outcome unknown: {chosen} or its leader failed during the call. "
                     "Check `z4t status` and `z4t plan` before you retry"
                 )
                 if rpc.declaration.idempotency is Idempotency.UNSAFE:
-                    raise CommandError(unknown, UNAVAILABLE) from None
+                    raise CommandError(unknown_outcome, UNAVAILABLE) from None
             elif code is not grpc.StatusCode.UNAVAILABLE:
                 raise
-            if target or time.monotonic() >= until_s:
+            if target or time.monotonic() >= deadline_s:
                 raise
-        time.sleep(_PAUSE_S)
+        time.sleep(_RETRY_INTERVAL_S)
 
 
 @dataclass(slots=True, frozen=True)
@@ -300,11 +302,11 @@ class _Peer:
         with self.access.dial_blocking(self.address) as channel:
             call = channel.unary_unary(rpc)
             metadata = self.access.metadata(self.address, self.cluster_id)
-            answer: bytes = call(request, timeout=timeout_s, metadata=metadata)
-            return answer
+            response: bytes = call(request, timeout=timeout_s, metadata=metadata)
+            return response
 
 
-_PAUSE_S = 0.2
+_RETRY_INTERVAL_S = 0.2
 _CALL_TIMEOUT_S = 30.0
 
 EQUAL, DIFFERENT, NOT_COMPARED = 0, 1, 4
@@ -314,14 +316,14 @@ EQUAL, DIFFERENT, NOT_COMPARED = 0, 1, 4
 class MemberState:
     """The state hash that one member reported for one shard.
 
-    If the member reported none, `problem` holds the reason. `is_away` is True if retrying will not help.
+    If the member reported none, `problem` holds the reason. `is_permanent` is True if retrying will not help.
     """
 
     member: str
     applied_index: int = 0
     state_hash: str = ""
     problem: str = ""
-    is_away: bool = False
+    is_permanent: bool = False
     shard: str = ""
     """The name of the shard, or "" for the task shard."""
     absent: frozenset[str] = frozenset()
@@ -341,151 +343,161 @@ def check(target: str, timeout_s: float, access: Access | None = None) -> int:
 
     deadline = time.monotonic() + timeout_s
     while True:
-        answers = _ask_all(target, deadline, access or Access())
-        verdict = judge(answers)
-        is_over = any(answer.is_away for answer in answers) or time.monotonic() + _PAUSE_S >= deadline
+        responses = _fetch_all_states(target, deadline, access or Access())
+        verdict = compare_states(responses)
+        is_over = (
+            any(response.is_permanent for response in responses)
+            or time.monotonic() + _RETRY_INTERVAL_S >= deadline
+        )
         if verdict != NOT_COMPARED or is_over:
             break
-        time.sleep(_PAUSE_S)
-    print(table(answers))
+        time.sleep(_RETRY_INTERVAL_S)
+    print(format_states(responses))
     if verdict == DIFFERENT:
         print("z4t: the members' states differ at the same applied index", file=sys.stderr)
     if verdict == NOT_COMPARED:
-        print(f"z4t: cannot compare the members' states: {_obstacle(answers)}", file=sys.stderr)
+        print(f"z4t: cannot compare the members' states: {_describe_obstacle(responses)}", file=sys.stderr)
     return verdict
 
 
-def _obstacle(answers: Sequence[MemberState]) -> str:
+def _describe_obstacle(responses: Sequence[MemberState]) -> str:
     """Return a message that explains why the members' states could not be compared."""
-    if problem := next((answer.problem for answer in answers if answer.problem), ""):
+    if problem := next((response.problem for response in responses if response.problem), ""):
         return problem
-    for shard, lacking in _lacking(answers).items():
-        return f"shard {shard} has no replica on {' and '.join(sorted(lacking))}: see `z4t shard list`"
+    for shard, missing in _find_missing_replicas(responses).items():
+        return f"shard {shard} has no replica on {' and '.join(sorted(missing))}: see `z4t shard list`"
     return "the members never reported the same applied index: stop all writes and retry"
 
 
-def _lacking(answers: Sequence[MemberState]) -> dict[str, set[str]]:
+def _find_missing_replicas(responses: Sequence[MemberState]) -> dict[str, set[str]]:
     """Return, for each shard, the members that should have a replica but reported none."""
     found = {}
-    for shard in {answer.shard: None for answer in answers}:
-        wanted = {answer.member for answer in answers if shard not in answer.absent}
-        if lacking := wanted - {answer.member for answer in answers if answer.shard == shard}:
-            found[shard] = lacking
+    for shard in {response.shard: None for response in responses}:
+        wanted = {response.member for response in responses if shard not in response.absent}
+        if missing := wanted - {response.member for response in responses if response.shard == shard}:
+            found[shard] = missing
     return found
 
 
-def judge(answers: Sequence[MemberState]) -> int:
+def compare_states(responses: Sequence[MemberState]) -> int:
     """Compare the members' state hashes, and return `EQUAL`, `DIFFERENT` or `NOT_COMPARED`.
 
     The result is `DIFFERENT` if two hashes of one shard differ at the same applied index. It is `EQUAL` only
     if, for every shard, all expected replicas reported the same index and hash.
     """
     shards: dict[str, list[MemberState]] = {"": []}
-    for answer in answers:
-        shards.setdefault(answer.shard, []).append(answer)
-    verdicts = {_judged(states) for states in shards.values()}
+    for response in responses:
+        shards.setdefault(response.shard, []).append(response)
+    verdicts = {_compare_shard_states(states) for states in shards.values()}
     if DIFFERENT in verdicts:
         return DIFFERENT
-    return EQUAL if verdicts == {EQUAL} and not _lacking(answers) else NOT_COMPARED
+    return EQUAL if verdicts == {EQUAL} and not _find_missing_replicas(responses) else NOT_COMPARED
 
 
-def _judged(answers: Sequence[MemberState]) -> int:
+def _compare_shard_states(responses: Sequence[MemberState]) -> int:
     hashes: dict[int, set[str]] = {}
-    for answer in answers:
-        if not answer.problem:
-            hashes.setdefault(answer.applied_index, set()).add(answer.state_hash)
+    for response in responses:
+        if not response.problem:
+            hashes.setdefault(response.applied_index, set()).add(response.state_hash)
     if any(len(found) > 1 for found in hashes.values()):
         return DIFFERENT
-    if len(hashes) == 1 and not any(answer.problem for answer in answers):
+    if len(hashes) == 1 and not any(response.problem for response in responses):
         return EQUAL
     return NOT_COMPARED
 
 
-def table(answers: Sequence[MemberState]) -> str:
+def format_states(responses: Sequence[MemberState]) -> str:
     """Format each member's applied index and state hash, or its error, as a text table."""
     rows = [("MEMBER", "APPLIED", "STATE")]
-    for answer in answers:
-        name = f"{answer.member} {answer.shard}".rstrip()
-        if answer.problem:
-            rows.append((name, "-", answer.problem))
+    for response in responses:
+        name = f"{response.member} {response.shard}".rstrip()
+        if response.problem:
+            rows.append((name, "-", response.problem))
         else:
-            rows.append((name, str(answer.applied_index), answer.state_hash))
+            rows.append((name, str(response.applied_index), response.state_hash))
     widths = [max(len(row[column]) for row in rows) for column in range(2)]
     return "\n".join(f"{row[0]:<{widths[0]}}  {row[1]:>{widths[1]}}  {row[2]}" for row in rows)
 
 
-def _ask_all(target: str, deadline: float, access: Access) -> list[MemberState]:
+def _fetch_all_states(target: str, deadline: float, access: Access) -> list[MemberState]:
     from z4sql.proto import z4_pb2 as pb
 
     info = pb.ClusterInfo.FromString(
         _call_member(_Peer(target, "", access), Rpc.GET_CLUSTER_INFO, b"", deadline)
     )
-    own = _Peer(target, info.cluster_id, access)
+    target_peer = _Peer(target, info.cluster_id, access)
     request = pb.CheckStateRequest(applied_index=info.applied_index).SerializeToString()
     if not info.members:
-        return _ask(info.server_id, own, request, deadline)
-    having = {shard.name: {*shard.member_ids, *shard.learner_ids} for shard in info.shards if shard.replicas}
+        return _fetch_states(info.server_id, target_peer, request, deadline)
+    replica_hosts = {
+        shard.name: {*shard.member_ids, *shard.learner_ids} for shard in info.shards if shard.replicas
+    }
     with ThreadPoolExecutor(len(info.members)) as threads:
-        asked = [
-            threads.submit(_ask, member.id, own, request, deadline)
+        futures = [
+            threads.submit(_fetch_states, member.id, target_peer, request, deadline)
             if member.id == info.server_id
             else threads.submit(
-                _ask_advertised, member.id, replace(own, address=member.service_address), request, deadline
+                _verify_and_fetch_states,
+                member.id,
+                replace(target_peer, address=member.service_address),
+                request,
+                deadline,
             )
             for member in info.members
         ]
-        states = sorted((state for one in asked for state in one.result()), key=lambda state: state.shard)
+        states = sorted((state for one in futures for state in one.result()), key=lambda state: state.shard)
     return [
         replace(
-            state, absent=frozenset(shard for shard, names in having.items() if state.member not in names)
+            state,
+            absent=frozenset(shard for shard, names in replica_hosts.items() if state.member not in names),
         )
         for state in states
     ]
 
 
-def _ask_advertised(member: str, peer: _Peer, request: bytes, deadline: float) -> list[MemberState]:
+def _verify_and_fetch_states(member: str, peer: _Peer, request: bytes, deadline: float) -> list[MemberState]:
     """Verify that the member's advertised address leads to its cluster, then request its state hashes."""
     if not peer.address:
         return [MemberState(member, problem=f"{member} has not registered its address")]
-    timeout_s = max(0.1, min(ANSWER_TIMEOUT_S, deadline - time.monotonic()))
+    timeout_s = max(0.1, min(RESPONSE_TIMEOUT_S, deadline - time.monotonic()))
     cluster_ids, problems = identify_each([peer.address], peer.access, timeout_s)
     found = cluster_ids.get(peer.address)
     if found == peer.cluster_id:
-        return _ask(member, peer, request, deadline)
+        return _fetch_states(member, peer, request, deadline)
     if found is None:
         problem = f"{member}: {problems[peer.address]}"
     elif found:
         problem = f"{member}: {peer.address} belongs to cluster {found}, not {peer.cluster_id}"
     else:
         problem = f"{member} is not a cluster member: it has no data"
-    return [MemberState(member, problem=problem, is_away=True)]
+    return [MemberState(member, problem=problem, is_permanent=True)]
 
 
-def _ask(member: str, peer: _Peer, request: bytes, deadline: float) -> list[MemberState]:
+def _fetch_states(member: str, peer: _Peer, request: bytes, deadline: float) -> list[MemberState]:
     import grpc
 
     from z4sql.proto import z4_pb2 as pb
 
     address = peer.address
     try:
-        soon = min(deadline, time.monotonic() + ANSWER_TIMEOUT_S)
-        info = pb.ClusterInfo.FromString(_call_member(peer, Rpc.GET_CLUSTER_INFO, b"", soon))
+        probe_deadline = min(deadline, time.monotonic() + RESPONSE_TIMEOUT_S)
+        info = pb.ClusterInfo.FromString(_call_member(peer, Rpc.GET_CLUSTER_INFO, b"", probe_deadline))
         if info.not_member_reason:
             problem = f"{member} is not a cluster member: {info.not_member_reason}"
-            return [MemberState(member, problem=problem, is_away=True)]
+            return [MemberState(member, problem=problem, is_permanent=True)]
     except grpc.RpcError as error:
-        if why := describe_unreachable(address, error):
-            return [MemberState(member, problem=f"{member}: {why}", is_away=True)]
+        if reason := describe_unreachable(address, error):
+            return [MemberState(member, problem=f"{member}: {reason}", is_permanent=True)]
     try:
-        answer = pb.CheckStateResponse.FromString(_call_member(peer, Rpc.CHECK_STATE, request, deadline))
+        response = pb.CheckStateResponse.FromString(_call_member(peer, Rpc.CHECK_STATE, request, deadline))
     except grpc.RpcError as error:
         details = describe_unreachable(address, error) or " ".join(
             (error.details() or error.code().name).split()
         )
-        may_pass = error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-        return [MemberState(member, problem=f"{member}: {details}", is_away=not may_pass)]
-    states = [MemberState(member, answer.applied_index, answer.state_hash)]
-    for other in answer.shards:
+        is_transient = error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+        return [MemberState(member, problem=f"{member}: {details}", is_permanent=not is_transient)]
+    states = [MemberState(member, response.applied_index, response.state_hash)]
+    for other in response.shards:
         states.append(MemberState(member, other.applied_index, other.state_hash, shard=other.name))
     return states
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from z4sql.proto import z4_pb2 as pb
 
 _POLL_S: Final = 0.2
-_DONE_S: Final = 30.0
+_TIMEOUT_S: Final = 30.0
 _ALL: Final = "all"
 
 
@@ -30,24 +30,26 @@ def add(commands: Commands) -> None:
     add_command(
         commands, "plan", _plan, "show pending and blocked placement changes", example="z4t plan -o json"
     )
-    draining = add_command(
+    drain_parser = add_command(
         commands,
         "drain",
         _drain,
         "move leadership and votes off a peer before you stop it",
         example="z4t drain peer2",
     )
-    draining.add_argument("peer", metavar="PEER", help="ID of the peer")
-    draining.add_argument("--undo", action="store_true", help="return a drained peer to service")
-    voting = add_command(
+    drain_parser.add_argument("peer", metavar="PEER", help="ID of the peer")
+    drain_parser.add_argument("--undo", action="store_true", help="return a drained peer to service")
+    voters_parser = add_command(
         commands,
         "voters",
         _voters,
         "set the number of voters; learners replace voters that fail",
         example="z4t voters 3 --replace-after 10m",
     )
-    voting.add_argument("count", type=_count, metavar="N|all", help="number of voters, or 'all'")
-    voting.add_argument(
+    voters_parser.add_argument(
+        "count", type=_parse_voter_count, metavar="N|all", help="number of voters, or 'all'"
+    )
+    voters_parser.add_argument(
         "--replace-after",
         type=parse_duration_argument,
         default=timedelta(minutes=10),
@@ -56,7 +58,7 @@ def add(commands: Commands) -> None:
     )
 
 
-def _count(text: str) -> int:
+def _parse_voter_count(text: str) -> int:
     """Parse a number of voters. ``all`` is returned as 0.
 
     Raises:
@@ -72,7 +74,7 @@ def _count(text: str) -> int:
 
 
 def _plan(options: argparse.Namespace) -> None:
-    plan = planned(options)
+    plan = fetch_plan(options)
     if options.output == "json":
         print_json(
             {
@@ -97,32 +99,34 @@ def _plan(options: argparse.Namespace) -> None:
 def _drain(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
-    recorded(options, Rpc.DRAIN_MEMBER, pb.DrainMemberRequest(member_id=options.peer, undo=options.undo))
-    plan = _settled(options)
+    submit_placement_change(
+        options, Rpc.DRAIN_MEMBER, pb.DrainMemberRequest(member_id=options.peer, undo=options.undo)
+    )
+    plan = _wait_for_plan(options)
     if plan.steps:
         print(f"still in progress: {'; '.join(plan.steps)}; see `z4t plan`", file=sys.stderr)
-    kept = [each for each in plan.obstacles if each.startswith(f"{options.peer} ")]
-    print("; ".join(kept) or f"{options.peer} {'is back in service' if options.undo else 'is drained'}")
+    obstacles = [each for each in plan.obstacles if each.startswith(f"{options.peer} ")]
+    print("; ".join(obstacles) or f"{options.peer} {'is back in service' if options.undo else 'is drained'}")
 
 
 def _voters(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
-    silence_s = round(options.replace_after.total_seconds())
-    if not silence_s:
+    replace_after_s = round(options.replace_after.total_seconds())
+    if not replace_after_s:
         raise CommandError(
             "--replace-after: must be at least 1s, because an election takes about that long", USAGE
         )
-    request = pb.Placement(voters=options.count, replace_after_seconds=silence_s)
-    recorded(options, Rpc.SET_PLACEMENT, request)
+    request = pb.Placement(voters=options.count, replace_after_seconds=replace_after_s)
+    submit_placement_change(options, Rpc.SET_PLACEMENT, request)
     if options.count:
-        silence = format_duration(options.replace_after)
-        print(f"voters set to {options.count}; a voter that is unreachable for {silence} is replaced")
+        replace_after = format_duration(options.replace_after)
+        print(f"voters set to {options.count}; a voter that is unreachable for {replace_after} is replaced")
     else:
         print("all peers will be voters")
 
 
-def recorded(options: argparse.Namespace, rpc: Rpc, request: Message) -> None:
+def submit_placement_change(options: argparse.Namespace, rpc: Rpc, request: Message) -> None:
     """Send an idempotent change of the desired placement, retrying across leader changes.
 
     Raises:
@@ -131,40 +135,40 @@ def recorded(options: argparse.Namespace, rpc: Rpc, request: Message) -> None:
     import grpc
     from google.protobuf.empty_pb2 import Empty
 
-    deadline_s = time.monotonic() + (options.timeout_s or _DONE_S)
-    lost = ""
+    deadline_s = time.monotonic() + (options.timeout_s or _TIMEOUT_S)
+    last_error = ""
     while True:
         try:
-            call_admin(options, rpc, request, Empty(), led=True)
+            call_admin(options, rpc, request, Empty(), needs_leader=True)
             return
         except CommandError:
             # There is no leader. Wait for one only if an earlier attempt lost the leader.
-            if not lost:
+            if not last_error:
                 raise
         except grpc.RpcError as error:
             if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
                 raise
-            lost = error.details()
+            last_error = error.details()
         if time.monotonic() >= deadline_s:
             raise CommandError(
-                f"outcome unknown: the change was not confirmed in time. It is safe to retry ({lost})",
+                f"outcome unknown: the change was not confirmed in time. It is safe to retry ({last_error})",
                 UNAVAILABLE,
             )
         time.sleep(_POLL_S)
 
 
-def _settled(options: argparse.Namespace) -> pb.Plan:
+def _wait_for_plan(options: argparse.Namespace) -> pb.Plan:
     """Poll the plan until it has no pending steps or the wait times out, and return the latest plan.
 
     A leader change during the wait is tolerated.
     """
     import grpc
 
-    deadline_s = time.monotonic() + _DONE_S
+    deadline_s = time.monotonic() + _TIMEOUT_S
     while True:
         is_over = time.monotonic() >= deadline_s
         try:
-            if not (plan := planned(options)).steps or is_over:
+            if not (plan := fetch_plan(options)).steps or is_over:
                 return plan
         except grpc.RpcError as error:
             if is_over or error.code() is not grpc.StatusCode.UNAVAILABLE:
@@ -172,10 +176,10 @@ def _settled(options: argparse.Namespace) -> pb.Plan:
         time.sleep(_POLL_S)
 
 
-def planned(options: argparse.Namespace) -> pb.Plan:
+def fetch_plan(options: argparse.Namespace) -> pb.Plan:
     """Fetch the cluster's placement plan, which lists its next steps and their obstacles."""
     from z4sql.proto import z4_pb2 as pb
 
     plan = pb.Plan()
-    call_admin(options, Rpc.GET_PLAN, pb.GetPlanRequest(), plan, led=True)
+    call_admin(options, Rpc.GET_PLAN, pb.GetPlanRequest(), plan, needs_leader=True)
     return plan

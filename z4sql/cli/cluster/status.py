@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 from z4sql.cli.base.connection import (
-    ANSWER_TIMEOUT_S,
+    RESPONSE_TIMEOUT_S,
     call_each,
     choose_endpoint,
     connect,
@@ -15,7 +15,7 @@ from z4sql.cli.base.connection import (
     read_access,
 )
 from z4sql.cli.base.errors import FAILED, OK, UNAVAILABLE, CommandError, report
-from z4sql.cli.base.output import pause_text, print_json, print_table
+from z4sql.cli.base.output import format_pause_state, print_json, print_table
 from z4sql.cli.base.parser import Commands, add_command
 from z4sql.cli.cluster.members import call_admin
 from z4sql.proto.rpcs import Rpc
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from z4sql.proto import z4_pb2 as pb
 
 _REPAIRING = "repairing"
-_SILENT_MS = 3_000
-_SILENT_ANSWER_S = 1.0
-_SHOWN_MAX = 20
+_UNREACHABLE_AFTER_MS = 3_000
+_PROBE_TIMEOUT_S = 1.0
+_MAX_NAMESPACES = 20
 
 
 def add(commands: Commands) -> None:
@@ -57,26 +57,28 @@ def _status(options: argparse.Namespace) -> int:
     from z4sql.client import Z4Error
 
     with connect(options) as client:
-        info = _known_of_members(options, client)
+        info = _fetch_cluster_info(options, client)
         # A peer that is waiting for a repair may have no state to list namespaces from.
-        is_waiting = not info.leader_id and bool(_repairing(info))
+        is_waiting = not info.leader_id and bool(_find_repairing_members(info))
         try:
-            namespaces = [] if is_waiting else sorted(client.namespaces.list(), key=_urgency)
+            namespaces = [] if is_waiting else sorted(client.namespaces.list(), key=_urgency_key)
         except Z4Error:
             # A damaged peer may be unable to list the namespaces, and its damage must still be shown.
             if not any(member.report.state_damage for member in info.members):
                 raise
             namespaces = []
-    unwell = [
+    unhealthy = [
         member.id
         for member in info.members
-        if member.last_contact_ms > _SILENT_MS or member.report.disk_low or member.report.state_damage
+        if member.last_contact_ms > _UNREACHABLE_AFTER_MS
+        or member.report.disk_low
+        or member.report.state_damage
     ]
     if options.output == "json":
         print_json(
             {
                 "leader": info.leader_id or None,
-                "leaderless_shards": _leaderless(info),
+                "leaderless_shards": _find_leaderless_shards(info),
                 "faults": {each.id: list(each.report.faults) for each in info.members if each.report.faults},
                 "members": [_member_json(info, member) for member in info.members],
                 "namespaces": [_namespace_json(namespace) for namespace in namespaces],
@@ -84,12 +86,19 @@ def _status(options: argparse.Namespace) -> int:
         )
     else:
         print_status(info, namespaces)
-    return OK if info.leader_id and not unwell and not _leaderless(info) and not _repairing(info) else FAILED
+    return (
+        OK
+        if info.leader_id
+        and not unhealthy
+        and not _find_leaderless_shards(info)
+        and not _find_repairing_members(info)
+        else FAILED
+    )
 
 
 def _members(options: argparse.Namespace) -> None:
     with connect(options) as client:
-        info = _known_of_members(options, client)
+        info = _fetch_cluster_info(options, client)
     if options.output == "json":
         for member in info.members:
             print_json(_member_json(info, member), lines=True)
@@ -97,7 +106,7 @@ def _members(options: argparse.Namespace) -> None:
         _print_members(info, datetime.now(UTC))
 
 
-def _known_of_members(options: argparse.Namespace, client: Client) -> pb.ClusterInfo:
+def _fetch_cluster_info(options: argparse.Namespace, client: Client) -> pb.ClusterInfo:
     """Return the leader's view of the members, which includes their last contact and replication lag.
 
     If there is no leader, return the view of the peer that responds.
@@ -116,12 +125,12 @@ def _known_of_members(options: argparse.Namespace, client: Client) -> pb.Cluster
             UNAVAILABLE,
         )
     if info.leader_id not in ("", info.server_id) and info.leader_service_address:
-        info = _view_of_leader(options, info)
-    _ask_the_silent(options, info)
+        info = _fetch_leader_view(options, info)
+    _probe_unreachable_members(options, info)
     return info
 
 
-def _view_of_leader(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.ClusterInfo:
+def _fetch_leader_view(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.ClusterInfo:
     """Request the leader's view through an endpoint. If the leader fails, return `info` without a leader."""
     import grpc
 
@@ -130,14 +139,14 @@ def _view_of_leader(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.Clu
     view, request = pb.ClusterInfo(), pb.GetClusterInfoRequest(from_leader=True)
     try:
         call_admin(
-            options, Rpc.GET_CLUSTER_INFO, request, view, ANSWER_TIMEOUT_S, target=choose_endpoint(options)
+            options, Rpc.GET_CLUSTER_INFO, request, view, RESPONSE_TIMEOUT_S, target=choose_endpoint(options)
         )
         if view.leader_id not in ("", view.server_id):
             # A follower that runs release 0.2.0 does not forward the call.
             address = view.leader_service_address
-            cluster_ids, _ = identify_each([address], read_access(options), _SILENT_ANSWER_S)
+            cluster_ids, _ = identify_each([address], read_access(options), _PROBE_TIMEOUT_S)
             if cluster_ids.get(address) == view.cluster_id:
-                call_admin(options, Rpc.GET_CLUSTER_INFO, request, view, ANSWER_TIMEOUT_S, target=address)
+                call_admin(options, Rpc.GET_CLUSTER_INFO, request, view, RESPONSE_TIMEOUT_S, target=address)
             else:
                 report(f"cannot verify the leader at {address}; showing the view of {view.server_id}")
     except (CommandError, grpc.RpcError):
@@ -146,7 +155,7 @@ def _view_of_leader(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.Clu
     return view
 
 
-def _ask_the_silent(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
+def _probe_unreachable_members(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
     """Query the members that no leader has contact with, and update their reports in `info`.
 
     Such a member may be healthy and only partitioned, for example by fault injection.
@@ -155,30 +164,32 @@ def _ask_the_silent(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
 
     from z4sql.proto import z4_pb2 as pb
 
-    silent = {
+    unreachable = {
         each.service_address: each
         for each in info.members
         if each.service_address
-        and (each.last_contact_ms > _SILENT_MS or (not info.leader_id and each.id != info.server_id))
+        and (
+            each.last_contact_ms > _UNREACHABLE_AFTER_MS or (not info.leader_id and each.id != info.server_id)
+        )
     }
-    cluster_ids, _ = identify_each(list(silent), read_access(options), _SILENT_ANSWER_S)
+    cluster_ids, _ = identify_each(list(unreachable), read_access(options), _PROBE_TIMEOUT_S)
     for address, cluster_id in cluster_ids.items():
         if not cluster_id:
-            silent[address].report.state = "without data"
+            unreachable[address].report.state = "without data"
     verified = [address for address, cluster_id in cluster_ids.items() if cluster_id == info.cluster_id]
-    for address, call in call_each(verified, read_access(options), _SILENT_ANSWER_S):
+    for address, call in call_each(verified, read_access(options), _PROBE_TIMEOUT_S):
         if call.code() is grpc.StatusCode.OK:
             view = pb.ClusterInfo.FromString(call.result())
-            state = "without data" if view.not_member_reason else silent[address].report.state or "alive"
-            silent[address].report.state = state
+            state = "without data" if view.not_member_reason else unreachable[address].report.state or "alive"
+            unreachable[address].report.state = state
             for member in view.members:
-                if member.id == silent[address].id and member.HasField("report"):
-                    silent[address].report.CopyFrom(member.report)
+                if member.id == unreachable[address].id and member.HasField("report"):
+                    unreachable[address].report.CopyFrom(member.report)
             if view.log_damage:
-                silent[address].report.state = _REPAIRING
+                unreachable[address].report.state = _REPAIRING
 
 
-def _repairing(info: pb.ClusterInfo) -> list[str]:
+def _find_repairing_members(info: pb.ClusterInfo) -> list[str]:
     """Return the members that do not vote because their logs have lost synced entries."""
     return [
         member.id
@@ -203,13 +214,13 @@ def print_status(info: pb.ClusterInfo, namespaces: list[Namespace]) -> None:
                 namespace.name,
                 *(str(namespace.tasks.get(state, 0)) for state in ("scheduled", "leased", "dead")),
                 "" if namespace.due_since is None else format_duration(now - namespace.due_since),
-                pause_text(namespace, now),
+                format_pause_state(namespace, now),
             )
-            for namespace in namespaces[:_SHOWN_MAX]
+            for namespace in namespaces[:_MAX_NAMESPACES]
         ),
     )
-    if len(namespaces) > _SHOWN_MAX:
-        print(f"and {len(namespaces) - _SHOWN_MAX} more: z4t namespace list")
+    if len(namespaces) > _MAX_NAMESPACES:
+        print(f"and {len(namespaces) - _MAX_NAMESPACES} more: z4t namespace list")
 
 
 def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
@@ -222,14 +233,14 @@ def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
         if member.report.state_damage:
             print(f"{member.id} IS DAMAGED: {member.report.state_damage}")
             print("It recovers automatically when it can reach a healthy replica.\n")
-    for name in _repairing(info):
+    for name in _find_repairing_members(info):
         print(f"{name} IS REPAIRING ITS LOG: it has lost synced entries, so check its disk.")
         print("It does not vote until a leader, elected by the other peers, has sent them again.\n")
     if not info.leader_id:
         print("there is no leader: writes and deliveries are unavailable\n")
-    elif missed := _leaderless(info):
+    elif leaderless := _find_leaderless_shards(info):
         print(
-            f"no leader for {' and '.join(missed)}: reads and writes there are unavailable; see `z4t "
+            f"no leader for {' and '.join(leaderless)}: reads and writes there are unavailable; see `z4t "
             "shard list`\n"
         )
     print_table(
@@ -237,11 +248,11 @@ def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
         (
             (
                 member.id,
-                _role(info, member),
-                _state(info, member),
-                _behind(info, member),
-                _disk(member),
-                _certificate(member, now),
+                _format_role(info, member),
+                _format_state(info, member),
+                _format_lag(info, member),
+                _format_disk(member),
+                _format_certificate(member, now),
                 member.version,
                 member.service_address,
                 f"{member.sql_address}{' (down)' if member.report.sql_down else ''}",
@@ -251,12 +262,12 @@ def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
     )
 
 
-def _leaderless(info: pb.ClusterInfo) -> list[str]:
+def _find_leaderless_shards(info: pb.ClusterInfo) -> list[str]:
     """Return the names of the shards that have no leader."""
     return [shard.name for shard in info.shards if not shard.leader_id]
 
 
-def _urgency(namespace: Namespace) -> tuple[bool, float, str]:
+def _urgency_key(namespace: Namespace) -> tuple[bool, float, str]:
     """Return a sort key that puts the longest overdue namespace first.
 
     Paused namespaces come last, because their backlog is intentional.
@@ -265,7 +276,7 @@ def _urgency(namespace: Namespace) -> tuple[bool, float, str]:
     return namespace.paused, float("inf") if since is None else since.timestamp(), namespace.name
 
 
-def _role(info: pb.ClusterInfo, member: pb.Server) -> str:
+def _format_role(info: pb.ClusterInfo, member: pb.Server) -> str:
     if member.id == info.leader_id:
         return "leader"
     if member.voter:
@@ -278,25 +289,25 @@ def _is_known(info: pb.ClusterInfo, member: pb.Server) -> bool:
     return bool(info.leader_id) or member.id == info.server_id
 
 
-def _behind(info: pb.ClusterInfo, member: pb.Server) -> str:
+def _format_lag(info: pb.ClusterInfo, member: pb.Server) -> str:
     if not info.leader_id:
         return "?"
     return "needs a snapshot" if member.needs_snapshot else f"{member.lag_entries} entries"
 
 
-def _state(info: pb.ClusterInfo, member: pb.Server) -> str:
+def _format_state(info: pb.ClusterInfo, member: pb.Server) -> str:
     if not _is_known(info, member):
         return member.report.state or ("unreachable" if member.service_address else "unknown")
-    if member.last_contact_ms <= _SILENT_MS:
+    if member.last_contact_ms <= _UNREACHABLE_AFTER_MS:
         state = member.report.state or "alive"
         if not member.clock_ahead_ms:
             return state
-        differs = format_duration(timedelta(milliseconds=abs(member.clock_ahead_ms)))
-        return f"{state}, clock {differs} {'behind' if member.clock_ahead_ms < 0 else 'ahead'}"
+        skew = format_duration(timedelta(milliseconds=abs(member.clock_ahead_ms)))
+        return f"{state}, clock {skew} {'behind' if member.clock_ahead_ms < 0 else 'ahead'}"
     return f"unreachable for {format_duration(timedelta(milliseconds=member.silent_ms))}"
 
 
-def _disk(member: pb.Server) -> str:
+def _format_disk(member: pb.Server) -> str:
     """Describe the free space on the member's fullest disk, with a warning if it is low."""
     if not (member.report.disk_free_bytes or member.report.disk_low):
         return "?"
@@ -305,23 +316,23 @@ def _disk(member: pb.Server) -> str:
     return f"LOW: {member.report.disk_error or free}" if member.report.disk_low else free
 
 
-def _certificate(member: pb.Server, now: datetime) -> str:
-    if (ends_at := _certificate_end(member)) is None:
+def _format_certificate(member: pb.Server, now: datetime) -> str:
+    if (expires_at := _get_certificate_expiry(member)) is None:
         return ""
-    return f"expires in {format_duration(ends_at - now)}" if ends_at > now else "expired"
+    return f"expires in {format_duration(expires_at - now)}" if expires_at > now else "expired"
 
 
-def _certificate_end(member: pb.Server) -> datetime | None:
+def _get_certificate_expiry(member: pb.Server) -> datetime | None:
     if not member.report.HasField("certificate_expires_at"):
         return None
     return member.report.certificate_expires_at.ToDatetime(UTC)
 
 
 def _member_json(info: pb.ClusterInfo, member: pb.Server) -> dict[str, object]:
-    ends_at = _certificate_end(member)
+    expires_at = _get_certificate_expiry(member)
     return {
         "id": member.id,
-        "role": _role(info, member),
+        "role": _format_role(info, member),
         "state": member.report.state or None,
         "last_contact_ms": member.last_contact_ms if _is_known(info, member) else None,
         "lag_entries": member.lag_entries if info.leader_id else None,
@@ -329,7 +340,7 @@ def _member_json(info: pb.ClusterInfo, member: pb.Server) -> dict[str, object]:
         "disk_low": member.report.disk_low,
         "disk_error": member.report.disk_error or None,
         "state_damage": member.report.state_damage or None,
-        "certificate_expires_at": ends_at and ends_at.isoformat(),
+        "certificate_expires_at": expires_at and expires_at.isoformat(),
         "clock_ahead_ms": member.clock_ahead_ms,
         "version": member.version,
         "address": member.address,

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import TYPE_CHECKING, Any, Final
 
-from z4sql.cli.base.connection import ANSWER_TIMEOUT_S, TIMEOUT_S, order_endpoints, read_access
+from z4sql.cli.base.connection import RESPONSE_TIMEOUT_S, TIMEOUT_S, order_endpoints, read_access
 from z4sql.cli.base.errors import DENIED, OK, UNAVAILABLE, CommandError
 from z4sql.cli.base.output import clean, format_count, print_json
 from z4sql.cli.base.parser import Commands, add_command
@@ -27,23 +27,23 @@ if TYPE_CHECKING:
 
     from z4sql.client.connection import Access
 
-_EVERY_S: Final = 5.0
+_REFRESH_INTERVAL_S: Final = 5.0
 _RETRY_S: Final = 0.5
-_STARTING_S: Final = 2.0
-_BUSY_S: Final = 30.0
+_CONNECT_TIMEOUT_S: Final = 2.0
+_READY_TIMEOUT_S: Final = 30.0
 """Time to wait for a reachable peer that has no overview yet, in seconds."""
 _CHART_ROWS: Final = 6
-_NAME_MAX: Final = 40
-_INSTANT: Final = re.compile(r"\d{4}-\d\d-\d\dT[0-9:.]+Z")
+_MAX_NAME_LENGTH: Final = 40
+_TIMESTAMP: Final = re.compile(r"\d{4}-\d\d-\d\dT[0-9:.]+Z")
 _EIGHTHS: Final = " ▁▂▃▄▅▆▇█"
 _KINDS: Final = (("done", "green"), ("due", "blue"), ("failing", "yellow"), ("dead", "red"))
 _HTTP_DENIED: Final = (401, 403)
 
-Told = Mapping[str, Any]
+Overview = Mapping[str, Any]
 """The decoded JSON response of ``GET /v1/overview``."""
 
 
-class _NotYet(CommandError):
+class _OverviewNotReady(CommandError):
     """A peer was reached, but its SQL process is starting, or it is busy."""
 
 
@@ -59,51 +59,51 @@ def add(commands: Commands) -> None:
 
 
 def _top(options: argparse.Namespace) -> int:
-    shown = read_access(options)
-    told = _first(options, shown)
+    access = read_access(options)
+    overview = _wait_for_overview(options, access)
     if options.output == "json":
-        print_json(told)
+        print_json(overview)
         return OK
     from rich.console import Console
 
     console = Console(file=unescaped_stdout())
     if options.once or not sys.stdout.isatty():
-        console.print(_page(told))
+        console.print(_render_page(overview))
         return OK
     from rich.live import Live
 
-    with Live(_page(told), console=console, screen=True, auto_refresh=False) as live:
+    with Live(_render_page(overview), console=console, screen=True, auto_refresh=False) as live:
         while True:
-            time.sleep(_EVERY_S)
+            time.sleep(_REFRESH_INTERVAL_S)
             try:
-                told = _overview(options, shown)
-                page = _page(told)
+                overview = _fetch_overview(options, access)
+                page = _render_page(overview)
             except CommandError as problem:
-                page = _page(told, str(problem))
+                page = _render_page(overview, str(problem))
             live.update(page, refresh=True)
 
 
-def _first(options: argparse.Namespace, shown: Access) -> Told:
+def _wait_for_overview(options: argparse.Namespace, access: Access) -> Overview:
     """Fetch the initial overview, waiting a limited time for it to be complete.
 
     The peer computes the charts in the background, which takes a while just after it starts.
     """
-    begun_s = time.monotonic()
+    started_s = time.monotonic()
     while True:
-        passed_s = time.monotonic() - begun_s
+        elapsed_s = time.monotonic() - started_s
         try:
-            told = _overview(options, shown)
-            patience_s = TIMEOUT_S if told["chart_error"] else _BUSY_S
-            if told["is_complete"] or passed_s >= (options.timeout_s or patience_s):
-                return told
+            overview = _fetch_overview(options, access)
+            timeout_s = TIMEOUT_S if overview["chart_error"] else _READY_TIMEOUT_S
+            if overview["is_complete"] or elapsed_s >= (options.timeout_s or timeout_s):
+                return overview
         except CommandError as problem:
-            patience_s = _BUSY_S if isinstance(problem, _NotYet) else _STARTING_S
-            if problem.code != UNAVAILABLE or passed_s >= (options.timeout_s or patience_s):
+            timeout_s = _READY_TIMEOUT_S if isinstance(problem, _OverviewNotReady) else _CONNECT_TIMEOUT_S
+            if problem.code != UNAVAILABLE or elapsed_s >= (options.timeout_s or timeout_s):
                 raise
         time.sleep(_RETRY_S)
 
 
-def _overview(options: argparse.Namespace, shown: Access) -> Told:
+def _fetch_overview(options: argparse.Namespace, access: Access) -> Overview:
     """Fetch ``/v1/overview`` from the preferred endpoint.
 
     Raises:
@@ -112,49 +112,57 @@ def _overview(options: argparse.Namespace, shown: Access) -> Told:
     address = order_endpoints(options)[0]
     host, _, port = address.rpartition(":")
     connection: HTTPConnection
-    if shown.tls is None:
-        connection = HTTPConnection(host.strip("[]"), int(port), timeout=ANSWER_TIMEOUT_S)
+    if access.tls is None:
+        connection = HTTPConnection(host.strip("[]"), int(port), timeout=RESPONSE_TIMEOUT_S)
     else:
-        context = ssl.create_default_context(cafile=shown.tls.ca_file)
-        if shown.tls.certificate_file:
-            context.load_cert_chain(shown.tls.certificate_file, shown.tls.key_file)
-        connection = HTTPSConnection(host.strip("[]"), int(port), timeout=ANSWER_TIMEOUT_S, context=context)
+        context = ssl.create_default_context(cafile=access.tls.ca_file)
+        if access.tls.certificate_file:
+            context.load_cert_chain(access.tls.certificate_file, access.tls.key_file)
+        connection = HTTPSConnection(host.strip("[]"), int(port), timeout=RESPONSE_TIMEOUT_S, context=context)
     try:
         connection.request(
-            "GET", "/v1/overview", headers=dict(shown.metadata(address, options.cluster_id) or ())
+            "GET", "/v1/overview", headers=dict(access.metadata(address, options.cluster_id) or ())
         )
         response = connection.getresponse()
-        answer = json.loads(response.read())
+        body = json.loads(response.read())
     except (OSError, HTTPException, ValueError) as problem:
-        raise _NotYet(f"cannot fetch the overview from {address}: {problem}", UNAVAILABLE) from None
+        raise _OverviewNotReady(f"cannot fetch the overview from {address}: {problem}", UNAVAILABLE) from None
     finally:
         connection.close()
     if response.status in _HTTP_DENIED:
-        raise CommandError(str(answer["message"]), DENIED)
+        raise CommandError(str(body["message"]), DENIED)
     if response.status != 200:
-        raise _NotYet(str(answer.get("message", response.reason)), UNAVAILABLE)
-    return dict(answer)
+        raise _OverviewNotReady(str(body.get("message", response.reason)), UNAVAILABLE)
+    return dict(body)
 
 
-def _page(told: Told, problem: str = "") -> Group:
+def _render_page(overview: Overview, problem: str = "") -> Group:
     from rich.console import Group
     from rich.text import Text
 
-    told, problem = _clean_strings(told), clean(problem)
-    now = datetime.fromisoformat(told["at"])
-    lines = [Text(f"z4  {now:%Y-%m-%d %H:%M:%S} UTC", "bold"), _numbers(told)]
+    overview, problem = _clean_strings(overview), clean(problem)
+    now = datetime.fromisoformat(overview["at"])
+    lines = [Text(f"z4  {now:%Y-%m-%d %H:%M:%S} UTC", "bold"), _render_totals(overview)]
     if problem:
         lines.append(Text(f"showing stale data: {problem}", "red"))
     lines.append(Text())
-    for trouble in told["alerts"]:
-        said = _INSTANT.sub(lambda at: f"{datetime.fromisoformat(at[0]):%Y-%m-%d %H:%M} UTC", trouble["text"])
-        lines.append(Text.assemble(("! ", "bold red"), (_short(trouble["about"]), "bold"), " ", said))
-    if not told["alerts"]:
-        unknown = told["chart_error"] or "counting tasks"
-        lines.append(Text("no alerts", "green") if told["is_complete"] else Text(unknown, "yellow"))
-    parts: list[Text | Table] = [*lines, Text(), *_chart(told), Text(), _namespaces(told, now)]
-    if told["errors"]:
-        parts += [Text(), _errors(told, now)]
+    for alert in overview["alerts"]:
+        message = _TIMESTAMP.sub(
+            lambda at: f"{datetime.fromisoformat(at[0]):%Y-%m-%d %H:%M} UTC", alert["text"]
+        )
+        lines.append(Text.assemble(("! ", "bold red"), (_truncate(alert["about"]), "bold"), " ", message))
+    if not overview["alerts"]:
+        unknown = overview["chart_error"] or "counting tasks"
+        lines.append(Text("no alerts", "green") if overview["is_complete"] else Text(unknown, "yellow"))
+    parts: list[Text | Table] = [
+        *lines,
+        Text(),
+        *_render_chart(overview),
+        Text(),
+        _render_namespaces(overview, now),
+    ]
+    if overview["errors"]:
+        parts += [Text(), _render_errors(overview, now)]
     return Group(*parts)
 
 
@@ -167,85 +175,87 @@ def _clean_strings(value: Any) -> Any:
     return clean(value) if isinstance(value, str) else value
 
 
-def _numbers(told: Told) -> Text:
+def _render_totals(overview: Overview) -> Text:
     from rich.text import Text
 
-    consumers = told["consumers"]
+    consumers = overview["consumers"]
     return Text(
         ", ".join(
             (
-                f"{told['overdue']} overdue",
-                f"{told['running']} running",
+                f"{overview['overdue']} overdue",
+                f"{overview['running']} running",
                 "consumers unknown" if consumers is None else format_count(consumers, "consumer"),
-                f"{told['done_last_hour']} done in the last hour",
-                f"{told['dead']} dead",
+                f"{overview['done_last_hour']} done in the last hour",
+                f"{overview['dead']} dead",
             )
         )
     )
 
 
-def _chart(told: Told) -> list[Text]:
+def _render_chart(overview: Overview) -> list[Text]:
     """Render a stacked bar chart of tasks by due time, with one column per time step."""
     from rich.text import Text
 
-    step_s = told["step_s"]
-    first, last = (int(datetime.fromisoformat(told[end]).timestamp()) // step_s for end in ("from", "to"))
-    bars: list[Sequence[int]] = [told["bars"].get(str(slot), (0, 0, 0, 0)) for slot in range(first, last + 1)]
+    step_s = overview["step_s"]
+    first, last = (int(datetime.fromisoformat(overview[end]).timestamp()) // step_s for end in ("from", "to"))
+    bars: list[Sequence[int]] = [
+        overview["bars"].get(str(slot), (0, 0, 0, 0)) for slot in range(first, last + 1)
+    ]
     highest = max(map(sum, bars))
     rows = []
     for row in reversed(range(_CHART_ROWS)):
         line = Text()
         for bar in bars:
             height = sum(bar) * _CHART_ROWS / max(highest, 1)
-            line.append(_EIGHTHS[round(8 * min(max(height - row, 0), 1))], _colour(bar, row, height))
+            line.append(_EIGHTHS[round(8 * min(max(height - row, 0), 1))], _choose_color(bar, row, height))
         rows.append(line)
     axis = Text("-6 h".ljust(len(bars) // 2) + "now" + "+6 h".rjust(len(bars) - len(bars) // 2 - 3), "dim")
     legend = Text(f"peak {highest} tasks per {step_s // 60} min: ", "dim")
-    for kind, colour in _KINDS:
-        legend.append(f"{kind} ", colour)
+    for kind, color in _KINDS:
+        legend.append(f"{kind} ", color)
     return [*rows, axis, legend]
 
 
-def _colour(bar: Sequence[int], row: int, height: float) -> str:
+def _choose_color(bar: Sequence[int], row: int, height: float) -> str:
     """Return the color of the task category that occupies `row` in a stacked bar."""
     reached_part = 0.0
-    for count, (_, colour) in zip(bar, _KINDS, strict=True):
+    for count, (_, color) in zip(bar, _KINDS, strict=True):
         reached_part += count / max(sum(bar), 1)
         if reached_part * height > min(row + 0.5, height * 0.999):
-            return colour
+            return color
     return _KINDS[-1][1]
 
 
-def _namespaces(told: Told, now: datetime) -> Table:
+def _render_namespaces(overview: Overview, now: datetime) -> Table:
     from rich.text import Text
 
-    table = _table("NAMESPACE", "WAITING", "RUNNING", "DEAD", "OVERDUE", "OVERDUE BY", "CONSUMERS")
-    for one in told["namespaces"]:
-        since = one["due_since"]
+    table = _create_table("NAMESPACE", "WAITING", "RUNNING", "DEAD", "OVERDUE", "OVERDUE BY", "CONSUMERS")
+    for row in overview["namespaces"]:
+        since = row["due_since"]
         table.add_row(
-            Text(one["name"]),
-            *(str(one[name]) for name in ("scheduled", "leased", "dead", "overdue")),
-            "paused" if one["paused"] else "" if since is None else _ago(since, now),
-            "?" if one["consumers"] is None else str(one["consumers"]),
-            style="dim" if one["paused"] else "bold" if one["alert_kind"] else None,
+            Text(row["name"]),
+            *(str(row[name]) for name in ("scheduled", "leased", "dead", "overdue")),
+            "paused" if row["paused"] else "" if since is None else _format_age(since, now),
+            "?" if row["consumers"] is None else str(row["consumers"]),
+            style="dim" if row["paused"] else "bold" if row["alert_kind"] else None,
         )
     return table
 
 
-def _errors(told: Told, now: datetime) -> Table:
+def _render_errors(overview: Overview, now: datetime) -> Table:
     from rich.text import Text
 
-    table = _table("ERROR", "TASKS", "LAST SEEN")
-    for one in told["errors"]:
+    table = _create_table("ERROR", "TASKS", "LAST SEEN")
+    for row in overview["errors"]:
         table.add_row(
-            Text(f"{', '.join(map(_short, one['namespaces']))}: {one['example']}"),
-            str(one["tasks"]),
-            _ago(one["last"], now),
+            Text(f"{', '.join(map(_truncate, row['namespaces']))}: {row['example']}"),
+            str(row["tasks"]),
+            _format_age(row["last"], now),
         )
     return table
 
 
-def _table(first: str, *numbers: str) -> Table:
+def _create_table(first: str, *numbers: str) -> Table:
     from rich.table import Table
 
     # The first column gets the width that the numbers leave, and is truncated to fit.
@@ -256,9 +266,9 @@ def _table(first: str, *numbers: str) -> Table:
     return table
 
 
-def _short(name: str) -> str:
-    return name if len(name) <= _NAME_MAX else name[: _NAME_MAX - 1] + "…"
+def _truncate(name: str) -> str:
+    return name if len(name) <= _MAX_NAME_LENGTH else name[: _MAX_NAME_LENGTH - 1] + "…"
 
 
-def _ago(instant: str, now: datetime) -> str:
-    return format_duration(now - datetime.fromisoformat(instant).astimezone(UTC))
+def _format_age(timestamp: str, now: datetime) -> str:
+    return format_duration(now - datetime.fromisoformat(timestamp).astimezone(UTC))

@@ -20,7 +20,7 @@ from zoneinfo import ZoneInfo
 from z4sql.client import NewTask
 
 _FLIGHTS_COUNT: Final = 336_776
-_MADE_UP_A_DAY: Final = 300
+_SYNTHETIC_FLIGHTS_PER_DAY: Final = 300
 _NEW_YEAR: Final = datetime(2013, 1, 1, tzinfo=UTC)
 _DAYS: Final = 365
 _CARRIERS: Final = ("B6", "UA", "DL", "AA")
@@ -46,8 +46,8 @@ def data_file() -> Path | None:
     )
 
 
-def flights_count() -> int:
-    return _FLIGHTS_COUNT if data_file() else _DAYS * _MADE_UP_A_DAY
+def count_flights() -> int:
+    return _FLIGHTS_COUNT if data_file() else _DAYS * _SYNTHETIC_FLIGHTS_PER_DAY
 
 
 def flights() -> Iterator[NewTask]:
@@ -77,35 +77,35 @@ def flight_rows() -> Iterator[dict[str, str]]:
     """Yield the raw record of each flight, grouped by month and day."""
     path = data_file()
     if path is None:
-        yield from _made_up_rows()
+        yield from _generate_synthetic_rows()
         return
     with zipfile.ZipFile(path) as archive, archive.open(archive.namelist()[0]) as raw:
         yield from csv.DictReader(io.TextIOWrapper(raw, encoding="utf-8", newline=""))
 
 
-def _made_up_rows() -> Iterator[dict[str, str]]:
+def _generate_synthetic_rows() -> Iterator[dict[str, str]]:
     """Yield a deterministic year of synthetic flights, with a fixed daily schedule and random delays."""
-    chance = Random(2013)  # noqa: S311 - no secrets
+    rng = Random(2013)  # noqa: S311 - no secrets
     schedule = sorted(
         (hour, minute, number)
-        for number in range(_MADE_UP_A_DAY)
-        for hour, minute in [(chance.randrange(6, 22), chance.randrange(60))]
+        for number in range(_SYNTHETIC_FLIGHTS_PER_DAY)
+        for hour, minute in [(rng.randrange(6, 22), rng.randrange(60))]
     )
     for days in range(_DAYS):
         day = _NEW_YEAR + timedelta(days=days)
         for hour, minute, number in schedule:
             destination, miles = list(_DESTINATIONS.items())[number % len(_DESTINATIONS)]
-            delay = int(chance.expovariate(1 / 15)) - 5
+            delay = int(rng.expovariate(1 / 15)) - 5
             yield {
                 "year": str(day.year),
                 "month": str(day.month),
                 "day": str(day.day),
                 "sched_dep_time": str(100 * hour + minute),
                 "dep_delay": str(delay),
-                "arr_delay": str(delay + chance.randrange(-15, 15)),
+                "arr_delay": str(delay + rng.randrange(-15, 15)),
                 "carrier": _CARRIERS[number // 3 % len(_CARRIERS)],
                 "flight": str(100 + number),
-                "tailnum": f"N{10_000 + chance.randrange(_MADE_UP_A_DAY)}",
+                "tailnum": f"N{10_000 + rng.randrange(_SYNTHETIC_FLIGHTS_PER_DAY)}",
                 "origin": ("EWR", "JFK", "LGA")[number % 3],
                 "dest": destination,
                 "air_time": str(30 + miles // 8),

@@ -16,35 +16,35 @@ from z4sql.client import Client, Dead, NewTask, Task, Worker
 _WEEK: Final = range(1, 8)
 """Days of July whose flights are replayed together, which gives a departure every few seconds."""
 _FIRST_HOUR: Final = 8
-_BETWEEN_DAYS: Final = timedelta(minutes=67)
-_AHEAD: Final = timedelta(hours=8)
-_BATCH: Final = 500
-_CREATING: Final = timedelta(seconds=5)
+_DAY_OFFSET: Final = timedelta(minutes=67)
+_TRAFFIC_WINDOW: Final = timedelta(hours=8)
+_BATCH_SIZE: Final = 500
+_START_DELAY: Final = timedelta(seconds=5)
 """Delay before the first task is due, so that no task is already late when it is created."""
 _MESSAGES: Final = 24
-_REFUSED: Final = "connection to sms.example.com:443 refused"
+_CONNECTION_ERROR: Final = "connection to sms.example.com:443 refused"
 
 
-def start(endpoints: Sequence[str], former: Sequence[str] = ()) -> None:
+def start(endpoints: Sequence[str], historical_namespaces: Sequence[str] = ()) -> None:
     """Start the demo worker in a background thread, and create tasks that are due over the next hours.
 
     Args:
         endpoints: The service addresses of the cluster.
-        former: Namespaces to pause because their tasks will be years old.
+        historical_namespaces: Namespaces to pause because their tasks will be years old.
     """
     # The handler's failures are intentional, so do not log them to the terminal.
     logging.getLogger("z4.worker").setLevel(logging.ERROR)
-    threading.Thread(target=_worker(endpoints).run, name="demo worker", daemon=True).start()
-    begin = datetime.now(UTC) + _CREATING
+    threading.Thread(target=_create_worker(endpoints).run, name="demo worker", daemon=True).start()
+    start_at = datetime.now(UTC) + _START_DELAY
     with Client(endpoints, timeout_s=120) as client:
-        for namespace in former:
+        for namespace in historical_namespaces:
             client.namespaces.pause(namespace)
-        tasks = _tasks(begin)
-        while batch := list(islice(tasks, _BATCH)):
+        tasks = _generate_tasks(start_at)
+        while batch := list(islice(tasks, _BATCH_SIZE)):
             client.create_many(batch)
 
 
-def _worker(endpoints: Sequence[str]) -> Worker:
+def _create_worker(endpoints: Sequence[str]) -> Worker:
     worker = Worker(endpoints, name="demo-worker")
 
     @worker.handler("departures", concurrency=4)
@@ -55,26 +55,29 @@ def _worker(endpoints: Sequence[str]) -> Worker:
     def send(task: Task) -> None:
         if "@" in task.metadata["to"]:
             raise Dead(f"invalid phone number: {task.metadata['to']}")
-        raise ConnectionError(_REFUSED)
+        raise ConnectionError(_CONNECTION_ERROR)
 
     return worker
 
 
-def _tasks(begin: datetime) -> Iterator[NewTask]:
+def _generate_tasks(start_at: datetime) -> Iterator[NewTask]:
     for number in range(_MESSAGES):
         to = f"+1 555 01{number:02}" if number else "newuser@example.com"
         metadata = {"to": to, "template": "boarding"}
         yield NewTask(
-            "boarding_sms", begin + timedelta(seconds=2 * number), metadata=metadata, payload=b"Boarding now"
+            "boarding_sms",
+            start_at + timedelta(seconds=2 * number),
+            metadata=metadata,
+            payload=b"Boarding now",
         )
     for row in flight_rows():
         if row["month"] != "7" or int(row["day"]) not in _WEEK:
             continue
         hour, minute = divmod(int(row["sched_dep_time"]), 100)
         after = timedelta(hours=hour - _FIRST_HOUR, minutes=minute, seconds=int(row["flight"]) % 60)
-        if timedelta(0) <= after < _AHEAD:
+        if timedelta(0) <= after < _TRAFFIC_WINDOW:
             # Offset each day, so that a daily flight does not look like a duplicate delivery.
-            after = (after + int(row["day"]) * _BETWEEN_DAYS) % _AHEAD
+            after = (after + int(row["day"]) * _DAY_OFFSET) % _TRAFFIC_WINDOW
             # Omit the delay, which is unknown before departure.
             known = {"flight": f"{row['carrier']} {row['flight']}", "dest": row["dest"]}
-            yield replace(flight(row, "departures", begin + after), metadata=known)
+            yield replace(flight(row, "departures", start_at + after), metadata=known)

@@ -44,7 +44,7 @@ class PeerProcess:
         self.log = directory / "log"
         self.environment: dict[str, str] = {}
         """Additional settings, as ``Z4_*`` environment variables."""
-        self.ends_with_us = False
+        self.exits_with_parent = False
         """If True, the peer stops when this process exits for any reason."""
         self._process: subprocess.Popen[bytes] | None = None
         self._output: IO[bytes] | None = None
@@ -63,8 +63,8 @@ class PeerProcess:
 
     def command(self) -> list[str]:
         """Return the command line with which `start` runs the peer."""
-        bound = ["--exit-on-stdin-close"] if self.ends_with_us else []
-        return [sys.executable, "-P", "-m", "z4sql.cli.z4", "server", *bound]
+        flags = ["--exit-on-stdin-close"] if self.exits_with_parent else []
+        return [sys.executable, "-P", "-m", "z4sql.cli.z4", "server", *flags]
 
     def start(self) -> None:
         """Start the peer process without waiting for it to be ready. Its output is appended to `log`."""
@@ -87,13 +87,13 @@ class PeerProcess:
         self._process = subprocess.Popen(  # noqa: S603 - the command line is trusted
             self.command(),
             env=environment,
-            stdin=subprocess.PIPE if self.ends_with_us else subprocess.DEVNULL,
+            stdin=subprocess.PIPE if self.exits_with_parent else subprocess.DEVNULL,
             stdout=self._output,
             stderr=self._output,
             start_new_session=True,
         )
 
-    def running(self) -> bool:
+    def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
     def kill(self) -> None:
@@ -217,18 +217,18 @@ class LocalCluster:
             ClusterFailed: If the peer exits or `timeout_s` seconds pass.
         """
         deadline = time.monotonic() + timeout_s
-        while not serves_sql(peer):
+        while not is_serving_sql(peer):
             self._check(peer, deadline, "its SQL port is not responding")
             time.sleep(0.02)
 
     def _check(self, peer: PeerProcess, deadline: float, problem: str) -> None:
-        if not peer.running():
+        if not peer.is_running():
             raise ClusterFailed(f"{peer.name} stopped: see {peer.log}")
         if time.monotonic() > deadline:
             raise ClusterFailed(f"{peer.name}: {problem}: see {peer.log}")
 
 
-def serves_sql(peer: PeerProcess) -> bool:
+def is_serving_sql(peer: PeerProcess) -> bool:
     """Return True if the peer's MySQL port accepts a connection and sends its handshake."""
     try:
         with socket.create_connection(("127.0.0.1", peer.ports.sql), timeout=1.0) as connection:
@@ -243,15 +243,15 @@ def free_ports(count: int) -> list[PeerPorts]:
     return [PeerPorts(*numbers[at : at + 4]) for at in range(0, 4 * count, 4)]
 
 
-def usual_ports(count: int) -> list[PeerPorts]:
+def default_ports(count: int) -> list[PeerPorts]:
     """Return the documented ports for `count` peers: 6355, 6455, ... (gRPC) and 3306, 3307, ... (SQL)."""
     return [PeerPorts(6355 + 100 * n, 6356 + 100 * n, 3306 + n, 2112 + n) for n in range(count)]
 
 
-def taken(ports: list[PeerPorts]) -> list[int]:
+def find_busy_ports(ports: list[PeerPorts]) -> list[int]:
     """Return the port numbers in `ports` that are already in use on loopback."""
     busy = []
-    for number in _numbers(ports):
+    for number in _list_port_numbers(ports):
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
@@ -261,15 +261,15 @@ def taken(ports: list[PeerPorts]) -> list[int]:
     return busy
 
 
-def take(ports: list[PeerPorts]) -> list[int]:
+def reserve_ports(ports: list[PeerPorts]) -> list[int]:
     """Reserve `ports` for this process's peers, and return the port numbers that are unavailable.
 
     A port is unavailable if it is in use or reserved by another process. Without a reservation, two processes
     that start concurrently would both find the same ports free.
     """
-    busy = taken(ports)
-    return [number for number in _numbers(ports) if not lock_port(number) or number in busy]
+    busy = find_busy_ports(ports)
+    return [number for number in _list_port_numbers(ports) if not lock_port(number) or number in busy]
 
 
-def _numbers(ports: list[PeerPorts]) -> list[int]:
+def _list_port_numbers(ports: list[PeerPorts]) -> list[int]:
     return [port for peer in ports for port in (peer.service, peer.peer, peer.sql, peer.metrics)]

@@ -24,26 +24,26 @@ from z4sql.cli.dev.local_cluster import (
     LocalCluster,
     PeerPorts,
     PeerProcess,
-    serves_sql,
-    taken,
-    usual_ports,
+    default_ports,
+    find_busy_ports,
+    is_serving_sql,
 )
 from z4sql.server.config import PREFIX, ConfigError, check_setting, load
 from z4sql.testing import ClusterFailed
 
 _FIELDS: Final = ("data", "settings", "peers")
-_OWN: Final = (
+_DERIVED_SETTINGS: Final = (
     *("peer_id", "peer_advertise_addr", "join", "bootstrap_cluster", "db_data_dir", "peer_data_dir"),
 )
 """Settings that ``z4 up`` derives itself, so the file must not specify them."""
 _PORTS: Final = {"service_port": "service", "peer_port": "peer", "sql_port": "sql", "metrics_port": "metrics"}
 _POLL_S: Final = 0.2
-_DIRECT: Final = build_opener(ProxyHandler({}))
+_DIRECT_OPENER: Final = build_opener(ProxyHandler({}))
 """A URL opener that ignores proxy environment variables, because a proxy cannot reach loopback."""
-_ANSWER_S: Final = 1.0
-_PATIENCE_S: Final = 10.0
+_PROBE_TIMEOUT_S: Final = 1.0
+_QUIET_STARTUP_S: Final = 10.0
 """Startup time after which the reasons for the delay are printed, in seconds."""
-_PAUSE_S: Final = 1.0
+_RESTART_DELAY_S: Final = 1.0
 """Delay before restarting a peer that has exited, in seconds."""
 
 
@@ -81,15 +81,15 @@ def run(path: Path) -> int:
         print(f"z4 up: {problem}", file=sys.stderr)
         return 2
     for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, _interrupt)
+        signal.signal(number, _on_signal)
     with ExitStack() as stack:
         directory = plan.data or Path(
             stack.enter_context(tempfile.TemporaryDirectory(prefix="z4-up-", ignore_cleanup_errors=True))
         )
         cluster = stack.enter_context(LocalCluster(directory, []))
-        cluster.peers = [_process(name, peer, directory / name) for name, peer in plan.peers.items()]
+        cluster.peers = [_create_process(name, peer, directory / name) for name, peer in plan.peers.items()]
         try:
-            _watch(cluster, {name for name, peer in plan.peers.items() if peer.has_sql})
+            _supervise(cluster, {name for name, peer in plan.peers.items() if peer.has_sql})
         except ClusterFailed as problem:
             print(f"z4 up: {problem}", file=sys.stderr)
             return 1
@@ -104,42 +104,44 @@ def run(path: Path) -> int:
     return 0
 
 
-def _interrupt(_number: int, _frame: object) -> None:
+def _on_signal(_number: int, _frame: object) -> None:
     raise KeyboardInterrupt
 
 
-def _process(name: str, plan: PeerPlan, directory: Path) -> PeerProcess:
+def _create_process(name: str, plan: PeerPlan, directory: Path) -> PeerProcess:
     peer = PeerProcess(name, plan.ports, directory, bootstrap=False)
-    peer.ends_with_us = True
+    peer.exits_with_parent = True
     peer.environment |= {PREFIX + setting.upper(): text for setting, text in plan.settings.items()}
     return peer
 
 
-def _watch(cluster: LocalCluster, with_sql: Collection[str]) -> None:
+def _supervise(cluster: LocalCluster, with_sql: Collection[str]) -> None:
     """Start the peers and restart any that exit, until interrupted.
 
     Raises:
         ClusterFailed: If a peer exits before the cluster is first ready.
     """
     cluster.start_joining()
-    tell_at_s, told = time.monotonic() + _PATIENCE_S, {"": ""}
-    while obstacles := _obstacles(cluster, with_sql):
-        if obstacles != told and time.monotonic() > tell_at_s:
-            told = obstacles
-            print(*(f"waiting for {name}: {why}" for name, why in obstacles.items()), sep="\n", flush=True)
+    report_at_s, reported = time.monotonic() + _QUIET_STARTUP_S, {"": ""}
+    while obstacles := _check_peers(cluster, with_sql):
+        if obstacles != reported and time.monotonic() > report_at_s:
+            reported = obstacles
+            print(
+                *(f"waiting for {name}: {reason}" for name, reason in obstacles.items()), sep="\n", flush=True
+            )
         time.sleep(_POLL_S)
-    _tell(cluster, with_sql)
+    _print_peers(cluster, with_sql)
     while True:
         for peer in cluster.peers:
-            if not peer.running():
+            if not peer.is_running():
                 print(f"{peer.name} exited and is being restarted: see {peer.log}", flush=True)
                 peer.stop()
-                time.sleep(_PAUSE_S)
+                time.sleep(_RESTART_DELAY_S)
                 peer.start()
         time.sleep(_POLL_S)
 
 
-def _obstacles(cluster: LocalCluster, with_sql: Collection[str]) -> dict[str, str]:
+def _check_peers(cluster: LocalCluster, with_sql: Collection[str]) -> dict[str, str]:
     """Return the reason why each peer is not ready yet, by name. Ready peers are omitted.
 
     Raises:
@@ -147,14 +149,14 @@ def _obstacles(cluster: LocalCluster, with_sql: Collection[str]) -> dict[str, st
     """
     found = {}
     for peer in cluster.peers:
-        if not peer.running():
-            raise ClusterFailed(f"{peer.name} failed to start: {_last_words(peer)}")
-        if obstacle := _obstacle(peer, has_sql=peer.name in with_sql):
+        if not peer.is_running():
+            raise ClusterFailed(f"{peer.name} failed to start: {_read_last_log_line(peer)}")
+        if obstacle := _check_readiness(peer, has_sql=peer.name in with_sql):
             found[peer.name] = obstacle
     return found
 
 
-def _tell(cluster: LocalCluster, with_sql: Collection[str]) -> None:
+def _print_peers(cluster: LocalCluster, with_sql: Collection[str]) -> None:
     print_table(
         ("PEER", "SERVICE", "SQL", "LOG"),
         (
@@ -170,17 +172,17 @@ def _tell(cluster: LocalCluster, with_sql: Collection[str]) -> None:
     print("the cluster is ready; press Ctrl-C to stop it", flush=True)
 
 
-def _obstacle(peer: PeerProcess, *, has_sql: bool) -> str:
+def _check_readiness(peer: PeerProcess, *, has_sql: bool) -> str:
     try:
-        with _DIRECT.open(f"http://127.0.0.1:{peer.ports.metrics}/readyz", timeout=_ANSWER_S):
-            return "" if not has_sql or serves_sql(peer) else "its SQL port is not responding"
-    except HTTPError as answer:
-        return answer.read().decode().strip()
+        with _DIRECT_OPENER.open(f"http://127.0.0.1:{peer.ports.metrics}/readyz", timeout=_PROBE_TIMEOUT_S):
+            return "" if not has_sql or is_serving_sql(peer) else "its SQL port is not responding"
+    except HTTPError as response:
+        return response.read().decode().strip()
     except OSError:
         return "it is not responding"
 
 
-def _last_words(peer: PeerProcess) -> str:
+def _read_last_log_line(peer: PeerProcess) -> str:
     lines = peer.log.read_text(errors="replace").splitlines()
     return lines[-1] if lines else f"see {peer.log}"
 
@@ -230,9 +232,9 @@ class _Reader:
         if "data" in found and not _is_empty(found["data"][1]):
             data = Path(self._text(found["data"][1], "data")).expanduser()
         plans: dict[str, PeerPlan] = {}
-        for (name, (key, node)), usual in zip(peers.items(), usual_ports(len(peers)), strict=True):
+        for (name, (key, node)), defaults in zip(peers.items(), default_ports(len(peers)), strict=True):
             given = {**shared, **self._settings(node, name)}
-            plans[name] = self._peer(name, key, given, usual)
+            plans[name] = self._peer(name, key, given, defaults)
         self._check_ports(plans)
         return ClusterPlan(data, plans)
 
@@ -254,7 +256,7 @@ class _Reader:
         """Validate a mapping of settings, and return each one's key node and value by name."""
         settings = {}
         for name, (key, value) in self._fields(node, where):
-            if name in _OWN:
+            if name in _DERIVED_SETTINGS:
                 raise self._error(key, f"{where}.{name} is set automatically; remove it")
             text = self._text(value, f"{where}.{name}")
             try:
@@ -269,16 +271,16 @@ class _Reader:
         for name, plan in plans.items():
             for setting, kind in _PORTS.items():
                 port = getattr(plan.ports, kind)
-                what = f"{name}: {setting} {port}"
+                label = f"{name}: {setting} {port}"
                 if not port:
                     raise FileError(
-                        f"{self._path}:{plan.line}: {what} is invalid; use a port from 1 to 65535"
+                        f"{self._path}:{plan.line}: {label} is invalid; use a port from 1 to 65535"
                     )
-                if (other := owners.setdefault(port, what)) != what:
+                if (other := owners.setdefault(port, label)) != label:
                     raise FileError(
-                        f"{self._path}:{plan.line}: {what} conflicts with {other}; use another port"
+                        f"{self._path}:{plan.line}: {label} conflicts with {other}; use another port"
                     )
-            if busy := taken([plan.ports]):
+            if busy := find_busy_ports([plan.ports]):
                 raise FileError(
                     f"{self._path}:{plan.line}: {owners[busy[0]]} is in use by another program; "
                     "stop that program or use another port"

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from z4sql.archive.archiver import Archiver
     from z4sql.client.connection import ClusterConnection
 
-_EVERY: Final = timedelta(minutes=10)
+_DEFAULT_INTERVAL: Final = timedelta(minutes=10)
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
@@ -43,13 +43,13 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--every",
         type=parse_duration_argument,
-        default=_EVERY,
+        default=_DEFAULT_INTERVAL,
         metavar="DURATION",
         help="interval between archive runs (default: 10m)",
     )
-    how = parser.add_mutually_exclusive_group()
-    how.add_argument("--once", action="store_true", help="archive the tasks that have finished, then exit")
-    how.add_argument(
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--once", action="store_true", help="archive the tasks that have finished, then exit")
+    mode.add_argument(
         "--disable",
         action="store_true",
         help="stop archiving the namespaces, so that retention deletes their finished tasks again",
@@ -102,7 +102,7 @@ async def _run(options: argparse.Namespace) -> int:
             return OK
         if options.once:
             return await _archive(options, archiver, asyncio.Event())
-        await _keep_on(options, connection)
+        await _archive_periodically(options, connection)
     finally:
         await connection.close()
     return OK
@@ -124,7 +124,7 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
     while waiting and not stopping.is_set():
         namespace = waiting.popleft()
         try:
-            if not await archiver.archive(namespace, _tell) and time.monotonic() < next_round_s:
+            if not await archiver.archive(namespace, _on_file_written) and time.monotonic() < next_round_s:
                 waiting.append(namespace)
         except Exception as problem:
             # A tenant controls its tasks and its archive record, so no error may end the round.
@@ -135,7 +135,7 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
     return code
 
 
-async def _keep_on(options: argparse.Namespace, connection: ClusterConnection) -> None:
+async def _archive_periodically(options: argparse.Namespace, connection: ClusterConnection) -> None:
     """Archive periodically until SIGTERM or SIGINT, retrying failures in the next round.
 
     Each round reloads the object store's credentials.
@@ -165,5 +165,5 @@ async def _keep_on(options: argparse.Namespace, connection: ClusterConnection) -
             pass
 
 
-def _tell(file: str, tasks: int) -> None:
+def _on_file_written(file: str, tasks: int) -> None:
     print(f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ} {format_count(tasks, 'task')} in {file}", flush=True)

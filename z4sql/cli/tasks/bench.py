@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from z4sql.client import AsyncClient
 
 _NAMESPACE: Final = "z4t-bench"
-_BATCH: Final = 200
+_BATCH_SIZE: Final = 200
 _TICK_S: Final = 0.02
-_CREDIT: Final = 2_000
+_PREFETCH: Final = 2_000
 _TIMEOUT_S: Final = 30.0
 _MISSING_TIMEOUT_S: Final = 30.0
 _PURGE_TIMEOUT_S: Final = 600.0
@@ -70,15 +70,15 @@ def add(commands: Commands) -> None:
     )
 
 
-def quantile(values: Sequence[float], part: float) -> float:
-    """Return the nearest-rank quantile `part` (0 to 1) of `values`, which must be sorted and not empty."""
-    return values[max(0, math.ceil(part * len(values)) - 1)]
+def quantile(values: Sequence[float], fraction: float) -> float:
+    """Return the nearest-rank quantile `fraction` (0 to 1) of `values`, a non-empty sorted list."""
+    return values[max(0, math.ceil(fraction * len(values)) - 1)]
 
 
 def _bench(options: argparse.Namespace) -> int:
     import asyncio
 
-    return asyncio.run(_run(options, order_endpoints(options, led=True)))
+    return asyncio.run(_run(options, order_endpoints(options, needs_leader=True)))
 
 
 async def _run(options: argparse.Namespace, endpoints: list[str]) -> int:
@@ -99,15 +99,15 @@ async def _run(options: argparse.Namespace, endpoints: list[str]) -> int:
     if options.output == "json":
         print_json(result)
     else:
-        print_pairs((name.replace("_", " "), _text(value)) for name, value in result.items())
+        print_pairs((name.replace("_", " "), _format_value(value)) for name, value in result.items())
     return FAILED if result["missing"] else OK
 
 
 async def _measure(options: argparse.Namespace, client: AsyncClient, namespace: str) -> dict[str, object]:
     import asyncio
 
-    taking = _Taking(client, namespace, options.count)
-    consuming = asyncio.create_task(taking.run())
+    consumer = _BenchConsumer(client, namespace, options.count)
+    consuming = asyncio.create_task(consumer.run())
     started = time.perf_counter()
     try:
         call_ms = await _create(client, namespace, options)
@@ -122,30 +122,34 @@ async def _measure(options: argparse.Namespace, client: AsyncClient, namespace: 
     except TimeoutError:
         pass
     total_s = time.perf_counter() - started
-    lateness_ms = sorted(taking.lateness_ms)
+    lateness_ms = sorted(consumer.lateness_ms)
     return {
         "namespace": namespace,
         "created": options.count,
         "created_per_second": round(options.count / created_s),
-        "create_latency_ms": {_name(part): round(quantile(call_ms, part), 3) for part in QUANTILES},
-        "delivered": len(taking.seen),
-        "delivered_per_second": round(len(taking.seen) / total_s),
-        "delivery_latency_ms": {_name(part): round(quantile(lateness_ms, part), 3) for part in QUANTILES}
+        "create_latency_ms": {
+            _format_quantile(fraction): round(quantile(call_ms, fraction), 3) for fraction in QUANTILES
+        },
+        "delivered": len(consumer.seen),
+        "delivered_per_second": round(len(consumer.seen) / total_s),
+        "delivery_latency_ms": {
+            _format_quantile(fraction): round(quantile(lateness_ms, fraction), 3) for fraction in QUANTILES
+        }
         if lateness_ms
         else {},
         "early": sum(late < 0 for late in lateness_ms),
-        "redelivered": taking.again,
+        "redelivered": consumer.redelivered,
         "missing": options.count - len(lateness_ms),
     }
 
 
-class _Taking:
+class _BenchConsumer:
     """A consumer that acknowledges tasks and records their lateness until it has seen `count` of them."""
 
     def __init__(self, client: AsyncClient, namespace: str, count: int) -> None:
         self.seen: set[str] = set()
         self.lateness_ms: list[float] = []
-        self.again = 0
+        self.redelivered = 0
         self._client = client
         self._namespace = namespace
         self._count = count
@@ -154,11 +158,11 @@ class _Taking:
         import asyncio
 
         acks: set[asyncio.Task[object]] = set()
-        async with self._client.consume(self._namespace, prefetch=_CREDIT) as deliveries:
+        async with self._client.consume(self._namespace, prefetch=_PREFETCH) as deliveries:
             async for delivery in deliveries:
                 late = (datetime.now(UTC) - delivery.task.deliver_at) / timedelta(milliseconds=1)
                 if delivery.task.id in self.seen:
-                    self.again += 1
+                    self.redelivered += 1
                 else:
                     self.seen.add(delivery.task.id)
                     self.lateness_ms.append(late)
@@ -179,7 +183,7 @@ async def _create(client: AsyncClient, namespace: str, options: argparse.Namespa
 
     payload = b"x" * options.payload_bytes
     call_ms: list[float] = []
-    sending: set[asyncio.Task[None]] = set()
+    in_flight: set[asyncio.Task[None]] = set()
 
     async def send(count: int) -> None:
         started = time.perf_counter()
@@ -192,32 +196,32 @@ async def _create(client: AsyncClient, namespace: str, options: argparse.Namespa
                 raise result
 
     started = time.perf_counter()
-    left = options.count
-    while left:
+    remaining = options.count
+    while remaining:
         if options.rate is None:
-            count = min(left, _BATCH)
+            count = min(remaining, _BATCH_SIZE)
         else:
-            owed = int((time.perf_counter() - started) * options.rate) - (options.count - left)
-            count = min(left, _BATCH, max(0, owed))
+            owed = int((time.perf_counter() - started) * options.rate) - (options.count - remaining)
+            count = min(remaining, _BATCH_SIZE, max(0, owed))
         if not count:
             await asyncio.sleep(_TICK_S)
             continue
-        left -= count
-        sending.add(asyncio.create_task(send(count)))
-        if len(sending) >= (2 if options.rate is None else 50):
-            done, sending = await asyncio.wait(sending, return_when=asyncio.FIRST_COMPLETED)
+        remaining -= count
+        in_flight.add(asyncio.create_task(send(count)))
+        if len(in_flight) >= (2 if options.rate is None else 50):
+            done, in_flight = await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
             for one in done:
                 one.result()
-    for result in await asyncio.gather(*sending):
+    for result in await asyncio.gather(*in_flight):
         assert result is None
     return sorted(call_ms)
 
 
-def _name(part: float) -> str:
-    return "max" if part == 1 else f"p{part * 100:g}"
+def _format_quantile(fraction: float) -> str:
+    return "max" if fraction == 1 else f"p{fraction * 100:g}"
 
 
-def _text(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, dict):
         return ", ".join(f"{name} {number} ms" for name, number in value.items())
     return str(value)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from z4sql.client import AsyncClient, Delivery, Task
 
-_CREDIT = 100
+_PREFETCH = 100
 _GRACE_S = 30.0
 _POLL_S = 1.0
 
@@ -120,21 +120,21 @@ async def _run(options: argparse.Namespace, namespace: str, endpoints: list[str]
         nonlocal interrupted
         interrupted = interrupted or number == signal.SIGINT
         if stopping.is_set():
-            taking.cancel()
+            consumer_task.cancel()
         stopping.set()
 
     loop = asyncio.get_running_loop()
     async with create_async_client(options, endpoints, TIMEOUT_S) as client:
-        taking = asyncio.create_task(_take(options, namespace, client, stopping))
+        consumer_task = asyncio.create_task(_handle_deliveries(options, namespace, client, stopping))
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, on_signal, number)
-        await asyncio.wait([taking])
-    if not taking.cancelled():
-        taking.result()
+        await asyncio.wait([consumer_task])
+    if not consumer_task.cancelled():
+        consumer_task.result()
     return INTERRUPTED if interrupted else OK
 
 
-async def _take(
+async def _handle_deliveries(
     options: argparse.Namespace, namespace: str, client: AsyncClient, stopping: asyncio.Event
 ) -> None:
     """Handle deliveries concurrently. The consumer's credit limits how many are in progress."""
@@ -145,11 +145,11 @@ async def _take(
     programs = None
     if options.program is not None:
         programs = Programs(options.program, options.dead_on, options.snooze_on)
-    open_ones: set[asyncio.Task[None]] = set()
-    looked = asyncio.Event()
+    in_flight: set[asyncio.Task[None]] = set()
+    finished = asyncio.Event()
     async with client.consume(
         namespace,
-        prefetch=_CREDIT if programs is None else options.concurrency,
+        prefetch=_PREFETCH if programs is None else options.concurrency,
         lease=options.lease,
         limit=options.count,
         name=options.consumer,
@@ -157,37 +157,39 @@ async def _take(
 
         async def watch() -> None:
             await stopping.wait()
-            looked.set()
+            finished.set()
             await deliveries.drain()
 
         watching = asyncio.create_task(watch())
         try:
-            await _announce(client, namespace)
+            await _warn_if_new_namespace(client, namespace)
             async for delivery in deliveries:
                 if programs is not None:
-                    if _nobody_reads():
+                    if _is_stdout_closed():
                         await deliveries.drain()
                         await delivery.release()
                         raise BrokenPipeError
                     handling = programs.handle(delivery)
                 else:
-                    print(_text(options, delivery.task), flush=True)
-                    handling = _give_back(delivery, looked) if options.no_ack else _acknowledge(delivery)
+                    print(_format_task(options, delivery.task), flush=True)
+                    handling = (
+                        _release_later(delivery, finished) if options.no_ack else _acknowledge(delivery)
+                    )
                 handled = asyncio.create_task(handling)
-                open_ones.add(handled)
-                handled.add_done_callback(open_ones.discard)
-            looked.set()
-            if open_ones:
-                await asyncio.wait(open_ones, timeout=_GRACE_S if stopping.is_set() else None)
+                in_flight.add(handled)
+                handled.add_done_callback(in_flight.discard)
+            finished.set()
+            if in_flight:
+                await asyncio.wait(in_flight, timeout=_GRACE_S if stopping.is_set() else None)
         finally:
             watching.cancel()
-            for handled in open_ones:
+            for handled in in_flight:
                 handled.cancel()
-            if open_ones:
-                await asyncio.wait(open_ones)
+            if in_flight:
+                await asyncio.wait(in_flight)
 
 
-async def _announce(client: AsyncClient, namespace: str) -> None:
+async def _warn_if_new_namespace(client: AsyncClient, namespace: str) -> None:
     """Warn if the namespace does not exist, because a misspelled name would wait indefinitely."""
     from z4sql.client import NotFound, Z4Error
 
@@ -202,58 +204,58 @@ async def _announce(client: AsyncClient, namespace: str) -> None:
         return
 
 
-def _nobody_reads() -> bool:
+def _is_stdout_closed() -> bool:
     """Return True if standard output is a pipe whose reader has closed it.
 
     Every program would then fail and use up one of its task's attempts.
     """
     import select
 
-    watched = select.poll()
-    watched.register(1, 0)
-    return any(events & select.POLLERR for _, events in watched.poll(0))
+    poller = select.poll()
+    poller.register(1, 0)
+    return any(events & select.POLLERR for _, events in poller.poll(0))
 
 
 async def _acknowledge(delivery: Delivery) -> None:
     await delivery.ack()
 
 
-async def _give_back(delivery: Delivery, looked: asyncio.Event) -> None:
+async def _release_later(delivery: Delivery, finished: asyncio.Event) -> None:
     """Release a task unchanged after a short delay, so that it is not redelivered immediately."""
     import asyncio
 
     with suppress(TimeoutError):
-        await asyncio.wait_for(looked.wait(), min(_POLL_S, delivery.lease_s / 2))
+        await asyncio.wait_for(finished.wait(), min(_POLL_S, delivery.lease_s / 2))
     await delivery.release()
 
 
-def _text(options: argparse.Namespace, task: Task) -> str:
+def _format_task(options: argparse.Namespace, task: Task) -> str:
     if options.output == "json":
         from z4sql.cli.base.output import task_json
 
         return json.dumps(task_json(task), separators=(",", ":"), ensure_ascii=False)
-    return json.dumps(first_generation(task, later=options.queue is not None), indent=2, ensure_ascii=False)
+    return json.dumps(legacy_task_json(task, later=options.queue is not None), indent=2, ensure_ascii=False)
 
 
-def first_generation(task: Task, *, later: bool) -> dict[str, object]:
+def legacy_task_json(task: Task, *, later: bool) -> dict[str, object]:
     """Convert a task to the JSON format of the original Go tool, which omits zero values.
 
     Args:
         task: The task to convert.
         later: Use the field names of the later Go version, which calls a namespace a queue.
     """
-    shown: dict[str, object] = {"id": task.id, "queue" if later else "namespace": task.namespace}
+    fields: dict[str, object] = {"id": task.id, "queue" if later else "namespace": task.namespace}
     if task.metadata:
-        shown["metadata"] = task.metadata
+        fields["metadata"] = task.metadata
     if task.payload:
-        shown["payload"] = base64.b64encode(task.payload).decode()
-    shown["schedule_time" if later else "deliver_at"] = _stamp(task.deliver_at)
+        fields["payload"] = base64.b64encode(task.payload).decode()
+    fields["schedule_time" if later else "deliver_at"] = _timestamp_json(task.deliver_at)
     if task.attempts > 1 and task.last_attempt_at is not None:
-        shown["last_retry"] = _stamp(task.last_attempt_at)
-    shown["created_at"] = _stamp(task.created_at)
-    return shown
+        fields["last_retry"] = _timestamp_json(task.last_attempt_at)
+    fields["created_at"] = _timestamp_json(task.created_at)
+    return fields
 
 
-def _stamp(at: datetime) -> dict[str, int]:
+def _timestamp_json(at: datetime) -> dict[str, int]:
     stamp = {"seconds": int(at.replace(microsecond=0).timestamp()), "nanos": at.microsecond * 1000}
     return {name: value for name, value in stamp.items() if value}

@@ -20,7 +20,7 @@ from z4sql.cli.base.parser import Commands, add_command, add_range_flags, read_n
 if TYPE_CHECKING:
     from z4sql.client import Task
 
-_TOGETHER: Final = 500
+_BATCH_SIZE: Final = 500
 _CSV_COLUMNS: Final = (
     *("id", "namespace", "state", "deliver_at", "created_at", "attempts", "last_attempt_at"),
     *("next_attempt_at", "lease_until", "finished_at", "expire_at", "priority", "group", "limit_key"),
@@ -75,18 +75,18 @@ def _export(options: argparse.Namespace) -> None:
             deliver_to=options.deliver_to,
             states=options.states or "all",
             with_payload=True,
-            page_size=_TOGETHER,
+            page_size=_BATCH_SIZE,
         )
         with open_output(options.file, "Parquet" if kind == "parquet" else "") as file:
             writer = _WRITERS[kind](file)
-            while some := list(islice(tasks, _TOGETHER)):
-                writer.write(some)
-                count += len(some)
+            while batch := list(islice(tasks, _BATCH_SIZE)):
+                writer.write(batch)
+                count += len(batch)
             writer.close()
     print(f"{format_count(count, 'task')} exported", file=sys.stderr)
 
 
-class _JsonLines:
+class _JsonLinesWriter:
     """A JSON Lines writer. ``z4t task list -o json`` prints this format, and ``z4t produce`` reads it."""
 
     def __init__(self, file: IO[bytes]) -> None:
@@ -100,7 +100,7 @@ class _JsonLines:
         pass
 
 
-class _Csv:
+class _CsvWriter:
     """A CSV writer with one column per task field. The metadata column holds a JSON object."""
 
     def __init__(self, file: IO[bytes]) -> None:
@@ -110,9 +110,9 @@ class _Csv:
 
     def write(self, tasks: Sequence[Task]) -> None:
         for task in tasks:
-            shown = task_json(task)
-            shown["metadata"] = json.dumps(shown["metadata"], ensure_ascii=False)
-            self._writer.writerow({name: _quote_formula(value) for name, value in shown.items()})
+            fields = task_json(task)
+            fields["metadata"] = json.dumps(fields["metadata"], ensure_ascii=False)
+            self._writer.writerow({name: _quote_formula(value) for name, value in fields.items()})
 
     def close(self) -> None:
         self._text.detach()
@@ -122,14 +122,14 @@ def _quote_formula(value: object) -> object:
     return f"'{value}" if isinstance(value, str) and _FORMULA.match(value) else value
 
 
-def _parquet(file: IO[bytes]) -> TaskWriter:
+def _create_parquet_writer(file: IO[bytes]) -> TaskWriter:
     from z4sql.archive.parquet import ParquetWriter
 
     return ParquetWriter(file)
 
 
 _WRITERS: Final[dict[str, Callable[[IO[bytes]], TaskWriter]]] = {
-    "parquet": _parquet,
-    "jsonl": _JsonLines,
-    "csv": _Csv,
+    "parquet": _create_parquet_writer,
+    "jsonl": _JsonLinesWriter,
+    "csv": _CsvWriter,
 }

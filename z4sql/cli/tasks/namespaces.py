@@ -36,14 +36,14 @@ from z4sql.cli.base.parser import (
     parse_time_argument,
     read_namespace,
 )
-from z4sql.cli.tasks.tasks import change_range, changed_text
+from z4sql.cli.tasks.tasks import change_range, format_change_summary
 
 _DAY_S = 86_400.0
 
 if TYPE_CHECKING:
     from z4sql.client import Client, Limit, Namespace
 
-_named = partial(
+_add_namespace_command = partial(
     add_command,
     about={
         "dest": "name",
@@ -52,7 +52,7 @@ _named = partial(
         "help": "name of the namespace (default: -ns)",
     },
 )
-_of_key = partial(
+_add_key_command = partial(
     add_command,
     about={
         "dest": "references",
@@ -72,62 +72,62 @@ def add(commands: Commands) -> None:
         "configure, pause, purge and delete namespaces",
         example="z4t namespace list",
     )
-    nouns = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    add_command(nouns, "list", _list, "list all namespaces", example="z4t namespace list")
-    _named(
-        nouns,
+    subcommands = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
+    add_command(subcommands, "list", _list, "list all namespaces", example="z4t namespace list")
+    _add_namespace_command(
+        subcommands,
         "get",
-        _show,
+        _get,
         "show the settings and task counts of a namespace",
         example="z4t namespace get welcome_emails",
     )
-    setting = _named(
-        nouns,
+    set_parser = _add_namespace_command(
+        subcommands,
         "set",
         _set,
         "change the settings of a namespace, creating it if necessary",
         example="z4t namespace set welcome_emails --max-attempts 5 --ack-deadline 30s --retention 7d",
     )
-    setting.add_argument(
+    set_parser.add_argument(
         "--ack-deadline",
         type=parse_duration_argument,
         metavar="DURATION",
         help="lease duration: the time that a consumer has to ack a task (default: unchanged)",
     )
-    setting.add_argument(
+    set_parser.add_argument(
         "--max-attempts",
         type=parse_count_argument,
         metavar="N",
         help="number of attempts after which a task is dead (default: unchanged)",
     )
-    setting.add_argument(
+    set_parser.add_argument(
         "--min-backoff",
         type=parse_duration_argument,
         metavar="DURATION",
         help="delay before the first retry (default: unchanged)",
     )
-    setting.add_argument(
+    set_parser.add_argument(
         "--max-backoff",
         type=parse_duration_argument,
         metavar="DURATION",
         help="maximum delay between retries (default: unchanged)",
     )
-    setting.add_argument(
+    set_parser.add_argument(
         "--backoff-multiplier",
         type=float,
         metavar="X",
         help="factor by which the delay grows with each retry (default: unchanged)",
     )
-    setting.add_argument(
+    set_parser.add_argument(
         "--retention",
         type=parse_duration_argument,
         metavar="DURATION",
         help="time for which finished tasks are retained (default: unchanged)",
     )
-    _add_limits(setting, "", "in the namespace")
-    _add_limits(setting, "-per-key", "per limit key")
-    pause = _named(
-        nouns,
+    _add_limits(set_parser, "", "in the namespace")
+    _add_limits(set_parser, "-per-key", "per limit key")
+    pause = _add_namespace_command(
+        subcommands,
         "pause",
         _pause,
         "pause the delivery of a namespace's tasks",
@@ -147,15 +147,15 @@ def add(commands: Commands) -> None:
         metavar="DURATION",
         help="duration after which to resume automatically (default: never)",
     )
-    _named(
-        nouns,
+    _add_namespace_command(
+        subcommands,
         "resume",
         _resume,
         "resume the delivery of a namespace's tasks",
         example="z4t namespace resume welcome_emails",
     )
-    purge = _named(
-        nouns,
+    purge = _add_namespace_command(
+        subcommands,
         "purge",
         _purge,
         "delete the tasks of a namespace in bulk",
@@ -166,8 +166,8 @@ def add(commands: Commands) -> None:
         "--dry-run", action="store_true", help="count the matching tasks without deleting them"
     )
     purge.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
-    delete = _named(
-        nouns,
+    delete = _add_namespace_command(
+        subcommands,
         "delete",
         _delete,
         "delete a namespace with its tasks, schedules and settings",
@@ -181,64 +181,64 @@ def add(commands: Commands) -> None:
         "manage concurrency and rate limits per key",
         example="z4t limit list webhooks",
     )
-    nouns = limit.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    _named(
-        nouns,
+    subcommands = limit.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
+    _add_namespace_command(
+        subcommands,
         "list",
         _list_limits,
         "list the keys that have limits or unfinished tasks",
         example="z4t limit list webhooks",
     )
-    _of_key(
-        nouns,
+    _add_key_command(
+        subcommands,
         "get",
-        _show_limit,
+        _get_limit,
         "show the limits and current usage of a key",
         example="z4t limit get webhooks acme",
     )
-    limit_set = _of_key(
-        nouns,
+    limit_set = _add_key_command(
+        subcommands,
         "set",
         _set_limit,
         "set the concurrency and rate limits of a key (a concurrency of 0 pauses it)",
         example="z4t limit set webhooks acme --max-concurrency 5 --rate-limit 10",
     )
     _add_limits(limit_set, "", "with this key", none="the namespace's per-key limit")
-    _of_key(
-        nouns,
+    _add_key_command(
+        subcommands,
         "delete",
-        _remove_limit,
+        _delete_limit,
         "delete the limits of a key, so that the namespace's per-key limits apply",
         example="z4t limit delete webhooks acme",
     )
 
 
-def _add_limits(parser: argparse.ArgumentParser, suffix: str, whose: str, *, none: str = "no limit") -> None:
+def _add_limits(parser: argparse.ArgumentParser, suffix: str, scope: str, *, none: str = "no limit") -> None:
     """Add the flags for a concurrency limit and a rate limit.
 
     Args:
         parser: The parser of the command.
         suffix: The suffix of the flag names.
-        whose: Help text that describes which tasks are limited.
+        scope: Help text that describes which tasks are limited.
         none: Help text that describes the effect of the value ``none``.
     """
     parser.add_argument(
         f"--max-concurrency{suffix}",
-        type=_count,
+        type=_parse_concurrency,
         default=...,
         metavar="N",
-        help=f"maximum number of running tasks {whose}, or 'none' for {none} (default: unchanged)",
+        help=f"maximum number of running tasks {scope}, or 'none' for {none} (default: unchanged)",
     )
     parser.add_argument(
         f"--rate-limit{suffix}",
-        type=_rate,
+        type=_parse_rate,
         default=...,
         metavar="X",
-        help=f"maximum task starts per second {whose}, or 'none' for {none} (default: unchanged)",
+        help=f"maximum task starts per second {scope}, or 'none' for {none} (default: unchanged)",
     )
 
 
-def _count(text: str) -> int | None:
+def _parse_concurrency(text: str) -> int | None:
     if text == "none":
         return None
     if not text.isdecimal():
@@ -248,7 +248,7 @@ def _count(text: str) -> int | None:
     return int(text)
 
 
-def _rate(text: str) -> float | None:
+def _parse_rate(text: str) -> float | None:
     if text == "none":
         return None
     try:
@@ -271,7 +271,7 @@ def _list(options: argparse.Namespace) -> None:
             print_table(NAMESPACE_TITLES, (namespace_row(namespace, now) for namespace in found))
 
 
-def _show(options: argparse.Namespace) -> None:
+def _get(options: argparse.Namespace) -> None:
     with connect(options) as client:
         _print(options, client.namespaces.get(read_namespace(options, options.name)))
 
@@ -296,7 +296,7 @@ def _set(options: argparse.Namespace) -> None:
     given |= {name: value for name, value in limits.items() if value is not ...}
     if not given:
         raise CommandError("specify at least one setting, such as --max-attempts 5", USAGE)
-    with connect(options, led=True) as client:
+    with connect(options, needs_leader=True) as client:
         _change(options, client, lambda name: client.namespaces.set(name, **given))
 
 
@@ -312,8 +312,8 @@ def _list_limits(options: argparse.Namespace) -> None:
             print_table(LIMIT_TITLES, (limit_row(limit) for limit in found))
 
 
-def _show_limit(options: argparse.Namespace) -> None:
-    name, key = _key_of(options)
+def _get_limit(options: argparse.Namespace) -> None:
+    name, key = _read_limit_key(options)
     with connect(options) as client:
         _print_limit(options, client.namespaces.limit(name, key))
 
@@ -324,7 +324,7 @@ def _set_limit(options: argparse.Namespace) -> None:
     _change_limit(options, options.max_concurrency, options.rate_limit)
 
 
-def _remove_limit(options: argparse.Namespace) -> None:
+def _delete_limit(options: argparse.Namespace) -> None:
     _change_limit(options, None, None)
 
 
@@ -333,13 +333,13 @@ def _change_limit(
     max_concurrency: int | EllipsisType | None,
     rate_limit: float | EllipsisType | None,
 ) -> None:
-    name, key = _key_of(options)
-    with connect(options, led=True) as client, _saying_if_new(client, name):
+    name, key = _read_limit_key(options)
+    with connect(options, needs_leader=True) as client, _warn_if_created(client, name):
         limit = client.namespaces.set_limit(name, key, max_concurrency=max_concurrency, rate_limit=rate_limit)
         _print_limit(options, limit)
 
 
-def _key_of(options: argparse.Namespace) -> tuple[str, str]:
+def _read_limit_key(options: argparse.Namespace) -> tuple[str, str]:
     """Return the namespace and the limit key from the command line.
 
     Raises:
@@ -371,13 +371,13 @@ def _pause(options: argparse.Namespace) -> None:
     if until is not None and until <= datetime.now(UTC):
         flag = "--until" if options.length is None else "--for"
         raise CommandError(f"{flag}: the pause must end in the future", USAGE)
-    with connect(options, led=True) as client:
+    with connect(options, needs_leader=True) as client:
         _change(options, client, lambda name: client.namespaces.pause(name, until=until))
 
 
 def _resume(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    with connect(options, led=True) as client:
+    with connect(options, needs_leader=True) as client:
         client.namespaces.get(name)
         _print(options, client.namespaces.resume(name))
 
@@ -385,12 +385,12 @@ def _resume(options: argparse.Namespace) -> None:
 def _change(options: argparse.Namespace, client: Client, change: Callable[[str], Namespace]) -> None:
     """Apply `change` to the namespace named on the command line, and print the resulting settings."""
     name = read_namespace(options, options.name)
-    with _saying_if_new(client, name):
+    with _warn_if_created(client, name):
         _print(options, change(name))
 
 
 @contextmanager
-def _saying_if_new(client: Client, name: str) -> Iterator[None]:
+def _warn_if_created(client: Client, name: str) -> Iterator[None]:
     """Warn after the block if the namespace did not exist before it, because the name may be misspelled."""
     from z4sql.client import NotFound
 
@@ -406,18 +406,18 @@ def _saying_if_new(client: Client, name: str) -> Iterator[None]:
 
 def _purge(options: argparse.Namespace) -> int:
     namespace = read_namespace(options, options.name)
-    with connect(options, led=not options.dry_run) as client:
+    with connect(options, needs_leader=not options.dry_run) as client:
         count = change_range(options, client, namespace, "purge", states=options.states)
     if options.output == "json":
         print_json({"changed": count, "dry_run": options.dry_run})
     else:
-        print(changed_text(options, count, "purged"))
+        print(format_change_summary(options, count, "purged"))
     return OK
 
 
 def _delete(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    with connect(options, led=True) as client:
+    with connect(options, needs_leader=True) as client:
         tasks = sum(client.namespaces.get(name).tasks.values())
         confirm(f"delete {name!r} with {format_count(tasks, 'task')}?", yes=options.yes)
         count = client.namespaces.delete(name, timeout_s=options.timeout_s or _DAY_S)

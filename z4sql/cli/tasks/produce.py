@@ -17,7 +17,7 @@ from z4sql.cli.base.connection import create_async_client, order_endpoints
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, USAGE, CommandError
 from z4sql.cli.base.output import format_count, print_json
 from z4sql.cli.base.parser import Commands, add_command, parse_count_argument
-from z4sql.times import parse_duration, parse_instant
+from z4sql.times import parse_duration, parse_timestamp
 
 if TYPE_CHECKING:
     import asyncio
@@ -33,9 +33,9 @@ _EXAMPLES: Final = {
     "deliver_at": ', for example "2022-04-16T10:00:00Z"',
     "expire_at": ', for example "2022-04-16T10:00:00Z"',
 }
-BATCH: Final = 500
-_BATCH_BYTES: Final = 4 << 20
-_IN_FLIGHT_MAX: Final = 4
+_DEFAULT_BATCH_SIZE: Final = 500
+_MAX_BATCH_BYTES: Final = 4 << 20
+_MAX_IN_FLIGHT: Final = 4
 _TIMEOUT_S: Final = 30.0
 FIELDS: Final = (
     "namespace",
@@ -55,7 +55,7 @@ FIELDS: Final = (
     "on_existing",
 )
 _FINISHED: Final = ("done", "dead", "canceled", "expired")
-_OF_STORED_TASKS: Final = frozenset(
+_OUTPUT_ONLY_FIELDS: Final = frozenset(
     {
         *("id", "state", "created_at", "attempts", "last_attempt_at", "next_attempt_at", "lease_owner"),
         *("lease_until", "finished_at", "last_error", "etag", "result", "result_base64", "events"),
@@ -79,9 +79,9 @@ def add(commands: Commands) -> None:
     parser.add_argument(
         "--batch",
         type=parse_count_argument,
-        default=BATCH,
+        default=_DEFAULT_BATCH_SIZE,
         metavar="N",
-        help=f"maximum number of tasks per request (default: {BATCH})",
+        help=f"maximum number of tasks per request (default: {_DEFAULT_BATCH_SIZE})",
     )
     parser.add_argument(
         "--request-ids",
@@ -113,9 +113,9 @@ def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finish
     if not isinstance(given, dict):
         raise ValueError("expected a JSON object")
     for name in given:
-        if name not in FIELDS and name not in _OF_STORED_TASKS:
-            near = get_close_matches(name, FIELDS, n=1)
-            hint = f"did you mean {near[0]!r}?" if near else f"known: {', '.join(FIELDS)}"
+        if name not in FIELDS and name not in _OUTPUT_ONLY_FIELDS:
+            matches = get_close_matches(name, FIELDS, n=1)
+            hint = f"did you mean {matches[0]!r}?" if matches else f"known: {', '.join(FIELDS)}"
             raise ValueError(f"unknown field {name!r}; {hint}")
     if not allow_finished and (state := str(given.get("state")).lower()) in _FINISHED:
         raise ValueError(
@@ -139,13 +139,13 @@ def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finish
         raise ValueError("delay: cannot be combined with deliver_at")
     return NewTask(
         name,
-        None if delay is not None else _read(given, "deliver_at", lambda at: parse_instant(at, now)),
+        None if delay is not None else _read(given, "deliver_at", lambda at: parse_timestamp(at, now)),
         delay,
-        _metadata(given.get("metadata")),
-        _payload(given),
+        _parse_metadata(given.get("metadata")),
+        _parse_payload(given),
         _read(given, "request_id", str) or "",
-        _read(given, "expire_at", lambda at: parse_instant(at, now)),
-        _priority(given.get("priority")),
+        _read(given, "expire_at", lambda at: parse_timestamp(at, now)),
+        _parse_priority(given.get("priority")),
         _read(given, "group", str) or "",
         _read(given, "limit_key", str) or "",
         _read(given, "unique_key", str) or "",
@@ -154,7 +154,7 @@ def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finish
     )
 
 
-def _priority(given: object) -> int:
+def _parse_priority(given: object) -> int:
     if given is None:
         return 0
     if not isinstance(given, int) or isinstance(given, bool) or not 0 <= given <= 9:
@@ -174,7 +174,7 @@ def _read(given: dict[str, object], name: str, reader: Callable[[str], T]) -> T 
         raise ValueError(f"{name}: {problem}") from None
 
 
-def _metadata(given: object) -> dict[str, str]:
+def _parse_metadata(given: object) -> dict[str, str]:
     if given is None:
         return {}
     if not isinstance(given, dict) or not all(isinstance(value, str) for value in given.values()):
@@ -182,7 +182,7 @@ def _metadata(given: object) -> dict[str, str]:
     return given
 
 
-def _payload(given: dict[str, object]) -> bytes:
+def _parse_payload(given: dict[str, object]) -> bytes:
     """Return a parsed line's payload as bytes.
 
     ``payload_base64`` is decoded, a string is encoded as UTF-8, and any other value becomes compact JSON.
@@ -211,23 +211,23 @@ def _payload(given: dict[str, object]) -> bytes:
 def _produce(options: argparse.Namespace) -> int:
     import asyncio
 
-    file = _opened(options.file)
-    endpoints = [] if options.dry_run else order_endpoints(options, led=True)
+    file = _open_input(options.file)
+    endpoints = [] if options.dry_run else order_endpoints(options, needs_leader=True)
     producer = _Producer(options)
     try:
         asyncio.run(producer.run(file, endpoints))
     except KeyboardInterrupt:
         print(
-            f"z4t: interrupted: {producer.counts()}; batches in flight may also have been created",
+            f"z4t: interrupted: {producer.format_summary()}; batches in flight may also have been created",
             file=sys.stderr,
         )
         return INTERRUPTED
     if options.output == "table":
-        print(producer.counts())
+        print(producer.format_summary())
     return FAILED if producer.failed else OK
 
 
-def _opened(name: str) -> IO[bytes]:
+def _open_input(name: str) -> IO[bytes]:
     """Open the input file, or standard input for ``-``. The caller must close it.
 
     `sys.stdin` is not used, because the interpreter needs its lock at exit and the reader thread may hold it.
@@ -255,7 +255,7 @@ class _Producer:
         import threading
 
         lines: asyncio.Queue[tuple[int, bytes] | None] = asyncio.Queue()
-        room = threading.Semaphore(self._options.batch * (_IN_FLIGHT_MAX + 2))
+        capacity = threading.Semaphore(self._options.batch * (_MAX_IN_FLIGHT + 2))
         loop = asyncio.get_running_loop()
 
         def read() -> None:
@@ -264,7 +264,7 @@ class _Producer:
                 number = 0
                 try:
                     for number, line in enumerate(file, start=1):
-                        room.acquire()
+                        capacity.acquire()
                         loop.call_soon_threadsafe(lines.put_nowait, (number, line))
                 except OSError as problem:
                     loop.call_soon_threadsafe(
@@ -274,12 +274,12 @@ class _Producer:
 
         threading.Thread(target=read, daemon=True).start()
         if self._options.dry_run:
-            await self._send_all(lines, room, None)
+            await self._send_all(lines, capacity, None)
             return
         async with create_async_client(self._options, endpoints, _TIMEOUT_S) as client:
-            await self._send_all(lines, room, client)
+            await self._send_all(lines, capacity, client)
 
-    def counts(self) -> str:
+    def format_summary(self) -> str:
         """Return a summary of how many tasks were created, expired before delivery, or failed."""
         done = "would be created" if self._options.dry_run else "created"
         too_late = f", {self._too_late} will expire before delivery" if self._too_late else ""
@@ -289,36 +289,36 @@ class _Producer:
     async def _send_all(
         self,
         lines: asyncio.Queue[tuple[int, bytes] | None],
-        room: threading.Semaphore,
+        capacity: threading.Semaphore,
         client: AsyncClient | None,
     ) -> None:
         import asyncio
 
-        sending: set[asyncio.Task[None]] = set()
-        ended = False
-        while not ended:
+        in_flight: set[asyncio.Task[None]] = set()
+        is_eof = False
+        while not is_eof:
             batch: list[tuple[int, NewTask]] = []
             size = 0
             line = await lines.get()
             while True:
                 if line is None:
-                    ended = True
+                    is_eof = True
                     break
-                room.release()
+                capacity.release()
                 number, text = line
                 task = self._read(number, text)
                 if task is not None:
                     batch.append((number, task))
                     size += len(task.payload)
-                if len(batch) >= self._options.batch or size >= _BATCH_BYTES or lines.empty():
+                if len(batch) >= self._options.batch or size >= _MAX_BATCH_BYTES or lines.empty():
                     break
                 line = lines.get_nowait()
             if batch:
-                sending.add(asyncio.create_task(self._send(client, batch)))
-            if len(sending) >= _IN_FLIGHT_MAX:
-                sent, sending = await asyncio.wait(sending, return_when=asyncio.FIRST_COMPLETED)
+                in_flight.add(asyncio.create_task(self._send(client, batch)))
+            if len(in_flight) >= _MAX_IN_FLIGHT:
+                sent, in_flight = await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
                 await asyncio.gather(*sent)
-        await asyncio.gather(*sending)
+        await asyncio.gather(*in_flight)
 
     def _read(self, number: int, text: bytes) -> NewTask | None:
         if not text.strip():
@@ -332,7 +332,7 @@ class _Producer:
             return None
         if _is_too_late(task, now):
             self._too_late += 1
-            _tell(number, "expire_at: the task expires before it is due, so it will not be delivered")
+            _report_line(number, "expire_at: the task expires before it is due, so it will not be delivered")
         if self._options.request_ids and not task.request_id:
             from dataclasses import replace
 
@@ -364,7 +364,7 @@ class _Producer:
 
     def _fail(self, number: int, problem: str) -> None:
         self.failed += 1
-        _tell(number, problem)
+        _report_line(number, problem)
 
 
 def _is_too_late(task: NewTask, now: datetime) -> bool:
@@ -377,5 +377,5 @@ def _is_too_late(task: NewTask, now: datetime) -> bool:
     return task.expire_at <= now + (task.delay or timedelta())
 
 
-def _tell(number: int, problem: str) -> None:
+def _report_line(number: int, problem: str) -> None:
     print(f"z4t: line {number}: {' '.join(problem.split())}", file=sys.stderr)

@@ -15,12 +15,12 @@ from z4sql.client import Delivery, Task
 from z4sql.client.consumer.leases import INTERRUPTED, LeaseRenewer
 from z4sql.client.handlers import DaemonThreads
 from z4sql.client.tracing import get_traceparent
-from z4sql.times import format_instant
+from z4sql.times import format_timestamp
 
 _KILL_AFTER_S: Final = 2.0
-_THREADS_MAX: Final = 10_000
-_LOOK_S: Final = 0.1
-_REST_S: Final = 0.2
+_MAX_THREADS: Final = 10_000
+_POLL_INTERVAL_S: Final = 0.1
+_STDERR_GRACE_S: Final = 0.2
 """Time to wait for a program's last stderr output if its children outlive it, in seconds."""
 _LAST_LINE_BYTES: Final = 1_000
 
@@ -48,7 +48,7 @@ class Programs:
         self._command = command
         self._dead_code = dead_code
         self._snooze_code = snooze_code
-        self._writing = DaemonThreads("z4t errors", _THREADS_MAX)
+        self._stderr_threads = DaemonThreads("z4t errors", _MAX_THREADS)
         """Threads that write to stderr, so that a full pipe cannot block lease renewals."""
 
     async def handle(self, delivery: Delivery) -> None:
@@ -87,39 +87,41 @@ class Programs:
             await delivery.dead(error)
         else:
             await delivery.nack(error)
-        said = f"z4t: task {delivery.task.id}: {error}\n".encode(errors="replace")
-        await asyncio.wrap_future(self._writing.submit(_write, said))
+        message = f"z4t: task {delivery.task.id}: {error}\n".encode(errors="replace")
+        await asyncio.wrap_future(self._stderr_threads.submit(_write, message))
 
     async def _run(self, task: Task) -> tuple[int, str]:
         """Run the command and forward its stderr. Return its exit code and the last line of its stderr."""
         last_line = bytearray()
-        said, saying = os.pipe()
+        read_fd, write_fd = os.pipe()
         try:
             try:
-                listening = asyncio.wrap_future(self._writing.submit(_pass_on, said, last_line))
+                forwarder = asyncio.wrap_future(
+                    self._stderr_threads.submit(_forward_stderr, read_fd, last_line)
+                )
             except RuntimeError:
-                os.close(said)
+                os.close(read_fd)
                 raise
             process = await asyncio.create_subprocess_shell(
                 self._command,
                 stdin=asyncio.subprocess.PIPE,
-                stderr=saying,
+                stderr=write_fd,
                 env=os.environ | environment(task),
                 start_new_session=True,
             )
         finally:
-            os.close(saying)
+            os.close(write_fd)
         assert process.stdin is not None
         try:
-            await _feed(process.stdin, task.payload)
-            while process.returncode is None and not listening.done():
-                await asyncio.wait([listening], timeout=_LOOK_S)
+            await _write_payload(process.stdin, task.payload)
+            while process.returncode is None and not forwarder.done():
+                await asyncio.wait([forwarder], timeout=_POLL_INTERVAL_S)
             # Background children may hold stderr open, so wait only briefly for more output.
-            await asyncio.wait([listening], timeout=_REST_S)
+            await asyncio.wait([forwarder], timeout=_STDERR_GRACE_S)
             code = await process.wait() if process.returncode is None else process.returncode
             return code, last_line.decode(errors="replace")
         except asyncio.CancelledError:
-            await _end(process)
+            await _terminate(process)
             raise
 
 
@@ -129,13 +131,13 @@ def environment(task: Task) -> dict[str, str]:
         "Z4_TASK_ID": task.id,
         "Z4_TASK_NAMESPACE": task.namespace,
         "Z4_TASK_ATTEMPT": str(task.attempts),
-        "Z4_TASK_DELIVER_AT": format_instant(task.deliver_at),
+        "Z4_TASK_DELIVER_AT": format_timestamp(task.deliver_at),
         "Z4_TASK_METADATA": json.dumps(task.metadata, ensure_ascii=False, sort_keys=True),
         "TRACEPARENT": get_traceparent(task),
     }
 
 
-async def _feed(stdin: asyncio.StreamWriter, payload: bytes) -> None:
+async def _write_payload(stdin: asyncio.StreamWriter, payload: bytes) -> None:
     """Write the payload to the program's stdin and close it. The program does not have to read it."""
     with contextlib.suppress(BrokenPipeError, ConnectionResetError):
         stdin.write(payload)
@@ -144,10 +146,10 @@ async def _feed(stdin: asyncio.StreamWriter, payload: bytes) -> None:
         await stdin.wait_closed()
 
 
-def _pass_on(said: int, last_line: bytearray) -> None:
-    """Copy the pipe `said` to stderr until EOF, and store its last non-blank line in `last_line`."""
+def _forward_stderr(read_fd: int, last_line: bytearray) -> None:
+    """Copy the pipe `read_fd` to stderr until EOF, and store its last non-blank line in `last_line`."""
     rest = b""
-    with open(said, "rb", buffering=0) as stderr:
+    with open(read_fd, "rb", buffering=0) as stderr:
         while data := stderr.read(64 << 10):
             rest = (rest + data)[-2 * _LAST_LINE_BYTES :]
             if lines := [line.strip() for line in rest.splitlines() if line.strip()]:
@@ -161,7 +163,7 @@ def _write(data: bytes) -> None:
         os.write(sys.stderr.fileno(), data)
 
 
-async def _end(process: asyncio.subprocess.Process) -> None:
+async def _terminate(process: asyncio.subprocess.Process) -> None:
     """Terminate the program's whole process group, because a shell does not forward signals."""
     for number in (signal.SIGTERM, signal.SIGKILL):
         with contextlib.suppress(ProcessLookupError):

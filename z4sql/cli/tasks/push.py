@@ -33,20 +33,22 @@ if TYPE_CHECKING:
 
 SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - a prefix, not a secret
 _SECRET_BYTES: Final = 32
-_SECRET_BYTES_MIN: Final = 24
-_ANSWER: Final = timedelta(seconds=30)
-_ANSWER_BYTES_MAX: Final = 4096
+_MIN_SECRET_BYTES: Final = 24
+_DEFAULT_REQUEST_TIMEOUT: Final = timedelta(seconds=30)
+_MAX_RESPONSE_BYTES: Final = 4096
 """Maximum size of a response body that is stored, in bytes. It matches the limit on task results."""
-_METADATA_MAX: Final = 4096
+_MAX_METADATA_BYTES: Final = 4096
 """Maximum size of the metadata header, in bytes. Many servers reject more than 8 KiB of headers."""
-_PAUSE_MAX_S: Final = 60.0
-_SHOWN_MAX: Final = 200
+_MAX_BACKOFF_S: Final = 60.0
+_MAX_ERROR_LENGTH: Final = 200
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``z4 push`` to `parser`."""
     parser.add_argument("name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: -ns)")
-    parser.add_argument("--to", required=True, metavar="URL", type=_url, help="URL to post each task to")
+    parser.add_argument(
+        "--to", required=True, metavar="URL", type=_parse_url, help="URL to post each task to"
+    )
     parser.add_argument(
         "--secret-file",
         type=Path,
@@ -64,7 +66,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--request-timeout",
         type=parse_duration_argument,
-        default=_ANSWER,
+        default=_DEFAULT_REQUEST_TIMEOUT,
         metavar="DURATION",
         help="timeout of each HTTP request (default: 30s)",
     )
@@ -77,11 +79,11 @@ def run(options: argparse.Namespace) -> int:
     try:
         namespace = read_namespace(options, options.name)
         endpoint = Endpoint(
-            options.to, signing(options), options.request_timeout.total_seconds(), options.concurrency
+            options.to, load_secrets(options), options.request_timeout.total_seconds(), options.concurrency
         )
-        shown = read_access(options)
+        access = read_access(options)
         worker = Worker(
-            order_endpoints(options), name=f"push-{os.getpid()}", token=shown.token, tls=shown.tls
+            order_endpoints(options), name=f"push-{os.getpid()}", token=access.token, tls=access.tls
         )
         worker.handler(namespace, concurrency=options.concurrency)(endpoint.post)
         print(
@@ -105,12 +107,12 @@ class Endpoint:
     Args:
         url: The URL to post to.
         secrets: A function that returns the current signing secrets.
-        answer_s: The timeout of one request, in seconds.
+        timeout_s: The timeout of one request, in seconds.
         concurrency: The size of the connection pool.
     """
 
     def __init__(
-        self, url: str, secrets: Callable[[], Sequence[bytes]], answer_s: float, concurrency: int
+        self, url: str, secrets: Callable[[], Sequence[bytes]], timeout_s: float, concurrency: int
     ) -> None:
         import urllib3
 
@@ -119,9 +121,9 @@ class Endpoint:
         # Its warnings quote the URL with the query string.
         logging.getLogger("urllib3").setLevel(logging.ERROR)
         self._secrets = secrets
-        timeout = urllib3.Timeout(total=answer_s)
+        timeout = urllib3.Timeout(total=timeout_s)
         self._pool = urllib3.PoolManager(maxsize=concurrency, retries=False, timeout=timeout)
-        self._misses = 0
+        self._connect_failures = 0
         """Number of connection failures since the last response."""
 
     def post(self, task: Task) -> bytes:
@@ -137,47 +139,49 @@ class Endpoint:
         from z4sql.client import Dead, Retry, Snooze
 
         try:
-            answer = self._pool.request(
+            response = self._pool.request(
                 "POST",
                 self._url,
                 body=task.payload,
-                headers=headers_of(task, self._secrets(), int(time.time())),
+                headers=build_headers(task, self._secrets(), int(time.time())),
                 redirect=False,
                 preload_content=False,
             )
-            content = answer.read(_ANSWER_BYTES_MAX + 1, decode_content=True)
-            answer.release_conn() if len(content) <= _ANSWER_BYTES_MAX else answer.close()
+            content = response.read(_MAX_RESPONSE_BYTES + 1, decode_content=True)
+            response.release_conn() if len(content) <= _MAX_RESPONSE_BYTES else response.close()
         except (NewConnectionError, ConnectTimeoutError, SSLError) as problem:
-            self._misses += 1
+            self._connect_failures += 1
             reason = self._redactor.redact(str(problem))
-            if self._misses == 1:
+            if self._connect_failures == 1:
                 print(
                     f"z4 push: cannot reach {strip_to_origin(self._url)}: {reason}",
                     file=sys.stderr,
                     flush=True,
                 )
-            raise Snooze(min(2.0**self._misses, _PAUSE_MAX_S), f"endpoint unreachable: {reason}") from None
+            raise Snooze(
+                min(2.0**self._connect_failures, _MAX_BACKOFF_S), f"endpoint unreachable: {reason}"
+            ) from None
         except HTTPError as problem:
             raise Retry(f"no response: {self._redactor.redact(str(problem))}") from None
-        self._misses = 0
-        if 200 <= answer.status < 300:
-            return content if len(content) <= _ANSWER_BYTES_MAX else b""
-        text = " ".join(self._redactor.redact(content.decode(errors="replace")).split())[:_SHOWN_MAX]
-        if 300 <= answer.status < 400:
+        self._connect_failures = 0
+        if 200 <= response.status < 300:
+            return content if len(content) <= _MAX_RESPONSE_BYTES else b""
+        text = " ".join(self._redactor.redact(content.decode(errors="replace")).split())[:_MAX_ERROR_LENGTH]
+        if 300 <= response.status < 400:
             # The target may be relative, and may be signed with other secrets.
-            target = strip_credentials(answer.headers.get("location", "")).partition("?")[0]
+            target = strip_credentials(response.headers.get("location", "")).partition("?")[0]
             text = f"redirect to {self._redactor.redact(target)} not followed"
-        error = f"HTTP {answer.status}{text and f': {text}'}"
-        match answer.status:
+        error = f"HTTP {response.status}{text and f': {text}'}"
+        match response.status:
             case 410:
                 raise Dead(error)
             case 429 | 503:
-                raise Snooze(retry_after_s(answer.headers.get("retry-after"), datetime.now(UTC)), error)
+                raise Snooze(retry_after_s(response.headers.get("retry-after"), datetime.now(UTC)), error)
             case _:
                 raise Retry(error)
 
 
-def headers_of(task: Task, secrets: Sequence[bytes], at_s: int) -> dict[str, str]:
+def build_headers(task: Task, secrets: Sequence[bytes], at_s: int) -> dict[str, str]:
     """Build the webhook headers for a task, with one signature per secret.
 
     `at_s` is the Unix time of the request. ``webhook-id`` is the task ID, so it is the same for all attempts.
@@ -194,7 +198,7 @@ def headers_of(task: Task, secrets: Sequence[bytes], at_s: int) -> dict[str, str
         "z4-namespace": json.dumps(task.namespace)[1:-1],
         "z4-attempt": str(task.attempts),
     }
-    if len(metadata := json.dumps(task.metadata)) <= _METADATA_MAX:
+    if len(metadata := json.dumps(task.metadata)) <= _MAX_METADATA_BYTES:
         headers["z4-metadata"] = metadata
     if traceparent := get_traceparent(task):
         headers["traceparent"] = traceparent
@@ -230,7 +234,7 @@ def _content_type(task: Task) -> str:
     return "application/json"
 
 
-def _url(text: str) -> str:
+def _parse_url(text: str) -> str:
     """Validate the value of ``--to``.
 
     Raises:
@@ -243,7 +247,7 @@ def _url(text: str) -> str:
     raise argparse.ArgumentTypeError("invalid URL (example: https://example.com/hooks)")
 
 
-def signing(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
+def load_secrets(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
     """Return a function that provides the current webhook signing secrets.
 
     The secrets come from ``--secret-file``, which is created if it is missing and reloaded when it changes.
@@ -260,17 +264,17 @@ def signing(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
                 "it does not exist",
                 USAGE,
             )
-        secrets = _decoded(given, "Z4_PUSH_SECRET")
+        secrets = _decode_secrets(given, "Z4_PUSH_SECRET")
         return lambda: secrets
     if not file.exists():
-        _make_secret(file)
-    mark, latest = _mark(file), _read(file)
+        _create_secret_file(file)
+    fingerprint, latest = _fingerprint(file), _read(file)
 
     def choose() -> Sequence[bytes]:
-        nonlocal mark, latest
+        nonlocal fingerprint, latest
         try:
-            if (now := _mark(file)) != mark:
-                mark = now
+            if (now := _fingerprint(file)) != fingerprint:
+                fingerprint = now
                 latest = _read(file)
                 print(f"z4 push: loaded {format_count(len(latest), 'secret')} from {file}", file=sys.stderr)
         except CommandError as problem:
@@ -281,17 +285,17 @@ def signing(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
     return choose
 
 
-def _make_secret(file: Path) -> None:
+def _create_secret_file(file: Path) -> None:
     text = SECRET_PREFIX + b64encode(os.urandom(_SECRET_BYTES)).decode()
     try:
-        with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as made:
-            made.write(f"{text}\n")
+        with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as output:
+            output.write(f"{text}\n")
     except OSError as problem:
         raise CommandError(f"{problem.filename}: {problem.strerror}", USAGE) from None
     print(f"z4 push: wrote a new secret to {file}; configure the endpoint to verify it", file=sys.stderr)
 
 
-def _mark(file: Path) -> tuple[int, int, int]:
+def _fingerprint(file: Path) -> tuple[int, int, int]:
     """Return a fingerprint that changes with the file's content or permissions, or zeros if it is missing."""
     try:
         found = file.stat()
@@ -302,13 +306,13 @@ def _mark(file: Path) -> tuple[int, int, int]:
 
 def _read(file: Path) -> list[bytes]:
     try:
-        return _decoded(file.read_text().split(), str(file))
+        return _decode_secrets(file.read_text().split(), str(file))
     except OSError as problem:
         raise CommandError(f"{problem.filename}: {problem.strerror}", USAGE) from None
 
 
-def _decoded(given: Sequence[str], where: str) -> list[bytes]:
-    """Decode signing secrets of the form ``whsec_BASE64``. `where` names their source in errors.
+def _decode_secrets(given: Sequence[str], source: str) -> list[bytes]:
+    """Decode signing secrets of the form ``whsec_BASE64``. `source` names their source in errors.
 
     Raises:
         CommandError: If there are no secrets, or one is malformed or too short.
@@ -319,10 +323,10 @@ def _decoded(given: Sequence[str], where: str) -> list[bytes]:
             secrets.append(b64decode(text.removeprefix(SECRET_PREFIX), validate=True))
         except ValueError:
             secrets.append(b"")
-        if not text.startswith(SECRET_PREFIX) or len(secrets[-1]) < _SECRET_BYTES_MIN:
+        if not text.startswith(SECRET_PREFIX) or len(secrets[-1]) < _MIN_SECRET_BYTES:
             raise CommandError(
-                f"{where}: invalid secret: expected one per line, each {SECRET_PREFIX} followed by at least "
-                f"{_SECRET_BYTES_MIN} bytes in base64",
+                f"{source}: invalid secret: expected one per line, each {SECRET_PREFIX} followed by at least "
+                f"{_MIN_SECRET_BYTES} bytes in base64",
                 USAGE,
             )
     return secrets

@@ -107,13 +107,13 @@ def _set(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
     if options.max_tasks is ... and options.max_bytes is ...:
         raise CommandError("specify --max-tasks, --max-bytes or both", USAGE)
-    with connect(options, led=True) as client:
+    with connect(options, needs_leader=True) as client:
         _print(options, [client.quotas.set(name, max_tasks=options.max_tasks, max_bytes=options.max_bytes)])
 
 
 def _delete(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    with connect(options, led=True) as client:
+    with connect(options, needs_leader=True) as client:
         if not any(quota.namespace == name for quota in client.quotas.list(name)):
             raise CommandError(f"quota not found: {name!r}", NOT_FOUND)
         client.quotas.delete(name)

@@ -12,14 +12,14 @@ from z4sql.cli.base.connection import connect
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.output import bytes_json, print_json, print_pairs, print_table
 from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument, read_namespace
-from z4sql.cli.tasks.tasks import add_content_flags, given_metadata, given_payload
-from z4sql.times import format_both, format_duration, format_instant
+from z4sql.cli.tasks.tasks import add_content_flags, parse_metadata_arguments, read_payload_argument
+from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:
     from z4sql.client import Schedule
 
 _TITLES: Final = ("namespace", "name", "when", "next at", "tasks")
-_named = partial(
+_add_schedule_command = partial(
     add_command,
     about={
         "dest": "references",
@@ -35,9 +35,9 @@ def add(commands: Commands) -> None:
     parser = add_command(
         commands, "schedule", None, "manage recurring schedules", example="z4t schedule list"
     )
-    nouns = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    create = _named(
-        nouns,
+    subcommands = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
+    create = _add_schedule_command(
+        subcommands,
         "create",
         _create,
         "create a schedule, or update the one with the same name",
@@ -61,12 +61,12 @@ def add(commands: Commands) -> None:
     )
     create.add_argument(
         "--first-day",
-        type=_day,
+        type=_parse_date,
         metavar="DAY",
         help="first date on which to run, such as 2026-12-31 (default: no limit)",
     )
     create.add_argument(
-        "--last-day", type=_day, metavar="DAY", help="last date on which to run (default: no limit)"
+        "--last-day", type=_parse_date, metavar="DAY", help="last date on which to run (default: no limit)"
     )
     create.add_argument(
         "--jitter",
@@ -94,34 +94,38 @@ def add(commands: Commands) -> None:
         help="maximum age of the missed runs for --catch-up all (default: 7d)",
     )
     add_content_flags(create)
-    listing = add_command(nouns, "list", _list, "list schedules", example="z4t schedule list reports")
-    listing.add_argument(
+    list_parser = add_command(
+        subcommands, "list", _list, "list schedules", example="z4t schedule list reports"
+    )
+    list_parser.add_argument(
         "name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: all namespaces)"
     )
-    _named(nouns, "get", _show, "show a schedule and its next run times", example="z4t schedule get reports")
-    _named(
-        nouns,
+    _add_schedule_command(
+        subcommands, "get", _get, "show a schedule and its next run times", example="z4t schedule get reports"
+    )
+    _add_schedule_command(
+        subcommands,
         "pause",
         _pause,
         "pause a schedule; runs that fall in the pause are skipped",
         example="z4t schedule pause reports",
     )
-    _named(
-        nouns,
+    _add_schedule_command(
+        subcommands,
         "resume",
         _resume,
         "resume a schedule at its next run time",
         example="z4t schedule resume reports",
     )
-    _named(
-        nouns,
+    _add_schedule_command(
+        subcommands,
         "run-now",
         _run_now,
         "create an extra task from a schedule and print its ID",
         example="z4t schedule run-now reports",
     )
-    _named(
-        nouns,
+    _add_schedule_command(
+        subcommands,
         "delete",
         _delete,
         "delete a schedule, but not its existing tasks",
@@ -129,14 +133,14 @@ def add(commands: Commands) -> None:
     )
 
 
-def _day(text: str) -> date:
+def _parse_date(text: str) -> date:
     try:
         return date.fromisoformat(text)
     except ValueError:
         raise argparse.ArgumentTypeError(f"invalid date {text!r} (example: 2026-12-31)") from None
 
 
-def _reference(options: argparse.Namespace) -> tuple[str, str]:
+def _read_reference(options: argparse.Namespace) -> tuple[str, str]:
     """Return the namespace and schedule name from the arguments. ``-ns`` replaces the first argument."""
     given = list(options.references)
     namespace = read_namespace(options, None if options.namespace or not given else given.pop(0))
@@ -146,8 +150,8 @@ def _reference(options: argparse.Namespace) -> tuple[str, str]:
 
 
 def _create(options: argparse.Namespace) -> None:
-    namespace, name = _reference(options)
-    with connect(options, led=True) as client:
+    namespace, name = _read_reference(options)
+    with connect(options, needs_leader=True) as client:
         schedule = client.schedule(
             namespace,
             name=name,
@@ -160,8 +164,8 @@ def _create(options: argparse.Namespace) -> None:
             overlap=options.overlap,
             catch_up=options.catch_up,
             catch_up_within=options.catch_up_within,
-            metadata=given_metadata(options.metadata),
-            payload=given_payload(options),
+            metadata=parse_metadata_arguments(options.metadata),
+            payload=read_payload_argument(options),
             priority=options.priority,
             group=options.group,
             limit_key=options.limit_key,
@@ -175,14 +179,14 @@ def _list(options: argparse.Namespace) -> None:
         found = client.schedules.list(namespace)
         if options.output == "json":
             for schedule in found:
-                print_json(_json(schedule), lines=True)
+                print_json(_schedule_json(schedule), lines=True)
         else:
-            print_table(_TITLES, map(_row, found))
+            print_table(_TITLES, map(_format_row, found))
 
 
-def _show(options: argparse.Namespace) -> None:
-    with connect(options, led=True) as client:
-        _print(options, client.schedules.get(*_reference(options)))
+def _get(options: argparse.Namespace) -> None:
+    with connect(options, needs_leader=True) as client:
+        _print(options, client.schedules.get(*_read_reference(options)))
 
 
 def _pause(options: argparse.Namespace) -> None:
@@ -194,13 +198,13 @@ def _resume(options: argparse.Namespace) -> None:
 
 
 def _change(options: argparse.Namespace, change: Callable[..., Schedule]) -> None:
-    with connect(options, led=True) as client:
-        _print(options, change(client, *_reference(options)))
+    with connect(options, needs_leader=True) as client:
+        _print(options, change(client, *_read_reference(options)))
 
 
 def _run_now(options: argparse.Namespace) -> None:
-    namespace, name = _reference(options)
-    with connect(options, led=True) as client:
+    namespace, name = _read_reference(options)
+    with connect(options, needs_leader=True) as client:
         task_id = client.schedules.run_now(namespace, name)
     if options.output == "json":
         print_json({"id": task_id, "namespace": namespace})
@@ -209,55 +213,55 @@ def _run_now(options: argparse.Namespace) -> None:
 
 
 def _delete(options: argparse.Namespace) -> None:
-    with connect(options, led=True) as client:
-        client.schedules.delete(*_reference(options))
+    with connect(options, needs_leader=True) as client:
+        client.schedules.delete(*_read_reference(options))
 
 
-def _when(schedule: Schedule) -> str:
+def _format_recurrence(schedule: Schedule) -> str:
     """Describe a schedule's interval, or its cron expression and time zone."""
     if schedule.every is not None:
         return f"every {format_duration(schedule.every)}"
     return f"{schedule.cron} {schedule.time_zone}"
 
 
-def _row(schedule: Schedule) -> tuple[str, ...]:
+def _format_row(schedule: Schedule) -> tuple[str, ...]:
     """Format a schedule as a table row with the columns in `_TITLES`."""
     next_at = "paused" if schedule.paused else "finished"
     if schedule.next_times:
-        next_at = format_instant(schedule.next_times[0])
+        next_at = format_timestamp(schedule.next_times[0])
     if schedule.error:
         next_at += " (failing)"
-    return schedule.namespace, schedule.name, _when(schedule), next_at, str(schedule.tasks)
+    return schedule.namespace, schedule.name, _format_recurrence(schedule), next_at, str(schedule.tasks)
 
 
-def _json(schedule: Schedule) -> dict[str, object]:
-    shown: dict[str, object] = {
+def _schedule_json(schedule: Schedule) -> dict[str, object]:
+    fields: dict[str, object] = {
         "namespace": schedule.namespace,
         "name": schedule.name,
         "overlap": schedule.overlap,
         "catch_up": schedule.catch_up,
         "paused": schedule.paused,
-        "created_at": format_instant(schedule.created_at),
+        "created_at": format_timestamp(schedule.created_at),
         "tasks": schedule.tasks,
-        "next_times": list(map(format_instant, schedule.next_times)),
+        "next_times": list(map(format_timestamp, schedule.next_times)),
     }
     if schedule.every is None:
-        shown |= {"cron": schedule.cron, "time_zone": schedule.time_zone}
+        fields |= {"cron": schedule.cron, "time_zone": schedule.time_zone}
     else:
-        shown["every_seconds"] = schedule.every.total_seconds()
+        fields["every_seconds"] = schedule.every.total_seconds()
     if schedule.catch_up_within:
-        shown["catch_up_within_seconds"] = schedule.catch_up_within.total_seconds()
+        fields["catch_up_within_seconds"] = schedule.catch_up_within.total_seconds()
     if schedule.lateness:
-        shown["lateness_seconds"] = schedule.lateness.total_seconds()
+        fields["lateness_seconds"] = schedule.lateness.total_seconds()
     if schedule.jitter:
-        shown["jitter_seconds"] = schedule.jitter.total_seconds()
+        fields["jitter_seconds"] = schedule.jitter.total_seconds()
     if schedule.last_at is not None:
-        shown["last_at"] = format_instant(schedule.last_at)
+        fields["last_at"] = format_timestamp(schedule.last_at)
     for name in ("first_day", "last_day", "priority", "group", "limit_key", "error"):
         if value := getattr(schedule, name):
-            shown[name] = value.isoformat() if isinstance(value, date) else value
+            fields[name] = value.isoformat() if isinstance(value, date) else value
     return {
-        **shown,
+        **fields,
         "metadata": dict(sorted(schedule.metadata.items())),
         **bytes_json("payload", schedule.payload),
     }
@@ -271,14 +275,14 @@ def _print(options: argparse.Namespace, schedule: Schedule) -> None:
             print(f"{schedule.namespace} {schedule.name} {'paused' if schedule.paused else 'active'}")
         return
     if options.output == "json":
-        print_json(_json(schedule))
+        print_json(_schedule_json(schedule))
         return
     now = datetime.now(UTC)
     within = f" within {format_duration(schedule.catch_up_within)}" if schedule.catch_up_within else ""
     pairs = [
         ("namespace", schedule.namespace),
         ("name", schedule.name),
-        ("when", _when(schedule)),
+        ("when", _format_recurrence(schedule)),
         ("first day", str(schedule.first_day or "")),
         ("last day", str(schedule.last_day or "")),
         ("jitter", f"up to {format_duration(schedule.jitter)}" if schedule.jitter else ""),
@@ -287,9 +291,9 @@ def _print(options: argparse.Namespace, schedule: Schedule) -> None:
         ("paused", "yes" if schedule.paused else ""),
         ("error", schedule.error),
         ("late by", format_duration(schedule.lateness) if schedule.lateness else ""),
-        ("last at", format_both(schedule.last_at, now)),
+        ("last at", describe_time(schedule.last_at, now)),
         *(
-            ("next at" if not at else "", format_both(time, now))
+            ("next at" if not at else "", describe_time(time, now))
             for at, time in enumerate(schedule.next_times)
         ),
         ("tasks", str(schedule.tasks)),

@@ -111,15 +111,15 @@ def _add_task_commands(commands: Commands) -> None:
         "fail (default: skip)",
     )
 
-    listing = add_command(
+    list_parser = add_command(
         commands,
         "list",
         _list,
         "list the tasks of a namespace by delivery time",
         example="z4t task list welcome_emails --from -1h --to +1h -s scheduled,leased",
     )
-    _add_list_flags(listing)
-    add_range_flags(listing)
+    _add_list_flags(list_parser)
+    add_range_flags(list_parser)
 
     _add_reference(
         add_command(
@@ -147,7 +147,7 @@ def _add_task_commands(commands: Commands) -> None:
     for name, change, explanation in (
         ("cancel", _cancel, "cancel unfinished tasks"),
         ("run-now", _run_now, "make tasks due immediately"),
-        ("delete", _remove, "delete tasks in any state"),
+        ("delete", _delete, "delete tasks in any state"),
     ):
         parser = add_command(commands, name, change, explanation, example=f"z4t task {name} {_EXAMPLE_TASK}")
         _add_references(parser)
@@ -167,7 +167,7 @@ def _add_task_commands(commands: Commands) -> None:
 def add_content_flags(parser: argparse.ArgumentParser) -> None:
     """Add the flags for a task's payload, metadata, priority, group and limit key.
 
-    Use `given_metadata` and `given_payload` to read the first two.
+    Use `parse_metadata_arguments` and `read_payload_argument` to read the first two.
     """
     content = parser.add_mutually_exclusive_group()
     content.add_argument("--payload", metavar="TEXT", help="payload of the task (default: empty)")
@@ -204,15 +204,15 @@ def add_content_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_dead_commands(commands: Commands) -> None:
-    listing = add_command(
+    list_parser = add_command(
         commands,
         "list",
         _dead_list,
         "list the dead tasks of a namespace",
         example="z4t dead list welcome_emails --from -1d",
     )
-    _add_list_flags(listing)
-    add_range_flags(listing, states=False)
+    _add_list_flags(list_parser)
+    add_range_flags(list_parser, states=False)
     redrive = add_command(
         commands,
         "redrive",
@@ -260,11 +260,11 @@ def _add_references(parser: argparse.ArgumentParser) -> None:
 
 def _create(options: argparse.Namespace) -> None:
     namespace = read_namespace(options, options.name)
-    metadata = given_metadata(options.metadata)
-    payload = given_payload(options)
+    metadata = parse_metadata_arguments(options.metadata)
+    payload = read_payload_argument(options)
     if options.expire is not None and options.expire <= datetime.now(UTC):
         raise CommandError("--expire: must be in the future", USAGE)
-    with connect(options, led=True) as client:
+    with connect(options, needs_leader=True) as client:
         task_id = client.create(
             namespace,
             deliver_at=options.at,
@@ -286,7 +286,7 @@ def _create(options: argparse.Namespace) -> None:
         print(task_id)
 
 
-def given_metadata(pairs: list[str]) -> dict[str, str]:
+def parse_metadata_arguments(pairs: list[str]) -> dict[str, str]:
     """Parse ``KEY=VALUE`` arguments into a metadata dictionary.
 
     Raises:
@@ -301,7 +301,7 @@ def given_metadata(pairs: list[str]) -> dict[str, str]:
     return found
 
 
-def given_payload(options: argparse.Namespace) -> bytes:
+def read_payload_argument(options: argparse.Namespace) -> bytes:
     """Return the payload from ``--payload`` or ``--payload-file``, or b"" if neither is given.
 
     Raises:
@@ -319,7 +319,7 @@ def given_payload(options: argparse.Namespace) -> bytes:
 
 def _get(options: argparse.Namespace) -> None:
     namespace, ids = read_task_references(options, options.references)
-    with connect(options, led=True) as client:
+    with connect(options, needs_leader=True) as client:
         for at, task_id in enumerate(ids):
             task = client.get(namespace, task_id, linearizable=True)
             if options.output == "json":
@@ -347,12 +347,12 @@ def _wait(options: argparse.Namespace) -> None:
 
 def _explain(options: argparse.Namespace) -> None:
     namespace, ids = read_task_references(options, options.references)
-    with connect(options, led=True) as client:
-        settings = _settings(client, namespace)
+    with connect(options, needs_leader=True) as client:
+        settings = _fetch_settings(client, namespace)
         for at, task_id in enumerate(ids):
             task = client.get(namespace, task_id, linearizable=True)
             now = datetime.now(UTC)
-            consumers = _consumers(client, namespace) if task.state == "scheduled" else None
+            consumers = _fetch_consumers(client, namespace) if task.state == "scheduled" else None
             explanation = explain(task, settings, now, consumers)
             lines = [*explanation.lines, *filter(None, [explanation.remedy])]
             if options.output == "json":
@@ -366,7 +366,7 @@ def _explain(options: argparse.Namespace) -> None:
             print_table(EVENT_TITLES, event_rows(task, now))
 
 
-def _settings(client: Client, namespace: str) -> Namespace | None:
+def _fetch_settings(client: Client, namespace: str) -> Namespace | None:
     from z4sql.client import NotFound
 
     try:
@@ -375,7 +375,7 @@ def _settings(client: Client, namespace: str) -> Namespace | None:
         return None
 
 
-def _consumers(client: Client, namespace: str) -> Sequence[ConnectedConsumer] | None:
+def _fetch_consumers(client: Client, namespace: str) -> Sequence[ConnectedConsumer] | None:
     """Return the namespace's connected consumers, or None if the call fails, as on an older cluster."""
     from z4sql.client import Z4Error
 
@@ -405,14 +405,14 @@ def _print_list(options: argparse.Namespace, states: tuple[str, ...]) -> None:
             with_payload=options.with_payload,
             page_size=min(500, limit + 1) if limit else 500,
         )
-        shown = tasks if limit is None else islice(tasks, limit)
+        selected = tasks if limit is None else islice(tasks, limit)
         if options.output == "json":
             count = 0
-            for count, task in enumerate(shown, start=1):  # noqa: B007 - counted while they come
+            for count, task in enumerate(selected, start=1):  # noqa: B007 - counted while they come
                 print_json(task_json(task, with_payload=options.with_payload), lines=True)
         else:
             now = datetime.now(UTC)
-            count = print_table(LIST_TITLES, (task_row(task, now) for task in shown))
+            count = print_table(LIST_TITLES, (task_row(task, now) for task in selected))
         if not count:
             client.namespaces.get(namespace)
             print(f"no matching tasks in {namespace!r}", file=sys.stderr)
@@ -432,7 +432,7 @@ def _reschedule(options: argparse.Namespace) -> int:
     return _change(options, lambda client, *one: client.reschedule(*one, options.at, etag=options.etag))
 
 
-def _remove(options: argparse.Namespace) -> int:
+def _delete(options: argparse.Namespace) -> int:
     def remove(client: Client, namespace: str, task_id: str) -> None:
         client.delete(namespace, task_id, etag=options.etag)
 
@@ -445,11 +445,11 @@ def _change(options: argparse.Namespace, change: Callable[[Client, str, str], Ta
     If a task is invalid, missing or in the wrong state, the remaining tasks are still changed.
     """
     namespace, ids = read_task_references(options, options.references)
-    with connect(options, led=True) as client:
-        return _each(client, options, change, namespace, ids)
+    with connect(options, needs_leader=True) as client:
+        return _change_each(client, options, change, namespace, ids)
 
 
-def _each(
+def _change_each(
     client: Client,
     options: argparse.Namespace,
     change: Callable[[Client, str, str], Task | None],
@@ -458,14 +458,14 @@ def _each(
 ) -> int:
     from z4sql.client import InvalidArgument, NotFound, PreconditionFailed
 
-    worst = OK
+    exit_code = OK
     for task_id in ids:
         try:
             task = change(client, namespace, task_id)
         except (InvalidArgument, NotFound, PreconditionFailed) as problem:
             text = str(problem)
             report(text if task_id in text else f"{task_id}: {text}")
-            worst = choose_exit_code(problem) if worst in (OK, choose_exit_code(problem)) else FAILED
+            exit_code = choose_exit_code(problem) if exit_code in (OK, choose_exit_code(problem)) else FAILED
             continue
         if options.output == "json" and task is not None and task.is_redacted:
             print_json(
@@ -476,16 +476,16 @@ def _each(
         elif task is None:
             print(f"{task_id} deleted")
         else:
-            print(f"{task_id} {_standing(task)}")
-    return worst
+            print(f"{task_id} {_format_state(task)}")
+    return exit_code
 
 
-def _standing(task: Task) -> str:
-    from z4sql.times import format_both
+def _format_state(task: Task) -> str:
+    from z4sql.times import describe_time
 
     now = datetime.now(UTC)
     if task.state == "scheduled" and not task.is_redacted:
-        return f"scheduled, due {format_both(task.next_attempt_at, now)}"
+        return f"scheduled, due {describe_time(task.next_attempt_at, now)}"
     return task.state
 
 
@@ -498,19 +498,19 @@ def _redrive(options: argparse.Namespace) -> int:
         raise CommandError("--all cannot be combined with task IDs", USAGE)
     namespace = read_namespace(options, next(iter(options.references), None))
     states = options.states or ("dead",)
-    with connect(options, led=not options.dry_run) as client:
+    with connect(options, needs_leader=not options.dry_run) as client:
         count = change_range(options, client, namespace, "redrive", states=states)
     if options.output == "json":
         print_json({"changed": count, "dry_run": options.dry_run})
     else:
-        print(changed_text(options, count, "redriven"))
+        print(format_change_summary(options, count, "redriven"))
     return OK
 
 
-def changed_text(options: argparse.Namespace, count: int, done: str) -> str:
+def format_change_summary(options: argparse.Namespace, count: int, done: str) -> str:
     """Return a summary such as ``2 tasks were purged``, or ``2 tasks would be purged`` for a dry run."""
-    were = "would be" if options.dry_run else "was" if count == 1 else "were"
-    return f"{format_count(count, 'task')} {were} {done}"
+    verb = "would be" if options.dry_run else "was" if count == 1 else "were"
+    return f"{format_count(count, 'task')} {verb} {done}"
 
 
 def change_range(
@@ -532,7 +532,7 @@ def change_range(
     client.namespaces.get(namespace)
     noun = f"{' or '.join(states)} task" if states else "task"
 
-    def carry_out(*, dry_run: bool) -> int:
+    def execute(*, dry_run: bool) -> int:
         return client.change_tasks(
             namespace,
             change,
@@ -544,10 +544,10 @@ def change_range(
         )
 
     if options.dry_run:
-        return carry_out(dry_run=True)
+        return execute(dry_run=True)
     if not options.yes:
-        count = carry_out(dry_run=True)
+        count = execute(dry_run=True)
         if not count:
             return 0
         confirm(f"{change} {format_count(count, noun)} of {namespace!r}?", yes=False)
-    return carry_out(dry_run=False)
+    return execute(dry_run=False)

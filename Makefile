@@ -14,7 +14,7 @@ PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder 
 
 .PHONY: help setup upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-consensus bench-backups bench-stalls screenshots proto \
-	settings-doc compose_up compose_down clean
+	docs settings-doc compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -145,6 +145,14 @@ bench-stalls: $(STAMP)
 ## Regenerate the protobuf code.
 proto: $(STAMP)
 	proto/generate
+
+## Build the documentation site into build/site. Any warning fails the build.
+docs: $(VENV)/.docs-installed
+	$(BIN)/mkdocs build --strict $(ARGS)
+
+$(VENV)/.docs-installed: $(STAMP)
+	$(BIN)/pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[docs]'
+	touch $@
 
 ## Regenerate docs/reference/settings.md from the declarations in z4sql/server/config.py.
 settings-doc: $(STAMP)

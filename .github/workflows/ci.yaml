@@ -28,6 +28,22 @@ jobs:
           cache-dependency-path: constraints.txt
       - run: .ci/run
 
+  docs:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make docs
+      - uses: actions/upload-artifact@v4
+        with:
+          name: documentation
+          path: build/site
+
   newest-python:
     runs-on: ubuntu-latest
     timeout-minutes: 15

@@ -1,0 +1,69 @@
+"""MkDocs hooks that generate the reference and resolve links to files outside ``docs/``.
+
+Pages use relative links, so that they also work in the repository. The site includes each file that such a
+link points to: the Markdown files in `PROJECT_PAGES` as pages, and all other files as plain text.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.exceptions import PluginError
+from mkdocs.structure.files import File, Files
+
+from tests.documents.reference_pages import GENERATED_PAGES, render_page
+
+ROOT = Path(__file__).parents[1]
+PROJECT_PAGES = {
+    "CHANGELOG.md": "project/changelog.md",
+    "CONTRIBUTING.md": "project/contributing.md",
+    "SECURITY.md": "project/security.md",
+    "raftcore/README.md": "project/raftcore.md",
+}
+"""The site's path for each Markdown file outside ``docs/`` that is published as a page."""
+_RELATIVE_LINK = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+(?=(?:#[^)\s]*)?\))")
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    """Fill in the reference stubs, add the project pages, and rewrite the links of every page."""
+    for origin, uri in PROJECT_PAGES.items():
+        files.append(File.generated(config, uri, abs_src_path=str(ROOT / origin)))
+    origins = {uri: origin for origin, uri in PROJECT_PAGES.items()}
+    sources: set[str] = set()
+    for page in files.documentation_pages():
+        uri = page.src_uri
+        text = render_page(uri) if uri in GENERATED_PAGES else page.content_string
+        page.content_string = _rewrite_links(text, origins.get(uri, f"docs/{uri}"), uri, sources)
+    for source in sorted(sources):
+        # The byte order mark makes browsers decode the file as UTF-8.
+        content = (ROOT / source).read_text(encoding="utf-8").encode("utf-8-sig")
+        files.append(File.generated(config, _find_site_path(source), content=content))
+    return files
+
+
+def _rewrite_links(text: str, origin: str, uri: str, sources: set[str]) -> str:
+    """Return `text` with its links relative to `uri`, and add the linked source files to `sources`.
+
+    Raises:
+        PluginError: If a link does not point to a file.
+    """
+
+    def rewrite(link: re.Match[str]) -> str:
+        target = posixpath.normpath(posixpath.join(posixpath.dirname(origin), link[0]))
+        if not (ROOT / target).is_file():
+            raise PluginError(f"{origin} links to {link[0]}, which is not a file")
+        if not target.startswith("docs/") and target not in PROJECT_PAGES:
+            sources.add(target)
+        return posixpath.relpath(_find_site_path(target), posixpath.dirname(uri) or ".")
+
+    return _RELATIVE_LINK.sub(rewrite, text)
+
+
+def _find_site_path(path: str) -> str:
+    """Return the site's path for a file, given its path in the repository."""
+    if path.startswith("docs/"):
+        return path.removeprefix("docs/")
+    return PROJECT_PAGES.get(path) or f"source/{path.lstrip('.')}.txt"

@@ -1,0 +1,132 @@
+# The documentation site. `make docs` builds it into build/site, and docs/hooks.py generates the reference.
+site_name: z4
+site_description: A distributed database for tasks
+site_dir: build/site
+strict: true
+# Plain .html addresses also work when the site is opened from disk.
+use_directory_urls: false
+hooks: [docs/hooks.py]
+exclude_docs: |
+  hooks.py
+  __pycache__/
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  # The site loads nothing from other hosts.
+  font: false
+  icon:
+    logo: material/database-clock
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.indexes
+    - navigation.sections
+    - navigation.tabs
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/weather-sunny, name: Switch to light mode}
+extra_css: [site.css]
+
+markdown_extensions:
+  - admonition
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_section_style: list
+            docstring_options: {returns_multiple_items: false, warn_missing_types: false}
+            filters: ["!^_"]
+            heading_level: 2
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            show_symbol_type_heading: true
+
+nav:
+  - Get started:
+      - index.md
+      - quickstart.md
+      - walkthrough.md
+      - glossary.md
+  - How-to guides:
+      - how-to/index.md
+      - Create tasks:
+          - how-to/connect-from-python.md
+          - how-to/create-and-change-tasks.md
+          - how-to/schedule-recurring-tasks.md
+          - how-to/prevent-duplicate-tasks.md
+          - how-to/prioritize-and-limit-tasks.md
+          - how-to/create-tasks-in-a-transaction.md
+          - how-to/handle-client-errors.md
+      - Handle tasks:
+          - how-to/run-a-worker.md
+          - how-to/consume-tasks.md
+          - how-to/handle-a-lost-lease.md
+          - how-to/write-workers-in-any-language.md
+          - how-to/test-your-application.md
+      - Inspect and manage tasks:
+          - how-to/query-tasks-with-sql.md
+          - how-to/connect-sql-clients.md
+          - how-to/use-the-command-line.md
+          - how-to/call-the-http-api.md
+          - how-to/archive-tasks.md
+      - Share keys:
+          - how-to/use-the-key-value-store.md
+          - how-to/create-a-dedicated-store.md
+      - Operate a cluster:
+          - how-to/run-a-cluster.md
+          - how-to/deploy-as-a-service.md
+          - how-to/manage-voters-and-replicas.md
+          - how-to/monitor-a-cluster.md
+          - how-to/back-up-and-restore.md
+          - how-to/recover-from-failures.md
+          - how-to/upgrade-a-cluster.md
+      - Protect data:
+          - how-to/secure-a-cluster.md
+          - how-to/set-quotas.md
+          - how-to/read-the-audit-log.md
+          - how-to/erase-deleted-data.md
+  - Concepts:
+      - concepts/tasks.md
+      - concepts/guarantees.md
+      - concepts/architecture.md
+      - concepts/shards.md
+      - concepts/storage.md
+      - concepts/raft.md
+  - Reference:
+      - reference/python.md
+      - reference/cli.md
+      - reference/settings.md
+      - reference/rpcs.md
+      - reference/sql-tables.md
+      - reference/metrics.md
+      - reference/limits.md
+  - verification.md
+  - Project:
+      - project/contributing.md
+      - how-to/extend-z4.md
+      - project/security.md
+      - The Raft library: project/raftcore.md
+      - project/changelog.md

@@ -1,0 +1,322 @@
+"""Generates the reference pages of the documentation site from the code.
+
+Each page has a stub in docs/reference. When the site is built, docs/hooks.py replaces the stub's final note
+with the generated text. This module does not depend on MkDocs, so `make test` can check its output.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import html
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import z4sql.client
+import z4sql.testing
+from z4sql.cli import z4, z4t
+from z4sql.cli.base.parser import create_common_flags
+from z4sql.proto.rpcs import Idempotency, Rpc
+from z4sql.sql.catalog.z4_tables import TABLES, VIEWS
+
+# isort: split
+from google.protobuf.descriptor_pb2 import (
+    DescriptorProto,
+    FieldDescriptorProto,
+    FileDescriptorProto,
+    FileDescriptorSet,
+)
+
+ROOT = Path(__file__).parents[2]
+STUB_NOTE = "\n> `make docs` generates"
+"""The start of the note that ends each stub."""
+_RESENDING = {
+    Idempotency.READ_ONLY: "yes (read-only)",
+    Idempotency.IDEMPOTENT: "yes (idempotent)",
+    Idempotency.WITH_REQUEST_ID: "only with a request ID or a session",
+    Idempotency.UNSAFE: "no",
+}
+_CLIENT_PARTS = (
+    "namespaces.AsyncNamespaces",
+    "schedules.AsyncSchedules",
+    "quotas.AsyncQuotas",
+    "keys.AsyncKeys",
+)
+"""The classes of the client's attributes, which are public although the package does not export them."""
+
+
+def render_page(uri: str) -> str:
+    """Return the complete Markdown of a generated page, given its path below docs/."""
+    introduction = (ROOT / "docs" / uri).read_text().partition(STUB_NOTE)[0]
+    return "\n\n".join([introduction, *GENERATED_PAGES[uri]()]) + "\n"
+
+
+def _escape(text: str) -> str:
+    """Return plain text as one line of Markdown. Spans in backticks remain code."""
+    parts = re.split(r"(`[^`]*`)", " ".join(text.split()))
+    parts[::2] = [re.sub(r"[|*\[\]]", r"\\\g<0>", html.escape(part, quote=False)) for part in parts[::2]]
+    return "".join(parts)
+
+
+def _capitalize(text: str) -> str:
+    return text if re.match(r"z4|\w+_", text) else text[:1].upper() + text[1:]
+
+
+def _render_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a Markdown table. A column without any text is omitted."""
+    rows = list(rows)
+    used = [index for index in range(len(header)) if any(row[index] for row in rows)]
+    lines = [header, ["---"] * len(header), *rows] if rows else []
+    return "\n".join(f"| {' | '.join(line[index] for index in used)} |" for line in lines)
+
+
+def _render_python() -> Iterator[str]:
+    exported = {name: getattr(z4sql.client, name) for name in z4sql.client.__all__}
+    errors = [
+        name for name, value in exported.items() if isinstance(value, type) and issubclass(value, Exception)
+    ]
+    clients = ["AsyncClient", "Client", *_CLIENT_PARTS, "Worker"]
+    others = [name for name in exported if name not in errors + clients]
+    for name in clients + others + errors:
+        yield f"::: z4sql.client.{name}"
+    for name in z4sql.testing.__all__:
+        yield f"::: z4sql.testing.{name}"
+
+
+def _render_cli() -> Iterator[str]:
+    common = create_common_flags(suppress=False)._actions
+    yield "## Connection and output options"
+    yield "All `z4t` commands accept these options, and so do `z4 push` and `z4 archive`."
+    yield _render_arguments(common)
+    omitted = {(action.dest, *action.option_strings) for action in common} | {("help", "-h", "--help")}
+    for program in (z4, z4t):
+        parser = program.make_parser()
+        yield from _render_command(parser, parser.prog, "", omitted)
+
+
+def _render_command(
+    parser: argparse.ArgumentParser, name: str, summary: str, omitted: set[tuple[str, ...]]
+) -> Iterator[str]:
+    """Yield the section of a command, followed by the sections of its subcommands."""
+    groups = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
+    actions = [
+        action
+        for action in parser._actions
+        if action not in groups and (action.dest, *action.option_strings) not in omitted
+    ]
+    positionals = [_format_value(action) for action in actions + groups if not action.option_strings]
+    yield f"{'#' * min(2 + name.count(' '), 4)} `{name}`"
+    yield _escape(parser.description or f"{_capitalize(summary)}.")
+    yield f"```\n{' '.join([name, '[OPTIONS]', *positionals])}\n```"
+    yield _render_arguments(actions)
+    if parser.epilog:
+        yield f"```\n{parser.epilog.strip()}\n```"
+    for group in groups:
+        summaries = {action.dest: action.help or "" for action in group._choices_actions}
+        # An alias maps to the same parser as its command, and comes after it.
+        names = {child: word for word, child in reversed(group.choices.items())}
+        for child, word in sorted(names.items(), key=lambda item: item[1]):
+            if child.description or word in summaries:
+                yield from _render_command(child, f"{name} {word}", summaries.get(word, ""), omitted)
+
+
+def _format_value(action: argparse.Action) -> str:
+    default = action.dest.upper()
+    return argparse.HelpFormatter("")._format_args(action, default)
+
+
+def _render_arguments(actions: Iterable[argparse.Action]) -> str:
+    rows = []
+    for action in actions:
+        if action.help != argparse.SUPPRESS:
+            value = _format_value(action) if action.nargs != 0 else ""
+            usage = f"{', '.join(action.option_strings)} {value}".strip()
+            description = (action.help or "") % vars(action)
+            rows.append((f"`{usage}`", _escape(_capitalize(description))))
+    return _render_table(("Argument", "Description"), rows)
+
+
+def _parse_proto() -> FileDescriptorProto:
+    """Return the descriptor of proto/z4.proto with its comments, which the generated module lacks."""
+    with tempfile.TemporaryDirectory() as directory:
+        output = Path(directory) / "descriptors"
+        options = ["-Iproto", "--include_source_info", f"--descriptor_set_out={output}"]
+        subprocess.run(
+            [sys.executable, "-m", "grpc_tools.protoc", *options, "proto/z4.proto"], cwd=ROOT, check=True
+        )
+        return FileDescriptorSet.FromString(output.read_bytes()).file[0]
+
+
+def _render_rpcs() -> Iterator[str]:
+    file = _parse_proto()
+    # A path consists of field numbers of the descriptor messages and list indexes. See descriptor.proto.
+    comments = {
+        tuple(location.path): _escape(f"{location.leading_comments} {location.trailing_comments}")
+        for location in file.source_code_info.location
+    }
+    for number, service in enumerate(file.service):
+        path = (file.SERVICE_FIELD_NUMBER, number)
+        yield f"## {service.name} service"
+        yield comments[path]
+        for index, method in enumerate(service.method):
+            declaration = Rpc(f"/{file.package}.{service.name}/{method.name}").declaration
+            yield f"### {service.name}/{method.name}"
+            yield comments[(*path, service.METHOD_FIELD_NUMBER, index)]
+            row = (
+                "stream of " * method.client_streaming + _link_type(method.input_type),
+                "stream of " * method.server_streaming + _link_type(method.output_type),
+                f"`{declaration.role}`" if declaration.role else "none",
+                _RESENDING[declaration.idempotency],
+            )
+            yield _render_table(("Request", "Response", "Required role", "Safe to resend"), [row])
+    yield "## Messages"
+    yield from _render_types(file, "", (), comments)
+
+
+def _render_types(
+    parent: FileDescriptorProto | DescriptorProto,
+    prefix: str,
+    path: tuple[int, ...],
+    comments: dict[tuple[int, ...], str],
+) -> Iterator[str]:
+    """Yield the sections of the messages and enums that `parent` contains, including nested ones."""
+    if isinstance(parent, FileDescriptorProto):
+        messages, field_number = parent.message_type, parent.MESSAGE_TYPE_FIELD_NUMBER
+    else:
+        messages, field_number = parent.nested_type, parent.NESTED_TYPE_FIELD_NUMBER
+    for number, message in sorted(enumerate(messages), key=lambda item: item[1].name):
+        if message.options.map_entry:
+            continue
+        own = (*path, field_number, number)
+        yield f"### {prefix}{message.name}"
+        yield comments[own]
+        rows = [
+            (
+                f"`{field.name}`",
+                _format_type(field, message),
+                comments[(*own, message.FIELD_FIELD_NUMBER, index)],
+            )
+            for index, field in enumerate(message.field)
+        ]
+        yield _render_table(("Field", "Type", "Description"), rows) or "This message has no fields."
+        yield from _render_types(message, f"{prefix}{message.name}.", own, comments)
+    for number, enum in enumerate(parent.enum_type):
+        own = (*path, parent.ENUM_TYPE_FIELD_NUMBER, number)
+        yield f"### {prefix}{enum.name}"
+        yield comments[own]
+        rows = [
+            (f"`{value.name}`", comments[(*own, enum.VALUE_FIELD_NUMBER, index)])
+            for index, value in enumerate(enum.value)
+        ]
+        yield _render_table(("Value", "Description"), rows)
+
+
+def _format_type(field: FieldDescriptorProto, message: DescriptorProto) -> str:
+    for nested in message.nested_type:
+        if nested.options.map_entry and field.type_name.endswith(f".{nested.name}"):
+            return "map from " + " to ".join(_format_type(part, nested) for part in nested.field)
+    scalar = field.Type.Name(field.type).removeprefix("TYPE_").lower()
+    name = _link_type(field.type_name) if field.type_name else scalar
+    if field.label == field.LABEL_REPEATED:
+        return f"list of {name}"
+    if field.proto3_optional:
+        return f"optional {name}"
+    if field.HasField("oneof_index"):
+        return f"{name} (oneof {message.oneof_decl[field.oneof_index].name})"
+    return name
+
+
+def _link_type(full_name: str) -> str:
+    if not full_name.startswith(".z4."):
+        return full_name.rpartition(".")[2]
+    name = full_name.removeprefix(".z4.")
+    return f"[{name}](#{name.lower().replace('.', '')})"
+
+
+def _render_sql_tables() -> Iterator[str]:
+    for table in TABLES:
+        if table.view:
+            continue
+        yield f"## `{table.name}`"
+        yield _escape(_capitalize(table.comment.removesuffix(" (read-only)"))) + "."
+        if table.bounded:
+            yield "A query on this table must specify a namespace, and either a time range or a task ID."
+        rows = [
+            (
+                f"`{column.name}`",
+                column.column_type,
+                "yes" if column.nullable else "no",
+                _escape(_capitalize(column.comment)),
+            )
+            for column in table.columns
+        ]
+        yield _render_table(("Column", "Type", "Nullable", "Description"), rows)
+    yield "## Views"
+    yield "The views have the columns of `tasks`, cover all namespaces and need no bounds."
+    rows = [
+        (f"`{name}`", ", ".join(view.names), _escape(_capitalize(view.comment)))
+        for name, view in VIEWS.items()
+    ]
+    yield _render_table(("View", "States", "Description"), rows)
+
+
+class Metric(NamedTuple):
+    """The declaration of a Prometheus metric."""
+
+    name: str
+    kind: str
+    labels: list[str]
+    description: str
+
+
+def find_metrics() -> list[Metric]:
+    """Return the metrics that the server declares, without the names inherited from the Go server.
+
+    The declarations are read from the source, because a running peer reveals the labels of a metric only once
+    it has a sample. A declaration is a call whose first two arguments are a metric name and a description.
+    """
+    metrics = []
+    for path in (ROOT / "z4sql").rglob("*metrics.py"):
+        for call in ast.walk(ast.parse(path.read_text())):
+            match call:
+                case ast.Call(
+                    args=[
+                        ast.Constant(str(name)) | ast.List([ast.Constant(str(name))]),
+                        ast.Constant(str(description)),
+                        *rest,
+                    ]
+                ) if name.startswith(("z4_", "grpc_")):
+                    rest += [keyword.value for keyword in call.keywords]
+                    labels = [
+                        label
+                        for node in rest
+                        if isinstance(node, ast.List)
+                        for label in ast.literal_eval(node)
+                    ]
+                    has_buckets = any(isinstance(node, ast.Name) for node in rest)
+                    kind = "histogram" if has_buckets else "counter" if name.endswith("_total") else "gauge"
+                    metrics.append(Metric(name, kind, labels, description))
+    return sorted(metrics)
+
+
+def _render_metrics() -> Iterator[str]:
+    rows = [
+        (f"`{name}`", kind, ", ".join(labels), _escape(_capitalize(description)))
+        for name, kind, labels, description in find_metrics()
+    ]
+    yield _render_table(("Metric", "Type", "Labels", "Description"), rows)
+
+
+GENERATED_PAGES = {
+    "reference/python.md": _render_python,
+    "reference/cli.md": _render_cli,
+    "reference/rpcs.md": _render_rpcs,
+    "reference/sql-tables.md": _render_sql_tables,
+    "reference/metrics.md": _render_metrics,
+}
+"""The function that yields the paragraphs of each generated page."""

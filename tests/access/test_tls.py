@@ -51,7 +51,7 @@ def test_replaced_certificate_is_presented_to_next_connection(tmp_path: Path) ->
     assert shown(context, files.authority) == "first"
     former = calling()
     os.replace(tmp_path / "second.crt", files.certificate)
-    assert shown(context, files.authority) == "first", "a certificate without its key is not taken"
+    assert shown(context, files.authority) == "first", "a certificate without its key is not loaded"
     assert calling() is former
     os.replace(tmp_path / "second.key", files.key)
     assert shown(context, files.authority) == "second"
@@ -231,7 +231,7 @@ async def test_calls_to_other_peers_use_replaced_ca(tmp_path: Path) -> None:
         os.replace(tmp_path / "new" / file.name, file)
     assert await outcome() is StatusCode.UNIMPLEMENTED, "the server was reached"
     shutil.copy(tmp_path / "former" / "ca.key", own.key)
-    assert await outcome() is StatusCode.UNIMPLEMENTED, "a key without its certificate is not taken"
+    assert await outcome() is StatusCode.UNIMPLEMENTED, "a key without its certificate is not loaded"
     await leadership.close()
     await server.stop(0)
 

@@ -163,9 +163,9 @@ def test_adding_tokens_to_user_preserves_access_file(tmp_path: Path) -> None:
     owner = os.getuid() or 1234
     os.chown(path, owner, -1)
     told = access("new.one", "--token", "--file", str(path))
-    assert "added user new.one" in told and "read permission on all" in told, "a slip in a name shows"
+    assert "added user new.one" in told and "read permission on all" in told, "a misspelled name is reported"
     tokens.append(told.rsplit(" ", 1)[1])
-    assert path.stat().st_uid == owner, "the peer may not read it any more"
+    assert path.stat().st_uid == owner, "the file is no longer readable"
     book = UserStore(path)
     assert [user.name for token in tokens if (user := book.by_token(token))] == [
         "mailer",

@@ -74,7 +74,7 @@ class Leader(Follower):
 def build_reports(host: Any, disks: Disks) -> MemberReports:
     """Return the reports of a peer whose SQL process is down. `host` also acts as its leader and registry."""
     peer: Any = SimpleNamespace(
-        latest=None, state="", certificate_expiry_us=lambda: 0, told=tuple, running=False
+        latest=None, state="", certificate_expiry_us=lambda: 0, describe=tuple, running=False
     )
     return MemberReports(
         host,

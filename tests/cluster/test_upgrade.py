@@ -28,7 +28,7 @@ class Cluster:
         self.config = SimpleNamespace(name="peer1")
         self.rounds = 0
         self.answers: dict[str, pb.ClusterInfo | None] = {}
-        self.leads = True
+        self.is_ready_leader = True
         self.members = ["peer1", "peer2", "peer3"]
 
     def status(self) -> SimpleNamespace:
@@ -47,7 +47,7 @@ class Cluster:
 
         return SimpleNamespace(unary_unary=lambda _: ask)
 
-    async def carry_out(self, make: Callable[[], bytes], _: float) -> bytes:
+    async def execute(self, make: Callable[[], bytes], _: float) -> bytes:
         self.version = command_pb2.Command.FromString(make()).version
         return b""
 

@@ -136,7 +136,7 @@ class History:
 
     def elect(self, peer: Peer) -> None:
         machine, self.leader, self.leads_since_us = self.machine, peer, self.now_us
-        self.leadership = SimpleNamespace(is_caught_up=True, leads=False)
+        self.leadership = SimpleNamespace(is_caught_up=True, is_ready_leader=False)
         self.leadership.begin = lambda: setattr(self.leadership, "leads", True)
         self.builder = CommandBuilder(
             peer.time.count_us,
@@ -158,7 +158,7 @@ class History:
         self.watch = ClockSynchronizer(host, state, self.leadership, self.builder, lambda: None)  # type: ignore[arg-type]
         self.watch.look()
         # A single peer has no other clocks to query.
-        self.is_compared = len(self.peers) == 1 and self.leadership.leads
+        self.is_compared = len(self.peers) == 1 and self.leadership.is_ready_leader
 
     async def ask_clocks(
         self, _timeout_s: float, *, telling: bool, urgent: bool = False
@@ -211,7 +211,7 @@ class History:
         """Let the leader compare clocks, and account for the error that it cannot detect."""
         up = [peer for peer in self.peers if peer.is_up]
         await self.watch.step()
-        assert self.leadership.leads, "the leader knows the time"
+        assert self.leadership.is_ready_leader, "the leader knows the time"
         if not self.is_compared:
             return
         # If all live peers were suspended, no monotonic clock measured that time.

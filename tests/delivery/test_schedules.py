@@ -204,7 +204,7 @@ class Calls:
     async def unary(self, *_: object) -> None:
         """Forward nothing, because this peer is the leader."""
 
-    async def carry_out(self, make: Callable[[], bytes], _timeout_s: float) -> bytes:
+    async def execute(self, make: Callable[[], bytes], _timeout_s: float) -> bytes:
         result = await self._world.carry_out(make())
         assert isinstance(result, bytes)
         return result

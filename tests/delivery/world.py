@@ -85,22 +85,22 @@ class RecordingObserver:
         self.lateness_s: list[float] = []
         self.schedule_lateness_s = 0.0
 
-    def delivered(self, lateness_s: Sequence[float], again: int) -> None:
+    def record_delivered(self, lateness_s: Sequence[float], again: int) -> None:
         assert min(lateness_s, default=0) >= 0, "early"
         assert 0 <= again <= len(lateness_s)
         self.lateness_s += lateness_s
 
-    def acknowledged(self, took_s: Sequence[float]) -> None:
+    def record_ack_latency(self, took_s: Sequence[float]) -> None:
         assert min(took_s) >= 0
 
-    def settled(self, kind: str, outcome: SettleOutcome, namespace: str, count: int) -> None:
+    def record_settled(self, kind: str, outcome: SettleOutcome, namespace: str, count: int) -> None:
         self.settlements[kind, outcome] += count
 
-    def removed(self, why: str, namespace: str, count: int) -> None:
+    def record_removed(self, why: str, namespace: str, count: int) -> None:
         assert namespace and count >= 0
         self.settlements[why, 0] += count
 
-    def surveyed(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None:
+    def record_task_counts(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None:
         assert oldest_due_age_s >= 0 and min(counts.values(), default=0) >= 0
 
     def on_survey_complete(self) -> None:
@@ -154,7 +154,7 @@ class World:
 
     def _elect(self) -> None:
         self.has_disk_space = True
-        self._leader = SimpleNamespace(leads=True)
+        self._leader = SimpleNamespace(is_ready_leader=True)
         self.builder = CommandBuilder(
             self.count_us, lambda: self.machine.clock_us, self.cluster_version, lambda: self.clock().offset_us
         )
@@ -199,7 +199,7 @@ class World:
         return len(self._pending)
 
     def propose(self, command: bytes, done: Callable[[bytes | RaftError], None]) -> None:
-        if not self._leader.leads:
+        if not self._leader.is_ready_leader:
             raise NotLeader
         if len(command) > MAX_COMMAND_BYTES:
             raise PayloadTooLarge
@@ -230,7 +230,7 @@ class World:
 
     def depose(self) -> None:
         """Change the leader. Pending commands are either all applied or all dropped, at random."""
-        self._leader.leads = False
+        self._leader.is_ready_leader = False
         self.deposed = True
         self.dispatcher.role_changed()
         if self.random.random() < 0.5:

@@ -272,7 +272,7 @@ def test_revoking_permissions_terminates_open_streams(file: Path, monkeypatch: p
         codes = []
         for admitted in (consuming, pulling, passed_on):
             try:
-                admitted.check_again()
+                admitted.reauthorize()
                 codes.append("OK")
             except CallError as refusal:
                 codes.append(refusal.code.name)
@@ -354,7 +354,7 @@ async def test_unauthenticated_request_is_not_decompressed(
         monkeypatch.undo()
         for path in ("/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"):
             call = channel.unary_stream(path)(bytes(1 << 20), timeout=60)
-            assert await call.code() is StatusCode.RESOURCE_EXHAUSTED, "these are open to all, and small"
+            assert await call.code() is StatusCode.RESOURCE_EXHAUSTED, "only small public calls need no token"
         asked = ServerReflectionRequest(list_services="").SerializeToString()
         call = channel.stream_stream("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo")()
         await call.write(asked)
@@ -408,7 +408,7 @@ async def test_login_token_is_invalidated_by_password_change_or_expiry(
             format_password_hashes(password_hashes("secret")), format_password_hashes(password_hashes("new"))
         ),
     )
-    book.read_again()
+    book.reload()
     with pytest.raises(CallError):
         guard.authenticate(bearer, _CLIENT)
     _, token = await guard.sign_in(basic("grafana", "new"), _CLIENT)

@@ -51,7 +51,7 @@ def test_peer_authentication_failure_is_reported_to_client_as_unavailable() -> N
     refused = grpc.aio.AioRpcError(
         StatusCode.UNAUTHENTICATED, grpc.aio.Metadata(), grpc.aio.Metadata(), token_required().message
     )
-    told = CallError.passed_on(refused)
+    told = CallError.from_forwarded(refused)
     assert (told.code, told.reason, told.is_lost) == (StatusCode.UNAVAILABLE, "PEER_TOKEN_UNKNOWN", False)
     assert told.message.startswith("peer_token: ")
 
@@ -91,7 +91,7 @@ async def test_read_during_shutdown_or_state_replacement_returns_unavailable(
 def test_reason_from_a_previous_release_is_forwarded_under_its_current_name() -> None:
     status = CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, "disk is low", reason="DiskLow").to_status()
     trailers = grpc.aio.Metadata(*status.trailing_metadata)
-    error = CallError.passed_on(
+    error = CallError.from_forwarded(
         grpc.aio.AioRpcError(status.code, grpc.aio.Metadata(), trailers, status.details)
     )
     assert error.reason == "DISK_LOW"

@@ -114,7 +114,7 @@ def wait_for_election(channel: grpc.Channel, since: int, problem: str) -> None:
 
     A busy machine can cause an election at any time, and only an election justifies the failed call.
     """
-    wait_for(lambda: term(channel) > since, 15, f"an election, which alone may end a create so: {problem}")
+    wait_for(lambda: term(channel) > since, 15, f"an election, the only valid cause of this error: {problem}")
 
 
 def again(channel: grpc.Channel, method: str, request: Message | bytes, tries: int = 10) -> bytes:

@@ -32,7 +32,7 @@ class Known:
 
     address: str = ""
     local: bool = False
-    leads: bool = False
+    is_ready_leader: bool = False
     channels: list[grpc.aio.Channel] = field(default_factory=list)
 
     async def wait(self, timeout_s: float) -> LeaderAddress | None:
@@ -77,7 +77,7 @@ async def refused(_: bytes) -> bytes:
 
 
 async def lost(_: bytes) -> bytes:
-    raise CallError(StatusCode.DEADLINE_EXCEEDED, "who knows", reason=OUTCOME_UNKNOWN)
+    raise CallError(StatusCode.DEADLINE_EXCEEDED, "outcome unknown", reason=OUTCOME_UNKNOWN)
 
 
 def forwarding_to(known: Known) -> Forwarding:
@@ -87,7 +87,7 @@ def forwarding_to(known: Known) -> Forwarding:
 async def send(known: Known, lead: Lead, *, tried: bool = False) -> CallError:
     forwarder = Forwarder(forwarding_to(known), lead)
     with pytest.raises(CallError) as ended:
-        await forwarder.send(b"", 0.5, tried=tried)
+        await forwarder.send(b"", 0.5, was_attempted=tried)
     for channel in known.channels:
         await channel.close()
     return ended.value
@@ -105,7 +105,7 @@ async def send(known: Known, lead: Lead, *, tried: bool = False) -> CallError:
 def test_local_create_reports_unknown_outcome_only_if_it_may_have_applied(
     lead: Lead, tried: bool, code: StatusCode
 ) -> None:
-    error = asyncio.run(send(Known(local=True), lead, tried=tried))
+    error = asyncio.run(send(Known(local=True), lead, was_attempted=tried))
     assert error.code is code
     assert (error.reason == OUTCOME_UNKNOWN) == (code is StatusCode.DEADLINE_EXCEEDED)
 
@@ -113,7 +113,7 @@ def test_local_create_reports_unknown_outcome_only_if_it_may_have_applied(
 def test_create_fails_as_unavailable_when_leader_is_unreachable() -> None:
     assert asyncio.run(send(Known(), never)).code is StatusCode.UNAVAILABLE
     nobody = Known("127.0.0.1:1")
-    assert asyncio.run(send(nobody, never)).code is StatusCode.UNAVAILABLE, "nobody listens there"
+    assert asyncio.run(send(nobody, never)).code is StatusCode.UNAVAILABLE, "the connection is refused"
 
 
 async def test_withdrawn_create_is_never_sent() -> None:
@@ -139,7 +139,7 @@ async def test_withdrawn_create_is_never_sent() -> None:
         while len(ended) < 2:
             await asyncio.sleep(0.01)
     assert (sent, len(ended)) == (["early", "stays"], 2)
-    assert not waiting[0].withdraw(), "what was sent may be done"
+    assert not waiting[0].withdraw(), "a request that was sent may have been applied"
 
 
 def test_create_outcome_is_unknown_when_connection_breaks() -> None:
@@ -231,7 +231,7 @@ def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) ->
         async def unary(self, *_: object, **__: object) -> None:
             return None
 
-        async def carry_out(self, make: Callable[[], bytes], _: float) -> bytes:
+        async def execute(self, make: Callable[[], bytes], _: float) -> bytes:
             make()
             if not self.left:
                 raise no_leader()

@@ -39,7 +39,7 @@ async def test_watchers_are_notified_in_batches_despite_a_stalled_watcher() -> N
         await asyncio.sleep(0)
         now = sum(len(watcher.told) for watcher in watchers)
         most, before = max(most, now - before), now
-    assert most < 100, "in one turn of the loop"
+    assert most < 100, "notifications per loop iteration"
     for serving in (False, True, False, True):
         service.set_serving(serving)
         await asyncio.sleep(0)

@@ -140,7 +140,7 @@ def test_retried_change_is_applied_once_with_request_id(channel: grpc.Channel, n
     assert first.state == "canceled"
     change(channel, asked(namespace, task_id, "redrive"))
     again = change(channel, asked(namespace, task_id, "cancel", request_id=f"{namespace}-cancel"))
-    assert again.state == "scheduled", "the answer is of the first time, the task is as it is now"
+    assert again.state == "scheduled", "a retry returns the first result with the current task"
     other = asked(namespace, task_id, "run_now", request_id=f"{namespace}-cancel")
     code, _, _, field = refused(channel, "Collection/ChangeTask", other)
     assert (code, field) == (StatusCode.ALREADY_EXISTS, "request_id")
@@ -158,7 +158,7 @@ def test_settings_with_a_request_id_are_set_once(channel: grpc.Channel, namespac
     call(channel, "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace=namespace, max_attempts=7))
     assert call(channel, "Admin/UpdateNamespace", update(max_attempts=5)) == first
     now = call(channel, "Admin/GetNamespace", pb.GetNamespaceRequest(namespace=namespace))
-    assert pb.Namespace.FromString(now).max_attempts == 7, "it was not done again"
+    assert pb.Namespace.FromString(now).max_attempts == 7, "the change is not applied twice"
     code, _, reason, field = refused(channel, "Admin/UpdateNamespace", update(max_attempts=6))
     assert (code, reason, field) == (StatusCode.ALREADY_EXISTS, "REQUEST_ID_REUSED", "request_id")
 
@@ -182,7 +182,7 @@ def test_create_response_has_etag_that_is_valid_for_first_change(
         for request in requests:
             request.request_id = request.request_id and "s"
             stream.send(request)
-        wait_for(lambda: len(stream.received) == len(requests), 10, "all are answered")
+        wait_for(lambda: len(stream.received) == len(requests), 10, "all responses")
         made += [pb.TaskStreamResponse.FromString(data).task for _, data in stream.received]
     batch = pb.CreateTasksRequest(tasks=requests[:4], with_etags=True)
     answer = pb.CreateTasksResponse.FromString(call(channel, "Collection/CreateTasks", batch))

@@ -284,7 +284,7 @@ def test_sync_client_supports_leases_and_mirrors(client: Client) -> None:
         with client.keys.lease(ttl=timedelta(seconds=5)) as lease:
             client.keys.set("blocking/a", "1", lease=lease.name)
             wait_for(lambda: dict(mirror) == {"blocking/a": b"1"}, 10, "the key")
-        wait_for(lambda: not mirror, 10, "its end")
+        wait_for(lambda: not mirror, 10, "the end of the stream")
 
 
 def test_mirror_applies_batch_atomically_for_other_threads(client: Client) -> None:

@@ -50,7 +50,7 @@ def follower(tmp_path: Path) -> Iterator[Follower]:
 
 def finds(follower: Follower) -> dict[str, tuple[Find, bytes]]:
     """Return each handler that looks up by name or ID, with a request for a nonexistent item."""
-    forwarding = Forwarding(cast("Host", follower), None)  # type: ignore[arg-type]  # nothing is passed on
+    forwarding = Forwarding(cast("Host", follower), None)  # type: ignore[arg-type]  # nothing is forwarded
     reader = TaskReader(follower.machine.store)
     context = build_context(forwarding=forwarding, reader=reader, now_us=NOW_US)
     reads, schedules, namespaces = TaskReads(context), Schedules(context), Namespaces(context)

@@ -396,11 +396,11 @@ async def test_peer_is_not_ready_while_starting_joining_or_stopping(tmp_path: Pa
     config = HostConfig(name="peer1", address="127.0.0.1:1", listen="127.0.0.1:1", data_dir=tmp_path)
     host = Host(config, PeerState(tmp_path).machine_for)
     health = Health(host, Registry(host, Bus(host), REGISTRY))
-    assert (await health.obstacle()).startswith("starting: ")
-    health.opened()
-    assert (await health.obstacle()).startswith("joining: ")
-    health.stopping()
-    assert (await health.obstacle()).startswith("stopping: ")
+    assert (await health.check_ready()).startswith("starting: ")
+    health.mark_started()
+    assert (await health.check_ready()).startswith("joining: ")
+    health.mark_stopping()
+    assert (await health.check_ready()).startswith("stopping: ")
 
 
 async def test_peer_is_ready_once_it_has_caught_up_with_leader() -> None:
@@ -427,14 +427,16 @@ async def test_peer_is_ready_once_it_has_caught_up_with_leader() -> None:
 
     host = LaggingHost()
     health = Health(host, SimpleNamespace(draining=tuple))  # type: ignore[arg-type]  # see there
-    health.opened()
-    assert await health.obstacle() == "joining: this peer is catching up with the leader (applied index: 17)"
+    health.mark_started()
+    assert (
+        await health.check_ready() == "joining: this peer is catching up with the leader (applied index: 17)"
+    )
     host.lacks = False
-    assert await health.obstacle() == ""
+    assert await health.check_ready() == ""
     host.lacks = True
-    assert await health.obstacle() == "", "a busy leader does not empty a load balancer"
+    assert await health.check_ready() == "", "a busy leader does not empty a load balancer"
     host.heard(SimpleNamespace(leader=0))  # type: ignore[arg-type]  # as above
-    assert (await health.obstacle()).startswith("joining: ")
+    assert (await health.check_ready()).startswith("joining: ")
 
 
 def test_http_uses_same_tokens_and_roles_as_grpc(tmp_path: Path) -> None:

@@ -40,7 +40,7 @@ class TlsFiles:
     authority: Path
     client_authority: Path | None = None
 
-    def mark(self) -> tuple[tuple[int, int, int], ...]:
+    def fingerprint(self) -> tuple[tuple[int, int, int], ...]:
         """Return a fingerprint that changes when a file's content or permissions change.
 
         Raises:
@@ -50,7 +50,7 @@ class TlsFiles:
         found = [path.stat() for path in files if path is not None]
         return tuple((one.st_ino, one.st_ctime_ns, one.st_size) for one in found)
 
-    def ends_us(self) -> int:
+    def read_expiry_us(self) -> int:
         """Return the certificate's expiry time in microseconds since the Unix epoch.
 
         Raises:
@@ -152,12 +152,12 @@ def _cache_until_changed(files: TlsFiles, read: Callable[[], ssl.SSLContext]) ->
 
     If the changed files cannot be loaded, the function returns the last good context.
     """
-    mark, latest, last_error = files.mark(), read(), ""
+    mark, latest, last_error = files.fingerprint(), read(), ""
 
     def choose() -> ssl.SSLContext:
         nonlocal mark, latest, last_error
         try:
-            now = files.mark()
+            now = files.fingerprint()
             if now != mark:
                 mark = now
                 latest = read()

@@ -427,9 +427,9 @@ class UserStore:
             return
         self._checked_s = now_s
         if self._fingerprint_file() != self._mark:
-            self.read_again()
+            self.reload()
 
-    def read_again(self) -> None:
+    def reload(self) -> None:
         """Reload the access file and log the result. Keep the current users if it is invalid or empty."""
         self._mark = self._fingerprint_file()
         try:

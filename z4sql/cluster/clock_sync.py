@@ -65,7 +65,7 @@ class ClockSynchronizer:
         its clock needs no step. Any other leader waits for `run` to compare clocks.
         """
         machine = self._state.machine
-        if machine is None or self._leadership.leads:
+        if machine is None or self._leadership.is_ready_leader:
             return
         time = self._host.time
         # Command timestamps give followers the cluster time sooner than the clock exchange does.
@@ -115,7 +115,7 @@ class ClockSynchronizer:
 
     async def _compare(self, machine: TaskMachine) -> None:
         host = self._host
-        was_synchronized, is_awaited = host.time.is_told, not self._leadership.leads
+        was_synchronized, is_awaited = host.time.is_told, not self._leadership.is_ready_leader
         responses = await host.ask_clocks(_RESPONSE_TIMEOUT_S, telling=was_synchronized, urgent=is_awaited)
         until_us = host.time.clocks.passed_us() + _MAJORITY_US
         while not was_synchronized and 2 * (len(responses) + 1) <= len(self._voters()):
@@ -138,7 +138,7 @@ class ClockSynchronizer:
                 raise
             _log.warning("clock_set", by=_format_signed(by_us), by_s=by_us / 1e6)
         host.time.confirm()
-        if not self._leadership.leads and self._leadership.is_caught_up:
+        if not self._leadership.is_ready_leader and self._leadership.is_caught_up:
             self._begin()
         if not was_synchronized or behind_us > STEP_US:
             # Send the time to the followers, because the next leader continues from the time it last
@@ -157,7 +157,7 @@ class ClockSynchronizer:
         agreed = agree(clocks.values(), max(len(voters) - len(clocks), 0), offset_us)
         if agreed.count_us > STEP_US and machine.clock_us:
             _log.info("clock_caught_up", by=_format_signed(agreed.count_us), by_s=agreed.count_us / 1e6)
-        if self._leadership.leads and agreed.count_us <= STEP_US:
+        if self._leadership.is_ready_leader and agreed.count_us <= STEP_US:
             time.make_up(agreed.count_us)
         else:
             time.at_least(time.count_us() + agreed.count_us)

@@ -67,7 +67,7 @@ class Certificates(Protocol):
 class InjectedFaults(Protocol):
     """This peer's fault injection. `z4sql.services.faults.FaultSwitches` implements it."""
 
-    def told(self) -> Sequence[str]:
+    def describe(self) -> Sequence[str]:
         """Return a description of each active fault."""
 
 
@@ -243,7 +243,7 @@ class MemberReports:
             disk_low=self._is_low,
             disk_error=self._disk_error,
             state=self._health.state,
-            faults=self._faults.told(),
+            faults=self._faults.describe(),
             sql_down=self._sql is not None and not self._sql.running,
             state_damage=self._describe_damage(),
         )

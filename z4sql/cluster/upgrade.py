@@ -54,7 +54,7 @@ class Upgrade:
         """Poll the members and raise the cluster version when possible, until cancelled."""
         while True:
             try:
-                if self._builder.cluster_version() < NEWEST and self._forwarding.leads:
+                if self._builder.cluster_version() < NEWEST and self._forwarding.is_ready_leader:
                     await self._poll()
                 else:
                     self.releases, self._members = {}, frozenset()
@@ -76,7 +76,7 @@ class Upgrade:
         self._members = frozenset(names)
         if known > previous and time.monotonic() - self._left_s >= _REPLACED_S:
             command = self._builder.raise_cluster_version
-            await self._forwarding.carry_out(lambda: command(known), _COMMIT_TIMEOUT_S)
+            await self._forwarding.execute(lambda: command(known), _COMMIT_TIMEOUT_S)
             _log.info("cluster_version_raised", previous_version=previous, version=known)
 
     async def _query_member(self, name: str) -> tuple[str, int] | None:

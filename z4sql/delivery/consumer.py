@@ -292,7 +292,7 @@ class Consumer:
             size += len(delivery.payload)
             lateness_s.append((now_us - lease.due_us) / 1e6)
             redeliveries += lease.attempts > 1
-        context.observer.delivered(lateness_s, redeliveries)
+        context.observer.record_delivered(lateness_s, redeliveries)
         return found
 
     def _delivery(self, lease: TaskLease, record: bytes) -> Delivery | None:

@@ -168,7 +168,7 @@ class Dispatcher:
 
     def role_changed(self) -> None:
         """Start or stop delivery after a change of the Raft role, term or leader."""
-        if self._leadership is not None and not self._leader.leads:
+        if self._leadership is not None and not self._leader.is_ready_leader:
             self._stop_leadership(CloseReason.MOVED)
         self._start_if_leader()
 
@@ -195,7 +195,7 @@ class Dispatcher:
             self._restart.cancel()
 
     def _start_if_leader(self) -> None:
-        if self._leadership is not None or self._closed or not self._leader.leads:
+        if self._leadership is not None or self._closed or not self._leader.is_ready_leader:
             return
         store = self._state.store()
         if store is not None:

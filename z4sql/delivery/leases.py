@@ -227,7 +227,7 @@ class LeaseTable:
         lease = self._leases.get(token) or self._log.find(token)
         is_finished = lease is not None and lease.acknowledged and kind is not SettleKind.ACK
         if lease is None or is_finished or namespace_of(lease.task_key) not in namespaces:
-            self._context.observer.settled(kind.name.lower(), SettleOutcome.STALE, "", 1)
+            self._context.observer.record_settled(kind.name.lower(), SettleOutcome.STALE, "", 1)
             self._loop.call_soon(done, SettleResult(token, SettleOutcome.STALE))
             return
         now_us = self._context.builder.stamp_us()
@@ -312,7 +312,7 @@ class LeaseTable:
         """Report the latencies of the acknowledgments since the last call to the metrics observer."""
         if self._acked_s:
             took_s, self._acked_s = self._acked_s, []
-            self._context.observer.acknowledged(took_s)
+            self._context.observer.record_ack_latency(took_s)
 
     def _drop_unsettled(self, lease: TaskLease) -> None:
         """Drop a lease that ended without being settled, and notify its consumer."""
@@ -395,7 +395,9 @@ class LeaseTable:
             for key in batch:
                 self._ending.pop(key, None)
             if isinstance(result, bytes):
-                context.observer.removed("expired", namespace_of(batch[0][0]), retire_outcome(result).expired)
+                context.observer.record_removed(
+                    "expired", namespace_of(batch[0][0]), retire_outcome(result).expired
+                )
 
         context.propose(context.commands.retire((), [task_key for task_key, _ in batch]), retired)
         for key in batch:
@@ -496,7 +498,7 @@ class SettlementBatcher:
                 for (item, _), outcome in zip(batch, outcomes, strict=True)
             )
             for (kind, outcome, namespace), count in counts.items():
-                self._observer.settled(kind.name.lower(), outcome, namespace, count)
+                self._observer.record_settled(kind.name.lower(), outcome, namespace, count)
         self._schedule()
         if not self._waiting and not self._in_flight:
             self._drained.set()

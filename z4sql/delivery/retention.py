@@ -306,7 +306,7 @@ class Retention:
                 first_us = min((us for us in (first_us, waiting_us) if us is not None), default=None)
         age_us = 0 if first_us is None else max(now_us - first_us, 0)
         counts = {STATE_NAMES[state]: count for state, count in context.reader.counts(name).items()}
-        context.observer.surveyed(name, counts, age_us / 1e6)
+        context.observer.record_task_counts(name, counts, age_us / 1e6)
         self._worked_s += self._loop.time() - started_s
 
     async def _delete_finished(self, name: str, settings: NamespaceSettings) -> bool:
@@ -323,5 +323,5 @@ class Retention:
         result = await self._execute(context.commands.retire(task_keys, ()))
         if result is None:
             return False
-        context.observer.removed("retention", name, retire_outcome(result).deleted)
+        context.observer.record_removed("retention", name, retire_outcome(result).deleted)
         return len(task_keys) == MAX_RETIRED

@@ -43,7 +43,7 @@ class AuditLog:
         self._gathered: Counter[tuple[_Caller, str, str | None, tuple[tuple[str, object], ...]]] = Counter()
         """The counts of frequent actions, by caller, action, namespace and details."""
 
-    def ended(self, path: str, request: bytes, end: bytes | CallError, context: Context) -> None:
+    def record_call(self, path: str, request: bytes, end: bytes | CallError, context: Context) -> None:
         """Record a finished call if its declaration has an audit rule.
 
         Args:
@@ -67,7 +67,7 @@ class AuditLog:
             event.count, event.details = None, {**event.details, "reason": end.message}
             _write_event(_caller(context), event, outcome="unknown")
 
-    def created(self, counts: Mapping[str, int], context: Context) -> None:
+    def record_batch(self, counts: Mapping[str, int], context: Context) -> None:
         """Record a batch of more than one task. `counts` holds the number of created tasks by namespace."""
         if sum(counts.values()) > 1 and not is_forwarded(context):
             for namespace, count in counts.items():

@@ -148,7 +148,7 @@ class AuthorizedCall:
         self._user = self._authorize()
         self._checked_version = False
         self._scopes: Sequence[str] = ()
-        """The namespaces from the first message of a stream, which `check_again` authorizes again."""
+        """The namespaces from the first message of a stream, which `reauthorize` authorizes again."""
 
     @property
     def user(self) -> User:
@@ -178,7 +178,7 @@ class AuthorizedCall:
             self._checked_version, self._scopes = True, named
         self._check(named)
 
-    def check_again(self) -> None:
+    def reauthorize(self) -> None:
         """Repeat the authentication and authorization of a call that is still open.
 
         Raises:
@@ -311,7 +311,7 @@ class Guard:
         token = _bearer_token(decode_authorization(headers))
         return None if token is None else self._users.by_token(token)
 
-    def knows(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    def has_valid_token(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
         """Return True if the raw `headers` contain a valid token, regardless of its permissions."""
         return self.identify(headers) is not None
 
@@ -430,7 +430,7 @@ class OpenStreams:
         """Interrupt the current task, which serves a stream, if its caller loses permission.
 
         Raises:
-            CallError: The error from `AuthorizedCall.check_again`, if the stream was interrupted.
+            CallError: The error from `AuthorizedCall.reauthorize`, if the stream was interrupted.
         """
         task = asyncio.current_task()
         assert task is not None
@@ -467,7 +467,7 @@ class OpenStreams:
         if stream.error is not None:
             return
         try:
-            stream.admitted.check_again()
+            stream.admitted.reauthorize()
         except CallError as error:
             stream.error = error
             stream.task.cancel()

@@ -130,7 +130,7 @@ class CallError(Exception):
         return problem
 
     @classmethod
-    def passed_on(cls, error: grpc.aio.AioRpcError) -> CallError:
+    def from_forwarded(cls, error: grpc.aio.AioRpcError) -> CallError:
         """Convert the error of a forwarded call into the error to return to the client.
 
         This is the same as `from_rpc_error`, except that UNAUTHENTICATED becomes UNAVAILABLE.

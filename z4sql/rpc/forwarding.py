@@ -89,7 +89,7 @@ class Leadership:
         host.on_role_change(self._on_role_change)
 
     @property
-    def leads(self) -> bool:
+    def is_ready_leader(self) -> bool:
         """True if this peer can execute calls: it is the leader, has caught up and knows the cluster time."""
         return self._has_started and self.is_caught_up
 
@@ -113,7 +113,7 @@ class Leadership:
         self._changed.set()
 
     @property
-    def elected(self) -> bool:
+    def is_elected(self) -> bool:
         """True if this peer is the Raft leader, even if it has not applied all entries yet."""
         return self._leader_since_index is not None
 
@@ -122,7 +122,7 @@ class Leadership:
         member = self._host.leader()
         if member is None:
             return None
-        return LeaderAddress(member, self._state.service_address_of(member.name), self.leads)
+        return LeaderAddress(member, self._state.service_address_of(member.name), self.is_ready_leader)
 
     async def wait(self, timeout_s: float) -> LeaderAddress | None:
         """Wait until a leader is known and can be called, and return it. Return None after `timeout_s`."""
@@ -130,7 +130,7 @@ class Leadership:
         deadline = loop.time() + timeout_s
         while True:
             leader = self.current()
-            if leader is not None and (leader.local or (leader.service_address and not self.elected)):
+            if leader is not None and (leader.local or (leader.service_address and not self.is_elected)):
                 return leader
             left_s = deadline - loop.time()
             if left_s <= 0:
@@ -245,9 +245,9 @@ class Forwarding:
         self._leadership = leadership
 
     @property
-    def leads(self) -> bool:
-        """True if this peer is the leader and is ready to execute calls. See `Leadership.leads`."""
-        return self._leadership.leads
+    def is_ready_leader(self) -> bool:
+        """True if this peer is the leader and is ready to execute calls. See `Leadership.is_ready_leader`."""
+        return self._leadership.is_ready_leader
 
     @property
     def own_address(self) -> str:
@@ -292,7 +292,7 @@ class Forwarding:
         *,
         user_name: str = "",
         wait_s: float = _WAIT_S,
-        on_led: Callable[[], None] = lambda: None,
+        on_leader: Callable[[], None] = lambda: None,
     ) -> LeaderResponse | None:
         """Send a request to the leader, without retrying.
 
@@ -303,7 +303,7 @@ class Forwarding:
             metadata: Additional request headers.
             user_name: Selects the connection, as in `Leadership.channel`.
             wait_s: The maximum time to wait for a leader.
-            on_led: Called once a leader is known, before anything is sent.
+            on_leader: Called once a leader is known, before anything is sent.
 
         Returns:
             The leader's response, or None if this peer is the leader.
@@ -317,7 +317,7 @@ class Forwarding:
         leader = await self._leadership.wait(wait_s if timeout_s is None else min(timeout_s, wait_s))
         if leader is None:
             raise no_leader()
-        on_led()
+        on_leader()
         if leader.local:
             return None
         call = self._leadership.channel(leader.service_address, user_name).unary_unary(path)
@@ -327,7 +327,7 @@ class Forwarding:
         except grpc.aio.AioRpcError as error:
             if error.code() is StatusCode.UNIMPLEMENTED:
                 raise upgrade_incomplete(f"cannot call {path}") from None
-            raise CallError.passed_on(error) from None
+            raise CallError.from_forwarded(error) from None
         return LeaderResponse(response, leader.service_address)
 
     async def stream(self, path: str, context: Context) -> bool:
@@ -353,7 +353,7 @@ class Forwarding:
             if await call.code() is not StatusCode.OK:
                 raise broken_stream()
         except grpc.aio.AioRpcError as error:
-            problem = CallError.passed_on(error)
+            problem = CallError.from_forwarded(error)
             # gRPC reports INTERNAL if the other side closes a stream during a write.
             raise _find_send_error(sending) or (broken_stream() if problem.is_lost else problem) from None
         except asyncio.CancelledError:
@@ -396,7 +396,7 @@ class Forwarding:
         except RaftError as error:
             raise from_raft(error) from None
 
-    async def carry_out(self, make: Callable[[], bytes], timeout_s: float) -> bytes:
+    async def execute(self, make: Callable[[], bytes], timeout_s: float) -> bytes:
         """Propose a command on this peer, which must be the leader, and wait until it is applied.
 
         Args:
@@ -420,7 +420,7 @@ class Forwarding:
             else:
                 applied.set_exception(from_raft(result))
 
-        if not self._leadership.leads:
+        if not self._leadership.is_ready_leader:
             raise no_leader()
         try:
             self._host.propose(make(), done)
@@ -438,7 +438,7 @@ class Forwarding:
         Raises:
             CallError: UNAVAILABLE if the call was forwarded here but this peer is not the leader.
         """
-        if self._leadership.leads:
+        if self._leadership.is_ready_leader:
             return True
         if is_forwarded(context):
             raise no_leader()
@@ -449,7 +449,7 @@ class Forwarding:
         while True:
             await asyncio.sleep(_POLL_S)
             leader = self._leadership.current()
-            if self._leadership.elected or (
+            if self._leadership.is_elected or (
                 leader is not None and leader.service_address not in ("", address)
             ):
                 call.cancel()
@@ -493,7 +493,7 @@ class Dialer:
 
     def __init__(self, tls: TlsFiles | None = None, token: Callable[[], str] = lambda: "") -> None:
         self._tls = tls
-        self._mark = None if tls is None else tls.mark()
+        self._mark = None if tls is None else tls.fingerprint()
         self._credentials = None if tls is None else channel_credentials(tls)
         self._token = token
         self.authenticator: PeerAuthenticator | None = None
@@ -507,7 +507,7 @@ class Dialer:
         if self._tls is None:
             return False
         try:
-            mark, pinned = self._tls.mark(), self._peer_certificates()
+            mark, pinned = self._tls.fingerprint(), self._peer_certificates()
             if mark == self._mark and pinned == self._pinned:
                 return False
             self._credentials = channel_credentials(self._tls, pinned)

@@ -128,11 +128,11 @@ class Health:
         self._catching_up: asyncio.Task[None] | None = None
         host.on_role_change(self._on_role_change)
 
-    def opened(self) -> None:
+    def mark_started(self) -> None:
         """Mark startup as complete, so that readiness now follows the state of the cluster."""
         self._phase = None
 
-    def stopping(self) -> None:
+    def mark_stopping(self) -> None:
         """Switch to `Readiness.STOPPING` for the rest of the process's life."""
         self._phase = self.state, _ = Readiness.STOPPING, "this peer is finishing its calls in flight"
 
@@ -140,7 +140,7 @@ class Health:
         """Update the readiness every second and after each role change, until cancelled."""
         while True:
             try:
-                await self.obstacle()
+                await self.check_ready()
             except Exception as error:
                 # A snapshot may be replacing the registry. No error may stop this loop.
                 _log.debug("readiness_check_failed", reason=f"{type(error).__name__}: {error}")
@@ -149,7 +149,7 @@ class Health:
                     await self._changed.wait()
             self._changed.clear()
 
-    async def obstacle(self) -> str:
+    async def check_ready(self) -> str:
         """Update `state`, and return why this peer is not ready.
 
         Returns:

@@ -100,25 +100,25 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self,
         guard: Guard | None = None,
         on_ended: Callable[[str, str], None] = lambda _path, _code: None,
-        on_took: Callable[[str, float], None] = lambda _path, _seconds: None,
-        on_told: Callable[[str, bytes, bytes | CallError, Context], None] = lambda *_: None,
+        on_duration: Callable[[str, float], None] = lambda _path, _seconds: None,
+        on_response: Callable[[str, bytes, bytes | CallError, Context], None] = lambda *_: None,
     ) -> None:
         """Create an empty table.
 
         Args:
             guard: Authenticates and authorizes calls. If None, all calls are permitted.
             on_ended: Called with the path and status name of each finished call.
-            on_took: Called with the path and the duration in seconds of each unary call.
-            on_told: Called with the path, request, response or error, and context of a finished call. For a
+            on_duration: Called with the path and the duration in seconds of each unary call.
+            on_response: Called with the path, request, result and context of a finished call. For a
                 stream, the request and response are empty.
         """
-        self._on_response = on_told
-        self._on_duration = on_took
+        self._on_response = on_response
+        self._on_duration = on_duration
         self._guard = guard
         self._shares = Shares()
         self._open = None if guard is None else OpenStreams(guard)
         self._on_ended = on_ended
-        self.refusal: Callable[[], CallError | None] = lambda: None
+        self.find_rejection: Callable[[], CallError | None] = lambda: None
         """Returns the error for all calls while the peer has no state to serve them from, or else None."""
         self.fault: Callable[[str, CallHeaders], CallError | None] = lambda _path, _headers: None
         """Returns the error that fault injection forces on a call, or None to run the call normally."""
@@ -176,7 +176,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         """
         for key, value in metadata:
             if key == CLUSTER_ID and value != (own := self.cluster_id()):
-                raise self.refusal() or CallError(
+                raise self.find_rejection() or CallError(
                     StatusCode.UNAVAILABLE,
                     f"the call is for cluster {value[:64]!r}, but this peer belongs to "
                     f"{f'cluster {own!r}' if own else 'no cluster'}. Nothing was done; check the address.",
@@ -352,7 +352,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             self._shares.release(user)
 
     def _check_open(self, path: str, headers: CallHeaders) -> None:
-        if (refusal := self.refusal() or self.fault(path, headers)) is not None:
+        if (refusal := self.find_rejection() or self.fault(path, headers)) is not None:
             raise refusal
 
 

@@ -116,7 +116,7 @@ class OrderedResponses:
                     self._capacity_available.set()
                     await context.write(answer)
                     self._holder.hold(-size)
-                    self._holder.goes_on()
+                    self._holder.record_progress()
                 elif self._slots or not self._finished:
                     self._changed.clear()
                     await self._changed.wait()

@@ -16,7 +16,7 @@ class RequestMemory:
     def __init__(self, bytes_max: int) -> None:
         self._max_bytes = bytes_max
         self._held_bytes = 0
-        self._yielding: set[Reservation] = set()
+        self._evictable: set[Reservation] = set()
 
     @property
     def is_crowded(self) -> bool:
@@ -43,17 +43,17 @@ class RequestMemory:
 
         Holders with less than half the average size are skipped, because evicting them frees too little.
         """
-        reservations = [candidate for candidate in self._yielding if candidate.held_bytes]
+        reservations = [candidate for candidate in self._evictable if candidate.held_bytes]
         if not reservations:
             return False
         little_bytes = sum(candidate.held_bytes for candidate in reservations) / len(reservations) / 2
         large = [candidate for candidate in reservations if candidate.held_bytes >= little_bytes]
-        min(large, key=lambda candidate: candidate.progress_s).give_way()
+        min(large, key=lambda candidate: candidate.progress_s).evict()
         return True
 
     def set_evictable(self, reservation: Reservation, *, is_evictable: bool) -> None:
         """Set whether `reservation` can be evicted when the budget is exceeded."""
-        (self._yielding.add if is_evictable else self._yielding.discard)(reservation)
+        (self._evictable.add if is_evictable else self._evictable.discard)(reservation)
 
 
 class Reservation:
@@ -64,27 +64,27 @@ class Reservation:
         self.held_bytes = 0
         self.progress_s = 0.0
         """The `time.monotonic` time at which the request last made progress."""
-        self.gives_way = False
+        self.is_evicted = False
         self._is_released = False
         self._timeout = asyncio.timeout(None)
 
     def hold(self, more_bytes: int) -> None:
         """Account for `more_bytes` of additional memory, or release memory if it is negative.
 
-        This has no effect after `give_way` or `leave`.
+        This has no effect after `evict` or `leave`.
         """
         if not self._is_released:
             if not self.held_bytes:
-                self.goes_on()
+                self.record_progress()
             self.held_bytes += more_bytes
             self.memory.count(more_bytes)
 
-    def goes_on(self) -> None:
+    def record_progress(self) -> None:
         """Record that the request made progress, which makes its eviction less likely."""
         self.progress_s = time.monotonic()
 
     @asynccontextmanager
-    async def yielding(self, error: CallError, patience_s: float | None = None) -> AsyncIterator[None]:
+    async def evictable(self, error: CallError, patience_s: float | None = None) -> AsyncIterator[None]:
         """Run a block that is interrupted if other requests need this holder's memory.
 
         Args:
@@ -101,16 +101,16 @@ class Reservation:
             async with self._timeout:
                 yield
         except TimeoutError:
-            if not self.gives_way:
+            if not self.is_evicted:
                 raise
         finally:
             self.memory.set_evictable(self, is_evictable=False)
-        if self.gives_way:
+        if self.is_evicted:
             raise error
 
-    def give_way(self) -> None:
-        """Evict this holder: release its memory and interrupt its `yielding` block."""
-        self.gives_way = True
+    def evict(self) -> None:
+        """Evict this holder: release its memory and interrupt its `evictable` block."""
+        self.is_evicted = True
         self.leave()
         self.memory.set_evictable(self, is_evictable=False)
         if not self._timeout.expired():

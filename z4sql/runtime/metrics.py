@@ -202,42 +202,42 @@ class Metrics:
             "z4_build_info", "constant 1, labeled with the z4 and Python versions", ["version", "python"]
         ).labels(RELEASE, platform.python_version()).set(1)
 
-    def created(self, method: str, namespace: str, count: int) -> None:
+    def record_created(self, method: str, namespace: str, count: int) -> None:
         """Count tasks that were created through this peer."""
         namespace = self._labels.assign(namespace)
         self._created.add(count, method, namespace)
         self._pushed.add(count, method, namespace)
 
-    def streamed(self, method: str, namespace: str, count: int) -> None:
+    def record_streamed(self, method: str, namespace: str, count: int) -> None:
         """Count tasks that this peer sent on a stream."""
         namespace = self._labels.assign(namespace)
         self._streamed.add(count, method, namespace)
         self._pulled.add(count, method, namespace)
 
-    def delivered(self, lateness_s: Sequence[float], redelivered: int) -> None:
+    def record_delivered(self, lateness_s: Sequence[float], redelivered: int) -> None:
         """Record the lateness of delivered tasks, of which `redelivered` were redeliveries."""
         self._lateness.add(lateness_s)
         self._redelivered.add(redelivered)
 
-    def settled(self, kind: str, outcome: IntEnum, namespace: str, count: int) -> None:
+    def record_settled(self, kind: str, outcome: IntEnum, namespace: str, count: int) -> None:
         """Count lease operations of one kind, such as ``ack``. An `outcome` of 0 means success."""
         self._settled.add(count, kind, outcome.name.lower())
         if kind == "ack" and not outcome:
             self._removed.add(count, kind, self._labels.assign(namespace))
 
-    def removed(self, reason: str, namespace: str, count: int) -> None:
+    def record_removed(self, reason: str, namespace: str, count: int) -> None:
         """Count tasks that were removed for the reason `reason` instead of being acknowledged."""
         if reason == "retention":
             for gauge in self._collected:
                 gauge.set_to_current_time()
         self._removed.add(count, reason, self._labels.assign(namespace))
 
-    def surveyed(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None:
+    def record_task_counts(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None:
         """Record a namespace's task counts by state, and the age of its oldest due task (0 if none)."""
         self._survey.add(namespace, counts, oldest_due_age_s)
 
     def on_survey_complete(self) -> None:
-        """Publish the gauges after `surveyed` has been called for every namespace."""
+        """Publish the gauges after `record_task_counts` has been called for every namespace."""
         self._survey.publish()
 
     def release_deleted_namespaces(self, reader: TaskReader) -> None:
@@ -256,25 +256,25 @@ class Metrics:
         """Record how late the latest schedule is. Only the leader does this."""
         self._schedule_lateness.set(lateness_s)
 
-    def called(self, method: str, code: str) -> None:
+    def record_call(self, method: str, code: str) -> None:
         """Count a completed call. `code` is the name of its gRPC status."""
         self._calls.add(1, method, code)
 
-    def acknowledged(self, durations_s: Sequence[float]) -> None:
+    def record_ack_latency(self, durations_s: Sequence[float]) -> None:
         """Record the time between delivery and ack for a batch of tasks."""
         self._acknowledged.add(durations_s)
 
-    def took(self, method: str, seconds: float) -> None:
+    def record_call_duration(self, method: str, seconds: float) -> None:
         """Record the duration of a unary call."""
         self._call_durations.add((seconds,), method)
 
-    def delivering(self, consumers: int, leases: int, credits: int) -> None:
+    def record_consumers(self, consumers: int, leases: int, credits: int) -> None:
         """Record the current number of consumers, active leases and unused consumer credits."""
         self._consumers.set(consumers)
         self._leases.set(leases)
         self._credits.set(credits)
 
-    def queried(self, counts: Mapping[str, Any]) -> None:
+    def record_sql_activity(self, counts: Mapping[str, Any]) -> None:
         """Record a report of SQL activity from `z4sql.sql.statements.metering.Meter.take`."""
         self._sql_connections.set(counts["connections"])
         for verb, outcome, count in counts.get("statements", ()):
@@ -284,21 +284,21 @@ class Metrics:
         self._sql_rows.add(counts.get("rows", 0))
         self._sql_scanned.add(counts.get("scanned_rows", 0))
 
-    def state(self, state_bytes: int, errors: int) -> None:
+    def record_state_size(self, state_bytes: int, errors: int) -> None:
         """Record the state's size on disk and the number of failed flushes and compactions."""
         self._background_errors.set(errors)
         self._state_bytes.set(state_bytes)
 
-    def disk(self, directory: str, free_bytes: int, reserve_bytes: int) -> None:
+    def record_disk_space(self, directory: str, free_bytes: int, reserve_bytes: int) -> None:
         """Record the free space for a directory. `directory` is its purpose, not its path."""
         self._free_bytes.labels(directory).set(free_bytes)
         self._reserve_bytes.labels(directory).set(reserve_bytes)
 
-    def certificate(self, expiry_us: int) -> None:
+    def record_certificate_expiry(self, expiry_us: int) -> None:
         """Record the Unix time at which the peer's certificate expires, or 0 if it has none."""
         self._certificate_expiry.set(expiry_us / 1e6)
 
-    def role(self, status: ReplicaStatus) -> None:
+    def record_role(self, status: ReplicaStatus) -> None:
         """Update the leadership, term and election metrics after a role change."""
         is_leader = status.role is Role.LEADER
         self._is_leader.set(is_leader)
@@ -314,7 +314,7 @@ class Metrics:
             self._schedule_lateness.set(0)
         self._term.set(status.term)
 
-    def positions(self, status: ReplicaStatus) -> None:
+    def record_log_indexes(self, status: ReplicaStatus) -> None:
         """Record the Raft log indexes and the number of queued commands."""
         self._commit.set(status.commit)
         self._applied.set(status.applied)
@@ -324,7 +324,7 @@ class Metrics:
         for gauge in self._applied_logs:
             gauge.set(status.applied)
 
-    def copied(self, snapshot_at_s: float) -> None:
+    def record_snapshot_time(self, snapshot_at_s: float) -> None:
         """Record the Unix time at which a snapshot was last created or installed."""
         for gauge in self._snapshots:
             gauge.set(snapshot_at_s)

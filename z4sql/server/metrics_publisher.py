@@ -58,15 +58,17 @@ class MetricsPublisher:
     async def _measure_host(self) -> None:
         status, dispatcher = self._cluster.host.status(), self._cluster.dispatcher
         if status is not None:
-            self._metrics.positions(status)
-        self._metrics.copied(self._state.snapshot_at_s())
-        self._metrics.certificate(self._security.certificate_expiry_us())
-        self._metrics.delivering(dispatcher.consumer_count, dispatcher.lease_count, dispatcher.total_credit)
+            self._metrics.record_log_indexes(status)
+        self._metrics.record_snapshot_time(self._state.snapshot_at_s())
+        self._metrics.record_certificate_expiry(self._security.certificate_expiry_us())
+        self._metrics.record_consumers(
+            dispatcher.consumer_count, dispatcher.lease_count, dispatcher.total_credit
+        )
         await self._cluster.host_monitor.read()
 
     def _measure_disk(self) -> None:
         for name, space in self._cluster.disks.rooms().items():
-            self._metrics.disk(name, space.free_bytes, space.reserve_bytes)
+            self._metrics.record_disk_space(name, space.free_bytes, space.reserve_bytes)
         store = self._state.store()
         errors = None if store is None else store.property_int("rocksdb.background-errors")
-        self._metrics.state(directory_bytes(self._state_dir), errors or 0)
+        self._metrics.record_state_size(directory_bytes(self._state_dir), errors or 0)

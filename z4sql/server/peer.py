@@ -91,7 +91,7 @@ class Peer:
         self._subscribe_to_host()
         # Opening the state can take long, so the listeners start first and respond to probes in the meantime.
         await self._metrics_listener.start()
-        methods.refusal = peer_starting
+        methods.find_rejection = peer_starting
         methods.cluster_id = lambda: self.host.cluster_id
         self._web.grpc_services.set_serving(False)
         await self._service_listener.start()
@@ -103,8 +103,8 @@ class Peer:
         self._background_tasks.append(asyncio.create_task(self._trust.run()))
         await self._feed.start(anew=not settings.sql_enabled or cluster.disks.tightest().is_low)
         # A removed peer rejects every call, so that its clients move to another peer.
-        methods.refusal = lambda: removed(self.host.absence) if self.host.is_removed else None
-        cluster.health.opened()
+        methods.find_rejection = lambda: removed(self.host.absence) if self.host.is_removed else None
+        cluster.health.mark_started()
         if settings.sql_enabled:
             await cluster.sql.start()
         self._start_background_tasks()
@@ -118,12 +118,12 @@ class Peer:
     def reload_credentials(self) -> None:
         """Reload the users, tokens and certificates from their files."""
         _log.info("settings_reloaded", peer=self._settings.peer_id)
-        self._security.read_again()
+        self._security.reload()
 
     async def stop(self) -> None:
         """Report the peer as not ready, transfer leadership, finish calls in flight, and close the state."""
         cluster = self._cluster
-        cluster.health.stopping()
+        cluster.health.mark_stopping()
         self._web.grpc_services.set_stopping()
         for task in self._background_tasks:
             task.cancel()
@@ -164,7 +164,7 @@ class Peer:
             settings.service_port,
             self._security.service_tls(),
             ListenerConfig(
-                is_known=guard.knows if guard is not None else lambda _headers: True,
+                is_known=guard.has_valid_token if guard is not None else lambda _headers: True,
                 shares=UserConnections(guard) if guard is not None else None,
                 malformed=malformed_response(guarded=guard is not None),
             ),
@@ -191,7 +191,7 @@ class Peer:
         host.on_apply(cluster.dispatcher.applied)
 
     def _on_role_change(self, status: ReplicaStatus) -> None:
-        self._cluster.metrics.role(status)
+        self._cluster.metrics.record_role(status)
         self._clock_watch.look()
         self._cluster.dispatcher.role_changed()
 

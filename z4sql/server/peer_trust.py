@@ -83,7 +83,7 @@ class PeerTrust:
             status = self._host.status()
             members = {one.name: one.address for one in status.membership.members} if status else {}
             with suppress(OSError):  # A certificate file is being replaced.
-                if members and (current := (members, tls.mark())) != previous:
+                if members and (current := (members, tls.fingerprint())) != previous:
                     previous = current
                     for removed in certificates.keys() - members.keys():
                         del certificates[removed]

@@ -85,10 +85,10 @@ class Security:
         tls = self._settings.tls
         return tls and replace(tls, client_authority=self._settings.tls_client_ca_file)
 
-    def read_again(self) -> None:
+    def reload(self) -> None:
         """Reload the access file and check the certificates. New connections use the new certificates."""
         if self._users is not None:
-            self._users.read_again()
+            self._users.reload()
         if (tls := self._service_files()) is not None:
             tls.check()
 
@@ -101,7 +101,7 @@ class Security:
         if tls is None:
             return 0
         with suppress(OSError, ValueError):
-            return tls.ends_us()
+            return tls.read_expiry_us()
         return 0
 
     def certificate_problem(self) -> str:

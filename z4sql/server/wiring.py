@@ -147,7 +147,7 @@ def build_cluster(
         settings.sql_port,
         debug=settings.debug_logging_enabled,
         security=security.sql_flags(),
-        on_counts=metrics.queried,
+        on_counts=metrics.record_sql_activity,
     )
     reports = MemberReports(
         host,
@@ -194,9 +194,13 @@ def build_services(settings: Settings, guard: Guard | None, cluster: ClusterComp
     creator, reads, changes = Creator(cluster), TaskReads(cluster), TaskChanges(cluster)
     # These callbacks run for every created task. The create path was measured with them, so they stay.
     creates = TaskCreates(
-        creator, metrics.created, audit_log.created, on_stream=audit_log.stream, clock_us=cluster.clock.now_us
+        creator,
+        metrics.record_created,
+        audit_log.record_batch,
+        on_stream=audit_log.stream,
+        clock_us=cluster.clock.now_us,
     )
-    methods = Methods(guard, metrics.called, metrics.took, audit_log.ended)
+    methods = Methods(guard, metrics.record_call, metrics.record_call_duration, audit_log.record_call)
     for service in (
         admin,
         PlacementCalls(cluster, cluster.reconciler),

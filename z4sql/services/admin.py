@@ -107,7 +107,7 @@ class Admin:
             cluster_id=self._host.cluster_id,
             version=RELEASE,
             max_cluster_version=NEWEST,
-            faults=self._faults.told(),
+            faults=self._faults.describe(),
         )
         status, reader = self._host.status(), self._state.reader()
         if status is None or (reader is None and not self._host.is_halted()):
@@ -234,7 +234,7 @@ class Admin:
         reader = self._state.reader()
         if reader is not None and reader.member(member.name) == member:
             return b""
-        await self._forwarding.carry_out(lambda: self._builder.register_member(member), time_left_s(context))
+        await self._forwarding.execute(lambda: self._builder.register_member(member), time_left_s(context))
         return b""
 
     async def _forward(self, rpc: Rpc, data: bytes, context: Context) -> bytes | None:

@@ -77,7 +77,7 @@ class Archives:
         if forwarded_response is not None:
             return forwarded_response.data
         self._check_namespace(update.namespace)
-        if await self._forwarding.carry_out(make, time_left_s(context)) != SET:
+        if await self._forwarding.execute(make, time_left_s(context)) != SET:
             raise CallError(
                 StatusCode.FAILED_PRECONDITION,
                 f"cannot update the archive of namespace {update.namespace!r}: another archiver has changed "

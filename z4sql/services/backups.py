@@ -182,7 +182,7 @@ class Backups:
                     return
             except grpc.aio.AioRpcError as error:
                 if has_started:
-                    raise CallError.passed_on(error) from None
+                    raise CallError.from_forwarded(error) from None
             finally:
                 call.cancel()
         raise CallError(

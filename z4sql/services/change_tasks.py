@@ -90,7 +90,7 @@ class TaskChanges:
                 raise invalid(problem.field, problem.problem) from None
 
         try:
-            changed = change_outcome(await self._forwarding.carry_out(make, time_left_s(context)))
+            changed = change_outcome(await self._forwarding.execute(make, time_left_s(context)))
         except QuotaExceeded as violation:
             raise quota_exceeded(violation) from None
         if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.task_key is not None:
@@ -99,7 +99,7 @@ class TaskChanges:
         if changed.problem is not None or changed.task_key is None:
             raise self._rejection_error(request, change.kind, changed.problem or ChangeProblem.NOT_FOUND)
         if change.kind is ChangeKind.REMOVE:
-            self._metrics.removed("ChangeTask", request.namespace, 1)
+            self._metrics.record_removed("ChangeTask", request.namespace, 1)
             task = before
         else:
             task = self._open_reader().task_at(changed.task_key)
@@ -154,7 +154,7 @@ class TaskChanges:
             raise quota_exceeded(violation, f"redrive stopped after {count} tasks: ") from None
         finally:
             if kind is RangeKind.PURGE:
-                self._metrics.removed("ChangeTasks", request.namespace, count)
+                self._metrics.record_removed("ChangeTasks", request.namespace, count)
         return pb.ChangeTasksResponse(changed=count).SerializeToString()
 
     async def delete_namespace(self, data: bytes, context: Context) -> bytes:
@@ -179,7 +179,7 @@ class TaskChanges:
         count = 0
         try:
             # The command deletes schedules first. Otherwise a backlog could add tasks faster than the purge.
-            while (result := await self._forwarding.carry_out(make, time_left_s(context))) != b"\1":
+            while (result := await self._forwarding.execute(make, time_left_s(context))) != b"\1":
                 if result == b"\2":
                     continue
                 async for changed in self._change_range(lo, hi, RangeKind.PURGE, frozenset(State), context):
@@ -187,7 +187,7 @@ class TaskChanges:
         except CallError as error:
             raise _interrupted_error(error, count) if count else error from None
         finally:
-            self._metrics.removed("DeleteNamespace", request.namespace, count)
+            self._metrics.record_removed("DeleteNamespace", request.namespace, count)
         return pb.DeleteNamespaceResponse(tasks=count).SerializeToString()
 
     async def _change_range(
@@ -197,7 +197,7 @@ class TaskChanges:
         task_key: bytes | None = lo
         while task_key is not None:
             step = RangeChange(task_key, hi, kind, states, MAX_RANGE_LIMIT)
-            result = await self._forwarding.carry_out(
+            result = await self._forwarding.execute(
                 lambda step=step: self._commands.change_tasks(step),  # type: ignore[misc]  # bound early
                 time_left_s(context),
             )
@@ -215,7 +215,7 @@ class TaskChanges:
 
         async def changed(task: Task) -> bool:
             change = TaskChange(id_key(task.namespace, task.id), CHANGE_OF_RANGE[kind], task.etag)
-            result = await self._forwarding.carry_out(
+            result = await self._forwarding.execute(
                 lambda: self._commands.change_task(change), time_left_s(context)
             )
             return change_outcome(result).problem is None

@@ -67,7 +67,7 @@ class ConsumeService:
                 self._dispatcher,
                 self._forwarding.own_address,
                 context,
-                lambda namespace, count: self._metrics.streamed("Consume", namespace, count),
+                lambda namespace, count: self._metrics.record_streamed("Consume", namespace, count),
             ).run()
 
 

@@ -164,7 +164,7 @@ class TaskCreates:
             CallError: If memory is exhausted and this stream has left its responses unread the longest.
         """
         with self._memory.holder() as holder:
-            async with holder.yielding(_evicted_error()):
+            async with holder.evictable(_evicted_error()):
                 yield OrderedResponses(window, holder)
 
     async def _read_items(
@@ -223,7 +223,7 @@ class TaskCreates:
 
     async def create_tasks(self, data: bytes, context: Context) -> bytes:
         with self._memory.holder() as holder:
-            async with holder.yielding(buffer_full()):  # A batch that has started is never evicted.
+            async with holder.evictable(buffer_full()):  # A batch that has started is never evicted.
                 holder.hold(len(data))
             if is_forwarded(context):
                 return await _wait_until_deadline(call_task(self._creator.lead_batch(data)), context)

@@ -51,15 +51,15 @@ class FaultSwitches:
 
     def register(self, methods: Methods) -> None:
         self._methods = methods
-        methods.fault = self.refusal
+        methods.fault = self.find_rejection
         methods.unary(Rpc.SET_FAULTS, self.set_faults)
 
-    def told(self) -> Sequence[str]:
+    def describe(self) -> Sequence[str]:
         """Return a human-readable description of each fault that is active on this peer."""
         faults = [f"{what} {other}" for other, what in sorted(self._links.items())]
         return (*faults, "rejecting client requests") if self._rejects_clients else faults
 
-    def refusal(self, path: str, headers: CallHeaders) -> CallError | None:
+    def find_rejection(self, path: str, headers: CallHeaders) -> CallError | None:
         """Return the injected error for a call of `path`, or None. Admin and forwarded calls are exempt."""
         if not self._rejects_clients or path.startswith(_ADMIN) or is_forwarded(headers):
             return None
@@ -128,7 +128,7 @@ class FaultSwitches:
         try:
             await call(request.SerializeToString(), timeout=timeout_s, metadata=((FORWARDED, "1"),))
         except grpc.aio.AioRpcError as error:
-            raise CallError.passed_on(error) from None
+            raise CallError.from_forwarded(error) from None
 
     def _set(self, request: pb.SetFaultsRequest, members: dict[str, str]) -> None:
         faults = self._host.faults
@@ -150,12 +150,14 @@ class FaultSwitches:
         if self._reminder is not None:
             self._reminder.cancel()
             self._reminder = None
-        if self.told():
+        if self.describe():
             self._log_periodically()
         else:
             _log.warning("faults_cleared", peer=self._name)
 
     def _log_periodically(self) -> None:
         """Log the active faults now and every minute, so that operators do not search for another cause."""
-        _log.warning("faults_injected", peer=self._name, faults=list(self.told()), remedy="z4t fault clear")
+        _log.warning(
+            "faults_injected", peer=self._name, faults=list(self.describe()), remedy="z4t fault clear"
+        )
         self._reminder = asyncio.get_running_loop().call_later(_REMIND_S, self._log_periodically)

@@ -189,7 +189,7 @@ class KeyValue:
                 await self._watch_responses.write(message, context)
             await call.code()
         except grpc.aio.AioRpcError as error:
-            raise CallError.passed_on(error) from None
+            raise CallError.from_forwarded(error) from None
         finally:
             call.cancel()
         raise no_leader()
@@ -304,7 +304,7 @@ async def _forward(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: fl
     try:
         answer: bytes = await call(data, timeout=timeout_s, metadata=((FORWARDED, target),))
     except grpc.aio.AioRpcError as error:
-        raise CallError.passed_on(error) from None
+        raise CallError.from_forwarded(error) from None
     return answer
 
 

@@ -81,7 +81,7 @@ class Leasing:
         finally:
             consumer.leave()
         for namespace, count in Counter([item.namespace for item in deliveries]).items():
-            self._metrics.streamed("Lease", namespace, count)
+            self._metrics.record_streamed("Lease", namespace, count)
         return b"".join(encode_deliveries(deliveries))
 
     async def _wait_for_deliveries(

@@ -95,7 +95,7 @@ class LegacyQueue:
             namespace,
             context,
             next_ack=next_ack if acknowledging else None,
-            on_sent=lambda count: self._metrics.streamed("GetTaskStream", namespace, count),
+            on_sent=lambda count: self._metrics.record_streamed("GetTaskStream", namespace, count),
         ).run()
 
     async def pull(self, context: Context) -> None:
@@ -117,7 +117,7 @@ class LegacyQueue:
             namespace,
             context,
             next_ack=next_ack,
-            on_sent=lambda count: self._metrics.streamed("Pull", namespace, count),
+            on_sent=lambda count: self._metrics.record_streamed("Pull", namespace, count),
         ).run()
 
     def push(self, data: bytes, headers: CallHeaders, answer: ResponseCallback) -> None:

@@ -109,7 +109,7 @@ class Namespaces:
     ) -> NamespaceSettings:
         try:
             command = partial(self._builder.set_namespace, name, change, request_id, targets)
-            return settings_outcome(await self._forwarding.carry_out(command, time_left_s(context)))
+            return settings_outcome(await self._forwarding.execute(command, time_left_s(context)))
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         except RequestIdReused:
@@ -159,7 +159,7 @@ class Namespaces:
         forwarded_response = await self._forwarding.unary(Rpc.SET_LIMIT, data, context)
         if forwarded_response is not None:
             return forwarded_response.data
-        await self._forwarding.carry_out(make, time_left_s(context))
+        await self._forwarding.execute(make, time_left_s(context))
         return self._limit(request.namespace, request.limit_key).SerializeToString()
 
     async def list_limits(self, data: bytes, _context: Context) -> bytes:
@@ -198,12 +198,12 @@ class Namespaces:
         if forwarded_response is not None:
             return forwarded_response.data
         deadline_s = time.monotonic() + min(_MEASURING_S, time_left_s(context) / 2)
-        carry_out = self._forwarding.carry_out
-        result = await carry_out(lambda: self._builder.set_quota(name, **limits), time_left_s(context))
+        execute = self._forwarding.execute
+        result = await execute(lambda: self._builder.set_quota(name, **limits), time_left_s(context))
         # The limits are in force now, so a failure to measure must not be reported as "nothing was done".
         with suppress(CallError):
             while result == b"\1" and time.monotonic() < deadline_s:
-                result = await carry_out(lambda: self._builder.set_quota(name), time_left_s(context))
+                result = await execute(lambda: self._builder.set_quota(name), time_left_s(context))
         for quota in require_open(self._state.reader()).quotas_covering(name):
             if quota.name == name.encode():
                 return _quota_message(quota).SerializeToString()

@@ -181,7 +181,7 @@ class Schedules:
         command = self._builder.create_tasks([task_of(schedule)], request_id)
         result = None
         if (data := command.data) is not None:
-            result = await self._forwarding.carry_out(lambda: data, time_left_s(context))
+            result = await self._forwarding.execute(lambda: data, time_left_s(context))
         created = command.outcome(result)
         for problem in created.problems.values():
             if isinstance(problem, UniqueKeyHeld):
@@ -212,7 +212,7 @@ class Schedules:
                 require_open(self._state.reader()).quotas_covering(namespace),
             )
             try:
-                await self._forwarding.carry_out(make, time_left_s(context))
+                await self._forwarding.execute(make, time_left_s(context))
             except (InvalidTask, QuotaExceeded):
                 break
         return self._commands.clock_us()
@@ -224,7 +224,7 @@ class Schedules:
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
 
-        await self._forwarding.carry_out(build, time_left_s(context))
+        await self._forwarding.execute(build, time_left_s(context))
 
     def _read(self, namespace: str, name: str) -> Schedule | None:
         try:

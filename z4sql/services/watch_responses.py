@@ -64,7 +64,7 @@ class WatchResponses:
         timer = asyncio.get_running_loop().call_later(_SLOT_TIMEOUT_S, writing.cancel)
         try:
             with self._memory.holder() as holder:
-                async with holder.yielding(_slow_watcher()):
+                async with holder.evictable(_slow_watcher()):
                     holder.hold(len(response))
                     await context.write(response)
         finally:

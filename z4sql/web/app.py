@@ -165,7 +165,7 @@ def _require_available(methods: Methods, handler: Handler) -> Handler:
             methods.check_cluster(request.headers.items())
         except CallError as error:
             return error_response(error)
-        refusal = methods.refusal()
+        refusal = methods.find_rejection()
         return await handler(request) if refusal is None else error_response(refusal)
 
     return respond
@@ -195,7 +195,7 @@ def _probe_routes(health: Health) -> list[Route]:
         return PlainTextResponse("ok\n", headers=_PAGE_HEADERS)
 
     async def ready(_request: Request) -> Response:
-        reason = await health.obstacle()
+        reason = await health.check_ready()
         status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
         return PlainTextResponse(f"{reason or 'ok'}\n", status, headers=_PAGE_HEADERS)
 

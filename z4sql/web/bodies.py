@@ -44,16 +44,16 @@ class BodyReader:
 async def _receive_body(request: Request, holder: Reservation, max_bytes: int) -> bytes:
     data = bytearray()
     try:
-        async with holder.yielding(buffer_full(), _READ_TIMEOUT_S):
+        async with holder.evictable(buffer_full(), _READ_TIMEOUT_S):
             async for chunk in request.stream():
                 before = len(data)
                 data += chunk
                 holder.hold(len(chunk))
                 if before // _PROGRESS_BYTES < len(data) // _PROGRESS_BYTES:
-                    holder.goes_on()
+                    holder.record_progress()
                 if len(data) > max_bytes:
                     raise too_large(max_bytes)
-                if holder.gives_way:
+                if holder.is_evicted:
                     break
     except TimeoutError:
         raise malformed(f"timed out reading the request body after {_READ_TIMEOUT_S:.0f} s") from None

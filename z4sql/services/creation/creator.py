@@ -101,7 +101,7 @@ class Creator:
         """
         if len(data) > _MAX_TASK_BYTES:
             raise _too_large(request)
-        if not self._forwarding.leads:
+        if not self._forwarding.is_ready_leader:
             return self._forwarder.add(data, done)
         self._reports.check_disk_space()
         self._batch.add(pipelined=pipelined)
@@ -169,7 +169,7 @@ class Creator:
             CallError: If the whole batch is rejected or its outcome is unknown.
         """
         was_attempted = False
-        if self._forwarding.leads:
+        if self._forwarding.is_ready_leader:
             try:
                 return await self._lead(data)
             except CallError as error:
@@ -184,7 +184,7 @@ class Creator:
             # The ID makes resending safe. It is random because identical batches are distinct requests.
             request.request_id = uuid.uuid4().hex
             data = request.SerializeToString()
-        response, address = await self._forwarder.send(data, timeout_s, tried=was_attempted)
+        response, address = await self._forwarder.send(data, timeout_s, was_attempted=was_attempted)
         return BatchResponse(
             response + pb.CreateTasksResponse(forwarded_to=address).SerializeToString(),
             count_created(request, response),
@@ -192,7 +192,7 @@ class Creator:
 
     async def lead_batch(self, data: bytes) -> bytes:
         """Execute a batch that another peer forwarded. It is never forwarded a second time."""
-        if not self._forwarding.leads:
+        if not self._forwarding.is_ready_leader:
             raise no_leader()
         return (await self._lead(data)).data
 

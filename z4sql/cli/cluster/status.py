@@ -304,7 +304,7 @@ def _format_state(info: pb.ClusterInfo, member: pb.Server) -> str:
             return state
         skew = format_duration(timedelta(milliseconds=abs(member.clock_ahead_ms)))
         return f"{state}, clock {skew} {'behind' if member.clock_ahead_ms < 0 else 'ahead'}"
-    return f"unreachable for {format_duration(timedelta(milliseconds=member.silent_ms))}"
+    return f"unreachable for {format_duration(timedelta(milliseconds=member.last_contact_ms))}"
 
 
 def _format_disk(member: pb.Server) -> str:

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from z4sql.proto import z4_pb2 as pb
 
 
-_TRIES: Final = 5
+_MAX_ATTEMPTS: Final = 5
 """Maximum number of backup attempts. A peer may be stopping or still receiving its state."""
-_PAUSE_S: Final = 1.0
+_RETRY_INTERVAL_S: Final = 1.0
 
 
 def add(commands: Commands) -> None:
@@ -47,24 +47,24 @@ def _backup(options: argparse.Namespace) -> None:
     match options.words:
         case ["verify", file]:
             try:
-                info = _verified(file)
+                info = _verify_file(file)
             except InvalidBackup as problem:
                 raise CommandError(f"{file}: {problem}") from None
-            _tell(options, info, f"{file} is valid")
+            _print_summary(options, info, f"{file} is valid")
         case [file]:
             _save(options, "-" if file == "/dev/stdout" else file)
         case _:
             options.parser.error("expected FILE or verify FILE")
 
 
-def _verified(file: str) -> BackupInfo:
+def _verify_file(file: str) -> BackupInfo:
     from z4sql.backup.restore import verify_backup
 
-    with _path(file).open("rb") as source:
+    with _input_path(file).open("rb") as source:
         return verify_backup(source)
 
 
-def _path(file: str) -> Path:
+def _input_path(file: str) -> Path:
     """Return the path from which to read a backup. ``-`` means standard input."""
     return Path("/dev/stdin" if file == "-" else file)
 
@@ -77,21 +77,25 @@ def _save(options: argparse.Namespace, file: str) -> None:
     from z4sql.rpc.errors import SHARD_MISSING, CallError
 
     # Data written to a pipe cannot be discarded, so only a regular file allows retries.
-    tries = 1 if file == "-" or (Path(file).exists() and not Path(file).is_file()) else _TRIES
+    attempts_left = 1 if file == "-" or (Path(file).exists() and not Path(file).is_file()) else _MAX_ATTEMPTS
     while True:
-        tries -= 1
+        attempts_left -= 1
         try:
-            with open_output(file, "a backup") as written:
-                info, size_bytes = _download(options, written)
+            with open_output(file, "a backup") as output:
+                info, size_bytes = _download(options, output)
             break
         except grpc.RpcError as error:
-            said = CallError.from_rpc_error(error)
-            if not tries or said.code is not grpc.StatusCode.UNAVAILABLE or said.reason == SHARD_MISSING:
+            call_error = CallError.from_rpc_error(error)
+            if (
+                not attempts_left
+                or call_error.code is not grpc.StatusCode.UNAVAILABLE
+                or call_error.reason == SHARD_MISSING
+            ):
                 raise
         # The next attempt may reach a different peer.
-        time.sleep(_PAUSE_S)
+        time.sleep(_RETRY_INTERVAL_S)
     if file != "-":
-        _tell(options, info, f"saved {size_bytes / 1e6:.1f} MB to {file}")
+        _print_summary(options, info, f"saved {size_bytes / 1e6:.1f} MB to {file}")
 
 
 def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo, int]:
@@ -106,31 +110,31 @@ def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
     peer, cluster = probe_endpoints(options)
     if cluster is not None and cluster.members and not cluster.leader_address:
         report(f"{cluster.server_id} has no contact with a leader, so this backup may lack recent writes")
-    shown = read_access(options)
-    with shown.dial_blocking(peer) as channel:
+    access = read_access(options)
+    with access.dial_blocking(peer) as channel:
         call = channel.unary_stream(Rpc.BACKUP)
         parts = (
             pb.BackupPart.FromString(data)
             for data in call(
                 pb.BackupRequest().SerializeToString(),
                 timeout=options.timeout_s,
-                metadata=shown.metadata(peer, options.cluster_id),
+                metadata=access.metadata(peer, options.cluster_id),
             )
         )
-        told = next(parts).info
+        header = next(parts).info
         info = BackupInfo(
-            version=told.version,
-            cluster_id=told.cluster_id,
-            peer=told.server_id,
-            applied_index=told.applied_index,
+            version=header.version,
+            cluster_id=header.cluster_id,
+            peer=header.server_id,
+            applied_index=header.applied_index,
             taken_at=datetime.now(UTC).isoformat(timespec="seconds"),
-            cluster_version=told.cluster_version,
-            former_cluster_ids=list(told.former_cluster_ids),
+            cluster_version=header.cluster_version,
+            former_cluster_ids=list(header.former_cluster_ids),
         )
-        return info, write_backup(target, info, _files(parts))
+        return info, write_backup(target, info, _iter_files(parts))
 
 
-def _files(parts: Iterator[pb.BackupPart]) -> Iterator[StateFile]:
+def _iter_files(parts: Iterator[pb.BackupPart]) -> Iterator[StateFile]:
     """Yield the files in a backup stream. The caller must read each file fully before the next."""
     from z4sql.backup.format import StateFile
 
@@ -144,13 +148,13 @@ def _files(parts: Iterator[pb.BackupPart]) -> Iterator[StateFile]:
         yield StateFile(part.file.name, part.file.size_bytes, content(part.file.size_bytes))
 
 
-def _tell(options: argparse.Namespace, info: BackupInfo, what: str) -> None:
+def _print_summary(options: argparse.Namespace, info: BackupInfo, summary: str) -> None:
     from dataclasses import asdict
 
     if options.output == "json":
         print_json(asdict(info))
     else:
-        print(f"{what}: cluster {info.cluster_id} at log index {info.applied_index}, from {info.peer}")
+        print(f"{summary}: cluster {info.cluster_id} at log index {info.applied_index}, from {info.peer}")
 
 
 def add_restore_flags(parser: argparse.ArgumentParser) -> None:
@@ -162,11 +166,11 @@ def add_restore_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--config", metavar="FILE", type=Path, help="TOML file that sets the data directories (default: none)"
     )
-    for name, what in (("db", "the task store"), ("peer", "the replicated log")):
+    for name, summary in (("db", "the task store"), ("peer", "the replicated log")):
         parser.add_argument(
             f"--{name}-data-dir",
             metavar="DIR",
-            help=f"directory of {what} (default: as for z4 server) [Z4_{name.upper()}_DATA_DIR]",
+            help=f"directory of {summary} (default: as for z4 server) [Z4_{name.upper()}_DATA_DIR]",
         )
 
 
@@ -180,20 +184,22 @@ def restore(options: argparse.Namespace) -> int:
     try:
         state_dir, log_dir = config.data_directories(vars(options), os.environ)
     except config.ConfigError as problem:
-        return _failed("restore", problem, USAGE)
+        return _report_failure("restore", problem, USAGE)
     try:
         now_us = time.time_ns() // 1000
         with preserve_ownership(state_dir, log_dir):
-            found = restored(_path(options.file), state_dir, log_dir, now_us=now_us, paused=options.paused)
+            found = restored(
+                _input_path(options.file), state_dir, log_dir, now_us=now_us, paused=options.paused
+            )
     except KeyboardInterrupt:
-        return _failed("restore", "interrupted; nothing was restored", INTERRUPTED)
+        return _report_failure("restore", "interrupted; nothing was restored", INTERRUPTED)
     except InvalidBackup as problem:
-        return _failed("restore", f"{options.file} {problem}; nothing was written")
+        return _report_failure("restore", f"{options.file} {problem}; nothing was written")
     except OSError as problem:
-        place = problem.filename or state_dir
-        return _failed("restore", f"{place}: {problem.strerror}; nothing was restored")
+        path = problem.filename or state_dir
+        return _report_failure("restore", f"{path}: {problem.strerror}; nothing was restored")
     except RecoveryError as problem:
-        return _failed("restore", problem)
+        return _report_failure("restore", problem)
     due = f"{format_count(found.due, 'task')} {'is' if found.due == 1 else 'are'} due"
     wait = ", but all namespaces are paused" if options.paused else " and will be delivered immediately"
     print(
@@ -239,16 +245,16 @@ def recover(options: argparse.Namespace) -> int:
             )
             return 0
         security = Security(settings)
-        asking = find_live_members(found, settings.join, security.peer_client_tls, security.peer_tokens())
-        if alive := asyncio.run(asking):
-            return _failed(
+        probe = find_live_members(found, settings.join, security.peer_client_tls, security.peer_tokens())
+        if alive := asyncio.run(probe):
+            return _report_failure(
                 "recover",
                 f"cluster {found.cluster_id} still has a quorum: {' and '.join(alive)} reported a leader. "
                 f"Restart {found.name}{' and add it to the cluster' if found.is_removed else ''}",
             )
         others = ", ".join(found.others) or "any other peers"
         stores = " and ".join(found.lacking)
-        lacking = f"It has no replica of {stores}, which will be empty.\n" if stores else ""
+        missing_note = f"It has no replica of {stores}, which will be empty.\n" if stores else ""
         if found.has_lost_entries:
             print(f"The log of {found.name} is damaged. Acknowledged writes may be missing.")
         if found.is_removed:
@@ -256,22 +262,22 @@ def recover(options: argparse.Namespace) -> int:
         print(
             f"{found.name} has the log of cluster {found.cluster_id} up to index {found.last_index}, "
             f"written {at}.\nLater writes, which only {others} had, will be lost even if they were "
-            f"acknowledged.\n{lacking}{found.name} will become a one-peer cluster. Move the data "
+            f"acknowledged.\n{missing_note}{found.name} will become a one-peer cluster. Move the data "
             f"directories of {others} aside before you restart them."
         )
         confirm("Continue?", yes=options.yes)
         with preserve_ownership(state_dir, log_dir):
             create_single_peer_cluster(state_dir, log_dir, settings.peer_advertise_addr)
     except config.ConfigError as problem:
-        return _failed("recover", problem, USAGE)
+        return _report_failure("recover", problem, USAGE)
     except CommandError as problem:
-        return _failed("recover", problem, problem.code)
+        return _report_failure("recover", problem, problem.code)
     except (AccessFileError, RecoveryError, OSError) as problem:
-        return _failed("recover", problem)
+        return _report_failure("recover", problem)
     print(f"recovery complete: start {found.name}, then add peers to it")
     return 0
 
 
-def _failed(command: str, problem: Any, code: int = FAILED) -> int:
+def _report_failure(command: str, problem: Any, code: int = FAILED) -> int:
     print(f"z4 {command}: {problem}", file=sys.stderr)
     return code

@@ -26,7 +26,7 @@ def test_generated_certificates_load_and_are_never_overwritten(tmp_path: Path) -
     assert (tmp_path / "c" / "ca.crt").read_bytes() == authority
     for name in ("peer1", "peer4"):
         files = TlsFiles(*(tmp_path / "c" / one for one in (f"{name}.crt", f"{name}.key", "ca.crt")))
-        assert shown(server_context(files), files.authority) == name
+        assert get_presented_name(server_context(files), files.authority) == name
 
 
 def test_signing_requires_matching_ca_certificate_and_key(
@@ -37,7 +37,7 @@ def test_signing_requires_matching_ca_certificate_and_key(
     subprocess.run([*openssl, *files], check=True, capture_output=True)
     create_certificates(tmp_path, ["peer"], ["localhost"])
     peer = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
-    assert shown(server_context(peer), peer.authority) == "peer"
+    assert get_presented_name(server_context(peer), peer.authority) == "peer"
     (tmp_path / "ca.key").write_bytes((tmp_path / "peer.key").read_bytes())
     assert z4.main(["certs", str(tmp_path), "other"]) == 1
     assert "ca.key: not an unencrypted RSA or EC private key" in capsys.readouterr().err
@@ -46,7 +46,7 @@ def test_signing_requires_matching_ca_certificate_and_key(
     assert not (tmp_path / "ca.crt").exists()
 
 
-def shown(context: ssl.SSLContext, authority: Path) -> str:
+def get_presented_name(context: ssl.SSLContext, authority: Path) -> str:
     """Return the common name of the certificate that the server ``context`` presents to a client."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = context.wrap_bio(to_server, to_client, server_side=True)

@@ -34,7 +34,7 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def _write_unseen(file: Path, text: str) -> None:
+def _rewrite_in_place(file: Path, text: str) -> None:
     """Rewrite a file without changing its size or modification time, to look like a `chmod`."""
     before = file.stat()
     # Repeat, because file timestamps have a coarse resolution.
@@ -48,20 +48,22 @@ def test_replaced_certificate_is_presented_to_next_connection(tmp_path: Path) ->
     create_certificates(tmp_path, ["first", "second", "third"], ["localhost"])
     files = TlsFiles(tmp_path / "first.crt", tmp_path / "first.key", tmp_path / "ca.crt")
     context, calling = server_context(files), client_contexts(files, alpn=ALPN)
-    assert shown(context, files.authority) == "first"
-    former = calling()
+    assert get_presented_name(context, files.authority) == "first"
+    previous = calling()
     os.replace(tmp_path / "second.crt", files.certificate)
-    assert shown(context, files.authority) == "first", "a certificate without its key is not loaded"
-    assert calling() is former
+    assert get_presented_name(context, files.authority) == "first", (
+        "a certificate without its key is not loaded"
+    )
+    assert calling() is previous
     os.replace(tmp_path / "second.key", files.key)
-    assert shown(context, files.authority) == "second"
-    assert calling() is not former
+    assert get_presented_name(context, files.authority) == "second"
+    assert calling() is not previous
     os.replace(tmp_path / "third.crt", files.certificate)
     key = (tmp_path / "third.key").read_text()
     files.key.write_text("x" * len(key))
-    assert shown(context, files.authority) == "second"
-    _write_unseen(files.key, key)
-    assert shown(context, files.authority) == "third", "a key that could not be read at first"
+    assert get_presented_name(context, files.authority) == "second"
+    _rewrite_in_place(files.key, key)
+    assert get_presented_name(context, files.authority) == "third", "a key that could not be read at first"
 
 
 @pytest.mark.parametrize(
@@ -76,10 +78,12 @@ def test_client_certificates_are_checked_as_configured(
     files = TlsFiles(*(tmp_path / "own" / name for name in ("peer.crt", "peer.key", "ca.crt")))
     server = server_context(files, clients=clients)
 
-    def is_let_in(shown_of: str | None) -> bool:
+    def is_accepted(certificate_dir: str | None) -> bool:
         client = ssl.create_default_context(cafile=files.authority)
-        if shown_of is not None:
-            client.load_cert_chain(tmp_path / shown_of / "peer.crt", tmp_path / shown_of / "peer.key")
+        if certificate_dir is not None:
+            client.load_cert_chain(
+                tmp_path / certificate_dir / "peer.crt", tmp_path / certificate_dir / "peer.key"
+            )
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
         accepted = server.wrap_bio(to_server, to_client, server_side=True)
         caller = client.wrap_bio(to_client, to_server, server_hostname="localhost")
@@ -91,25 +95,25 @@ def test_client_certificates_are_checked_as_configured(
             return False
         return accepted.version() is not None
 
-    assert [one for one in (None, "own", "strange") if is_let_in(one)] == let_in
+    assert [one for one in (None, "own", "strange") if is_accepted(one)] == let_in
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_session_is_not_resumed_after_its_ca_is_removed(tmp_path: Path, version: ssl.TLSVersion) -> None:
     for name in ("own", "former"):
         create_certificates(tmp_path / name, ["peer"], ["localhost"])
-    own, former = ((tmp_path / name / "ca.crt").read_text() for name in ("own", "former"))
+    own, previous = ((tmp_path / name / "ca.crt").read_text() for name in ("own", "former"))
     files = TlsFiles(*(tmp_path / "own" / name for name in ("peer.crt", "peer.key", "ca.crt")))
-    files.authority.write_text(own + former)
+    files.authority.write_text(own + previous)
     server = server_context(files, clients="required")
     client = ssl.create_default_context(cadata=own)
     client.load_cert_chain(tmp_path / "former" / "peer.crt", tmp_path / "former" / "peer.key")
     client.maximum_version = version
-    caller, _, _ = connected(client, server)
-    assert connected(client, server, caller.session)[0].session_reused
+    caller, _, _ = connect(client, server)
+    assert connect(client, server, caller.session)[0].session_reused
     files.authority.write_text(own)
     with pytest.raises(ssl.SSLError):
-        connected(client, server, caller.session)
+        connect(client, server, caller.session)
 
 
 def test_client_is_disconnected_when_it_floods_key_updates(tmp_path: Path) -> None:
@@ -118,7 +122,7 @@ def test_client_is_disconnected_when_it_floods_key_updates(tmp_path: Path) -> No
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
     client = ssl.create_default_context(cafile=files.authority)
     client.keylog_filename = str(tmp_path / "keys")
-    _, accepted, to_server = connected(client, server_context(files))
+    _, accepted, to_server = connect(client, server_context(files))
     secret = next(
         bytes.fromhex(line.split()[2])
         for line in (tmp_path / "keys").read_text().splitlines()
@@ -143,16 +147,16 @@ def test_only_flooding_client_is_disconnected_for_tiny_records(
     create_certificates(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
     client, server = ssl.create_default_context(cafile=files.authority), server_context(files)
-    modest = connected(client, server)
+    modest = connect(client, server)
     for _ in range(3):
-        caller, accepted, to_server = connected(client, server)
+        caller, accepted, to_server = connect(client, server)
         for _ in range(20_000):
             caller.write(b"x")
-        came_bytes = to_server.pending
+        received_bytes = to_server.pending
         with pytest.raises(ConnectionAbortedError):
             while True:
                 accepted.read()
-        assert to_server.pending > came_bytes / 2, "the rest was not read"
+        assert to_server.pending > received_bytes / 2, "the rest was not read"
         for _ in range(100):
             modest[0].write(b"x")
             assert modest[1].read() == b"x"
@@ -162,7 +166,7 @@ def test_clean_shutdown_delivers_pending_data_and_completes(tmp_path: Path) -> N
     create_certificates(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
     client = ssl.create_default_context(cafile=files.authority)
-    caller, accepted, _ = connected(client, server_context(files))
+    caller, accepted, _ = connect(client, server_context(files))
     caller.write(b"and what came before")
     with pytest.raises(ssl.SSLWantReadError):
         caller.unwrap()
@@ -174,7 +178,7 @@ def test_clean_shutdown_delivers_pending_data_and_completes(tmp_path: Path) -> N
 def key_updates(secret: bytes) -> Iterator[bytes]:
     """Yield an endless sequence of a client's KeyUpdate records (RFC 8446 §4.6.3, §5.2, §7.2)."""
 
-    def derived(label: bytes, size: int) -> bytes:
+    def derive_key(label: bytes, size: int) -> bytes:
         named = b"tls13 " + label
         info = size.to_bytes(2, "big") + bytes((len(named),)) + named + b"\0"
         return HKDFExpand(SHA384(), size, info).derive(secret)
@@ -182,11 +186,13 @@ def key_updates(secret: bytes) -> Iterator[bytes]:
     head = b"\x17\x03\x03\0\x16"
     while True:
         # The sequence number restarts at zero for each key, so the nonce equals the derived IV.
-        yield head + AESGCM(derived(b"key", 32)).encrypt(derived(b"iv", 12), b"\x18\0\0\x01\0\x16", head)
-        secret = derived(b"traffic upd", 48)
+        yield head + AESGCM(derive_key(b"key", 32)).encrypt(
+            derive_key(b"iv", 12), b"\x18\0\0\x01\0\x16", head
+        )
+        secret = derive_key(b"traffic upd", 48)
 
 
-def connected(
+def connect(
     client: ssl.SSLContext, server: ssl.SSLContext, session: ssl.SSLSession | None = None
 ) -> tuple[ssl.SSLObject, ssl.SSLObject, ssl.MemoryBIO]:
     """Connect in memory and send one byte. Return the client, the server and the server's input buffer.
@@ -236,7 +242,7 @@ async def test_calls_to_other_peers_use_replaced_ca(tmp_path: Path) -> None:
     await server.stop(0)
 
 
-def shown(context: ssl.SSLContext, authority: Path) -> str:
+def get_presented_name(context: ssl.SSLContext, authority: Path) -> str:
     """Return the common name of the certificate that the server ``context`` presents to a client."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = context.wrap_bio(to_server, to_client, server_side=True)

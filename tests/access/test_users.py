@@ -64,26 +64,26 @@ def test_valid_file_is_reloaded_and_invalid_one_is_ignored(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
-    book = UserStore(file)
-    assert book.by_token(TOKEN) is not None
+    user_store = UserStore(file)
+    assert user_store.by_token(TOKEN) is not None
     for broken in ("nonsense", ""):
         replace_file(file, broken)
-        assert book.by_token(TOKEN) is not None
+        assert user_store.by_token(TOKEN) is not None
     replace_file(file, "[users.other]\n")
-    assert book.by_token(TOKEN) is None
-    assert book.by_name("other") is not None
+    assert user_store.by_token(TOKEN) is None
+    assert user_store.by_name("other") is not None
 
 
 def test_file_is_reloaded_when_only_its_ctime_changes(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
-    book, text = UserStore(file), "[users.other]\n"
+    user_store, text = UserStore(file), "[users.other]\n"
     replace_file(file, "x" * len(text))
-    assert book.by_name("other") is None
-    _write_unseen(file, text)
-    assert book.by_name("other") is not None
+    assert user_store.by_name("other") is None
+    _rewrite_in_place(file, text)
+    assert user_store.by_name("other") is not None
 
 
-def _write_unseen(file: Path, text: str) -> None:
+def _rewrite_in_place(file: Path, text: str) -> None:
     """Rewrite a file without changing its size or modification time, to look like a `chmod`."""
     before = file.stat()
     # Repeat, because file timestamps have a coarse resolution.
@@ -102,15 +102,15 @@ def test_empty_peer_token_authenticates_no_caller(tmp_path: Path, line: str) -> 
 
 def test_peers_authenticate_each_other_during_token_rotation(tmp_path: Path) -> None:
     lines = ('"old"', '["old", "new"]', '["new", "old"]', '"new"')
-    books = []
+    user_stores = []
     for number, line in enumerate(lines):
         path = tmp_path / f"{number}.toml"
         path.write_text(f"peer_token = {line}\n")
-        books.append(UserStore(path))
-    for before, after in pairwise(books):
+        user_stores.append(UserStore(path))
+    for before, after in pairwise(user_stores):
         assert after.by_token(before.peer_tokens[0]) is PEER
         assert before.by_token(after.peer_tokens[0]) is PEER
-    assert books[3].by_token("old") is None
+    assert user_stores[3].by_token("old") is None
     path.write_text("peer_token = [1]\n")
     with pytest.raises(AccessFileError, match="peer_token"):
         read_directory(path)
@@ -130,15 +130,15 @@ def test_z4_access_prints_valid_access_file_table(
     monkeypatch.setattr("sys.stdin", io.StringIO("s3cret\n"))
     arguments = ["user", "add", "who", "--role", "read", "--namespace", "a_*", "--password", "--token"]
     assert z4.main(arguments) == 0
-    said = capsys.readouterr()
+    status = capsys.readouterr()
     path = tmp_path / "access.toml"
-    path.write_text(said.out)
-    token = said.err.strip().rsplit(" ", 1)[1]
+    path.write_text(status.out)
+    token = status.err.strip().rsplit(" ", 1)[1]
     user = UserStore(path).by_token(token)
     assert user is not None
     assert user.passwords == (password_hashes("s3cret"),)
-    assert "s3cret" not in said.out + said.err
-    assert token not in said.out
+    assert "s3cret" not in status.out + status.err
+    assert token not in status.out
 
 
 @pytest.mark.long
@@ -156,23 +156,25 @@ def test_adding_tokens_to_user_preserves_access_file(tmp_path: Path) -> None:
 
     tokens = [access("mailer", "--role", "produce", "--token").rsplit(" ", 1)[1]]
     whole = path.read_text()
-    refusal = access("mailer", "--token", code=2)
+    failure = access("mailer", "--token", code=2)
     assert path.read_text() == whole
-    remedy = refusal.rpartition("z4 user add ")[2].split()
+    remedy = failure.rpartition("z4 user add ")[2].split()
     tokens.append(access(*remedy).rsplit(" ", 1)[1])
     owner = os.getuid() or 1234
     os.chown(path, owner, -1)
-    told = access("new.one", "--token", "--file", str(path))
-    assert "added user new.one" in told and "read permission on all" in told, "a misspelled name is reported"
-    tokens.append(told.rsplit(" ", 1)[1])
+    reported = access("new.one", "--token", "--file", str(path))
+    assert "added user new.one" in reported and "read permission on all" in reported, (
+        "a misspelled name is reported"
+    )
+    tokens.append(reported.rsplit(" ", 1)[1])
     assert path.stat().st_uid == owner, "the file is no longer readable"
-    book = UserStore(path)
-    assert [user.name for token in tokens if (user := book.by_token(token))] == [
+    user_store = UserStore(path)
+    assert [user.name for token in tokens if (user := user_store.by_token(token))] == [
         "mailer",
         "mailer",
         "new.one",
     ]
-    mailer = book.by_name("mailer")
+    mailer = user_store.by_name("mailer")
     assert mailer is not None and mailer.roles == {UserRole.PRODUCE}
     assert path.read_text().startswith('peer_token = "secret"  # of all peers\n')
     path.write_text("[users.a]\n[users.a]\n")

@@ -57,10 +57,10 @@ def test_listing_keys_requires_read_access_to_whole_prefix(file: Path, method: s
 
 
 def _call(guard: Guard, path: str, data: bytes = b"", token: str = TOKEN, **metadata: str) -> None:
-    said = [*metadata.items()]
+    status = [*metadata.items()]
     if token:
-        said.append(("authorization", f"Bearer {token}"))
-    admitted = guard.admit(path, said, _CLIENT)
+        status.append(("authorization", f"Bearer {token}"))
+    admitted = guard.admit(path, status, _CLIENT)
     if admitted is not None:
         admitted.check(data)
 
@@ -163,9 +163,9 @@ def test_calls_need_a_token_a_role_and_the_namespace(
     if code is None:
         _call(guard, path, data.SerializeToString(), token)
         return
-    with pytest.raises(CallError) as refused:
+    with pytest.raises(CallError) as rejection:
         _call(guard, path, data.SerializeToString(), token)
-    assert refused.value.code is code
+    assert rejection.value.code is code
 
 
 def test_operate_role_allows_granted_namespaces_but_not_cluster_administration(tmp_path: Path) -> None:
@@ -181,9 +181,9 @@ def test_operate_role_allows_granted_namespaces_but_not_cluster_administration(t
     }
     for method, message in calls.items():
         _call(guard, f"/z4.{method}", message(namespace="mail_welcome").SerializeToString())
-        with pytest.raises(CallError) as refused:
+        with pytest.raises(CallError) as rejection:
             _call(guard, f"/z4.{method}", message(namespace="billing").SerializeToString())
-        assert refused.value.code is StatusCode.PERMISSION_DENIED
+        assert rejection.value.code is StatusCode.PERMISSION_DENIED
     for method in ("AddClusterMember", "RemoveClusterMember", "RegisterMember", "Backup"):
         with pytest.raises(CallError):
             _call(guard, f"/z4.Admin/{method}")
@@ -195,15 +195,15 @@ def test_scoped_reader_lists_consumers_only_in_granted_namespaces(tmp_path: Path
     path.write_text(f'[users.some]\nroles = ["read"]\nnamespaces = ["billing"]\ntokens = ["{hashed}"]\n')
     guard = Guard(UserStore(path))
 
-    def ask(namespace: str) -> None:
+    def get_rows(namespace: str) -> None:
         request = pb.GetRowsRequest(table="consumers", namespace=namespace)
         _call(guard, "/z4.Admin/GetRows", request.SerializeToString(), TOKEN)
 
-    ask("billing")
+    get_rows("billing")
     for namespace in ("other", ""):
-        with pytest.raises(CallError) as refused:
-            ask(namespace)
-        assert refused.value.code is StatusCode.PERMISSION_DENIED
+        with pytest.raises(CallError) as rejection:
+            get_rows(namespace)
+        assert rejection.value.code is StatusCode.PERMISSION_DENIED
 
 
 _STREAM = "/z4.Collection/GetTaskStream"
@@ -216,9 +216,9 @@ def test_no_encoding_of_subscription_bypasses_authorization(file: Path) -> None:
     garbage = b"\x7a\x01\xff"
     starts = [plain, plain + garbage, *(_message(1, inner) for inner in (plain, plain + garbage))]
     for start in starts:
-        with pytest.raises(CallError) as refused:
+        with pytest.raises(CallError) as rejection:
             _call(guard, _STREAM, start)
-        assert refused.value.code is StatusCode.PERMISSION_DENIED
+        assert rejection.value.code is StatusCode.PERMISSION_DENIED
     acknowledgement = pb.PullRequest(ack=pb.AckReference(task_id="x")).SerializeToString()
     for nothing in (b"", b"\xff", garbage, acknowledgement):
         with pytest.raises(CallError):
@@ -246,43 +246,43 @@ def test_undecodable_request_is_rejected_by_every_scoped_method(tmp_path: Path, 
     file = tmp_path / "access.toml"
     replace_file(file, CONTENT.replace('"produce", "consume"', '"operate"'))
     for data in (b"\xff", b"\x0a\x05\xff", b"\x12\xff"):
-        with pytest.raises(CallError) as refused:
+        with pytest.raises(CallError) as rejection:
             _call(Guard(UserStore(file)), path, data)
-        assert refused.value.code is StatusCode.INVALID_ARGUMENT
+        assert rejection.value.code is StatusCode.INVALID_ARGUMENT
 
 
 def test_revoking_permissions_terminates_open_streams(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
     guard = Guard(UserStore(file))
-    said = [("authorization", f"Bearer {TOKEN}")]
-    consuming = guard.admit("/z4.Queue/Consume", said, _CLIENT)
-    pulling = guard.admit("/z4.Queue/Pull", [*said, ("queue", "billing")], _CLIENT)
-    passed_on = guard.admit(
+    status = [("authorization", f"Bearer {TOKEN}")]
+    consuming = guard.admit("/z4.Queue/Consume", status, _CLIENT)
+    pulling = guard.admit("/z4.Queue/Pull", [*status, ("queue", "billing")], _CLIENT)
+    forwarded = guard.admit(
         "/z4.Queue/Consume", [(FORWARDED, "1"), ("authorization", "Bearer between peers")], _CLIENT
     )
-    assert consuming is not None and pulling is not None and passed_on is not None
+    assert consuming is not None and pulling is not None and forwarded is not None
     start = pb.ConsumeStart(namespaces=["billing", "welcome_emails"])
     consuming.check(pb.ConsumeRequest(start=start).SerializeToString())
 
-    def after(content: str) -> list[str]:
+    def reload_with(content: str) -> list[str]:
         """Replace the access file with ``content``, and return the resulting status code of each stream."""
         version = guard.version
         replace_file(file, content)
         assert guard.version != version
         codes = []
-        for admitted in (consuming, pulling, passed_on):
+        for admitted in (consuming, pulling, forwarded):
             try:
                 admitted.reauthorize()
                 codes.append("OK")
-            except CallError as refusal:
-                codes.append(refusal.code.name)
+            except CallError as failure:
+                codes.append(failure.code.name)
         return codes
 
-    assert after(CONTENT + "\n") == ["OK", "OK", "OK"]
-    assert after(CONTENT.replace('"produce", "consume"', "")) == ["PERMISSION_DENIED"] * 2 + ["OK"]
-    assert after(CONTENT.replace('"welcome_*", ', "")) == ["PERMISSION_DENIED", "OK", "OK"]
-    assert after(CONTENT.replace(token_hash(TOKEN).hex(), "0" * 64)) == ["UNAUTHENTICATED"] * 2 + ["OK"]
-    assert after(CONTENT.replace("between peers", "another")) == ["OK", "OK", "UNAVAILABLE"]
+    assert reload_with(CONTENT + "\n") == ["OK", "OK", "OK"]
+    assert reload_with(CONTENT.replace('"produce", "consume"', "")) == ["PERMISSION_DENIED"] * 2 + ["OK"]
+    assert reload_with(CONTENT.replace('"welcome_*", ', "")) == ["PERMISSION_DENIED", "OK", "OK"]
+    assert reload_with(CONTENT.replace(token_hash(TOKEN).hex(), "0" * 64)) == ["UNAUTHENTICATED"] * 2 + ["OK"]
+    assert reload_with(CONTENT.replace("between peers", "another")) == ["OK", "OK", "UNAVAILABLE"]
 
 
 @given(st.binary(max_size=40) | st.binary(max_size=30).map(lambda inner: _message(1, inner)))
@@ -293,12 +293,12 @@ def test_guard_checks_the_namespace_that_subscription_uses(data: bytes) -> None:
         return
     seen: list[str] = []
 
-    class Asked(User):
+    class RecordingUser(User):
         def may(self, role: UserRole, namespace: str) -> bool:
             seen.append(namespace)
             return True
 
-    user = Asked("u", frozenset(UserRole))
+    user = RecordingUser("u", frozenset(UserRole))
     _call(Guard(SimpleNamespace(by_token=lambda _token: user)), _STREAM, data)
     assert seen == [namespace]
 
@@ -348,9 +348,9 @@ async def test_unauthenticated_request_is_not_decompressed(
     monkeypatch.setattr(Messages, "_inflated", lambda *_: pytest.fail("unpacked"))
     packed = {"compression": grpc.Compression.Gzip, "timeout": 60}
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
-        with pytest.raises(grpc.aio.AioRpcError) as refused:
+        with pytest.raises(grpc.aio.AioRpcError) as rejection:
             await channel.unary_unary(_CREATE)(bytes(1 << 20), **packed)
-        assert refused.value.code() is StatusCode.UNAUTHENTICATED
+        assert rejection.value.code() is StatusCode.UNAUTHENTICATED
         monkeypatch.undo()
         for path in ("/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"):
             call = channel.unary_stream(path)(bytes(1 << 20), timeout=60)
@@ -365,9 +365,9 @@ async def test_unauthenticated_request_is_not_decompressed(
 
 def test_only_peers_may_mark_a_call_as_forwarded(file: Path) -> None:
     guard = Guard(UserStore(file))
-    with pytest.raises(CallError) as refused:
+    with pytest.raises(CallError) as rejection:
         guard.admit(_CREATE, [(FORWARDED, "1"), ("authorization", f"Bearer {TOKEN}")], _CLIENT)
-    assert refused.value.code is StatusCode.PERMISSION_DENIED
+    assert rejection.value.code is StatusCode.PERMISSION_DENIED
     assert guard.admit(_CREATE, [(FORWARDED, "1"), ("authorization", "Bearer between peers")], _CLIENT)
 
 
@@ -385,20 +385,20 @@ def basic(name: str, password: str) -> list[tuple[str, str]]:
 async def test_login_token_is_invalidated_by_password_change_or_expiry(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    book = UserStore(file)
-    guard = Guard(book)
+    user_store = UserStore(file)
+    guard = Guard(user_store)
     user, token = await guard.sign_in(basic("grafana", "secret"), _CLIENT)
     assert user.name == "grafana" and token is not None
     bearer = [("authorization", f"Bearer {token}")]
     assert guard.authenticate(bearer, _CLIENT) == user
     assert await guard.sign_in(bearer, _CLIENT) == (user, None)
-    for said in (
+    for status in (
         *(basic("grafana", "Secret"), basic("grafana", ""), basic("mailer", ""), basic("nobody", "secret")),
         *([("authorization", "Basic ?")], [("authorization", "Basic")], []),
     ):
-        with pytest.raises(CallError) as refused:
-            await guard.sign_in(said, _CLIENT)
-        assert refused.value.code is StatusCode.UNAUTHENTICATED
+        with pytest.raises(CallError) as rejection:
+            await guard.sign_in(status, _CLIENT)
+        assert rejection.value.code is StatusCode.UNAUTHENTICATED
     # A password is valid only for logging in, and cannot authenticate other calls.
     with pytest.raises(CallError):
         guard.authenticate(basic("grafana", "secret"), _CLIENT)
@@ -408,7 +408,7 @@ async def test_login_token_is_invalidated_by_password_change_or_expiry(
             format_password_hashes(password_hashes("secret")), format_password_hashes(password_hashes("new"))
         ),
     )
-    book.reload()
+    user_store.reload()
     with pytest.raises(CallError):
         guard.authenticate(bearer, _CLIENT)
     _, token = await guard.sign_in(basic("grafana", "new"), _CLIENT)

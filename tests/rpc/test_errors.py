@@ -23,18 +23,18 @@ pytestmark = pytest.mark.fast
 @pytest.mark.parametrize("retry_ms", [1, 999, 1000, 61_500])
 def test_retry_delay_of_any_length_is_encoded_correctly(retry_ms: int) -> None:
     error = CallError(StatusCode.UNAVAILABLE, "not now", retry_ms=retry_ms)
-    told = RetryInfo()
-    assert error.as_message().details[1].Unpack(told)
-    assert told.retry_delay.ToMilliseconds() == retry_ms
-    assert told.retry_delay.nanos < 1_000_000_000
+    reported = RetryInfo()
+    assert error.as_message().details[1].Unpack(reported)
+    assert reported.retry_delay.ToMilliseconds() == retry_ms
+    assert reported.retry_delay.nanos < 1_000_000_000
     assert error_response(error).status_code == 503
 
 
 def test_removed_peer_error_is_rendered_as_json() -> None:
     answer = error_response(removed("this peer was removed"))
-    said = json.loads(bytes(answer.body))
-    assert (answer.status_code, said["code"], said["reason"]) == (503, "unavailable", "REMOVED")
-    assert said["details"][1]["debug"] == {"retryDelay": "1s"}
+    status = json.loads(bytes(answer.body))
+    assert (answer.status_code, status["code"], status["reason"]) == (503, "unavailable", "REMOVED")
+    assert status["details"][1]["debug"] == {"retryDelay": "1s"}
 
 
 @pytest.mark.parametrize("letter", ["x", '"', "é", "界", "\ud800"])
@@ -48,12 +48,16 @@ def test_error_that_quotes_large_request_fits_in_trailers(letter: str) -> None:
 
 
 def test_peer_authentication_failure_is_reported_to_client_as_unavailable() -> None:
-    refused = grpc.aio.AioRpcError(
+    rejection = grpc.aio.AioRpcError(
         StatusCode.UNAUTHENTICATED, grpc.aio.Metadata(), grpc.aio.Metadata(), token_required().message
     )
-    told = CallError.from_forwarded(refused)
-    assert (told.code, told.reason, told.is_lost) == (StatusCode.UNAVAILABLE, "PEER_TOKEN_UNKNOWN", False)
-    assert told.message.startswith("peer_token: ")
+    reported = CallError.from_forwarded(rejection)
+    assert (reported.code, reported.reason, reported.is_lost) == (
+        StatusCode.UNAVAILABLE,
+        "PEER_TOKEN_UNKNOWN",
+        False,
+    )
+    assert reported.message.startswith("peer_token: ")
 
 
 async def test_invalid_task_in_handler_becomes_invalid_argument() -> None:
@@ -76,14 +80,14 @@ async def test_invalid_task_in_handler_becomes_invalid_argument() -> None:
     ],
 )
 async def test_read_during_shutdown_or_state_replacement_returns_unavailable(
-    problem: RaftError, told: str
+    problem: RaftError, reported: str
 ) -> None:
     async def read(_data: bytes, _context: object) -> bytes:
         raise problem
 
     methods = Methods()
     methods.unary("/read", read)
-    with pytest.raises(CallError, match=told) as ended:
+    with pytest.raises(CallError, match=reported) as ended:
         await methods.unary_calls["/read"](b"", LocalCall((), None))
     assert error_response(ended.value).status_code == 503
 

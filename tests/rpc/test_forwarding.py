@@ -62,7 +62,7 @@ class Peers:
     def channel(self, role: str) -> grpc.Channel:
         return self._channels[self.at(role).name]
 
-    def counted(self, role: str) -> dict[tuple[str, str], int]:
+    def count_created(self, role: str) -> dict[tuple[str, str], int]:
         """Return the number of tasks created through a peer, by method and namespace."""
         url = f"http://127.0.0.1:{self.at(role).ports.metrics}/metrics"
         with urllib.request.urlopen(url, timeout=60) as answer:  # noqa: S310 - our own peer
@@ -102,11 +102,11 @@ def task(namespace: str, **fields: object) -> pb.CreateTaskRequest:
 def term(channel: grpc.Channel) -> int:
     """Wait until the peer knows a leader, and return the current term."""
 
-    def told() -> int:
+    def read_term() -> int:
         info = pb.ClusterInfo.FromString(call(channel, "Admin/GetClusterInfo", b""))
         return info.term if info.leader_id else 0
 
-    return wait_for(told, 15, "a leader")
+    return wait_for(read_term, 15, "a leader")
 
 
 def wait_for_election(channel: grpc.Channel, since: int, problem: str) -> None:
@@ -117,7 +117,7 @@ def wait_for_election(channel: grpc.Channel, since: int, problem: str) -> None:
     wait_for(lambda: term(channel) > since, 15, f"an election, the only valid cause of this error: {problem}")
 
 
-def again(channel: grpc.Channel, method: str, request: Message | bytes, tries: int = 10) -> bytes:
+def call_with_retry(channel: grpc.Channel, method: str, request: Message | bytes, tries: int = 10) -> bytes:
     """Make a call like `call`, and retry it if an election interrupted it."""
     since = term(channel)
     try:
@@ -126,45 +126,45 @@ def again(channel: grpc.Channel, method: str, request: Message | bytes, tries: i
         if error.code() not in ELECTING or tries == 1:
             raise
         wait_for_election(channel, since, error.details())
-    return again(channel, method, request, tries - 1)
+    return call_with_retry(channel, method, request, tries - 1)
 
 
 def create(channel: grpc.Channel, request: pb.CreateTaskRequest) -> pb.Task:
-    return pb.CreateTaskResponse.FromString(again(channel, "Collection/CreateTask", request)).task
+    return pb.CreateTaskResponse.FromString(call_with_retry(channel, "Collection/CreateTask", request)).task
 
 
 def batch(channel: grpc.Channel, request: pb.CreateTasksRequest | bytes) -> pb.CreateTasksResponse:
-    return pb.CreateTasksResponse.FromString(again(channel, "Collection/CreateTasks", request))
+    return pb.CreateTasksResponse.FromString(call_with_retry(channel, "Collection/CreateTasks", request))
 
 
-def streamed(
+def create_on_stream(
     channel: grpc.Channel, requests: list[pb.CreateTaskRequest], tries: int = 10
 ) -> list[pb.TaskStreamResponse]:
     """Create tasks on a stream and return the responses. Retry items that an election interrupted."""
     stream, since = channel.stream_stream("/z4.Collection/CreateTaskStream"), term(channel)
     sent = iter([request.SerializeToString() for request in requests])
-    answers = [pb.TaskStreamResponse.FromString(answer) for answer in stream(sent, timeout=60)]
+    responses_received = [pb.TaskStreamResponse.FromString(answer) for answer in stream(sent, timeout=60)]
     codes = [code.value[0] for code in ELECTING]
-    ended = [at for at, answer in enumerate(answers) if answer.status in codes]
+    ended = [at for at, answer in enumerate(responses_received) if answer.status in codes]
     if ended and tries > 1:
-        wait_for_election(channel, since, answers[ended[0]].message)
-        others = streamed(channel, [requests[at] for at in ended], tries - 1)
+        wait_for_election(channel, since, responses_received[ended[0]].message)
+        others = create_on_stream(channel, [requests[at] for at in ended], tries - 1)
         for at, answer in zip(ended, others, strict=True):
-            answers[at] = answer
-    return answers
+            responses_received[at] = answer
+    return responses_received
 
 
-def stored(channel: grpc.Channel, namespace: str) -> int:
+def count_stored(channel: grpc.Channel, namespace: str) -> int:
     request = pb.ListTasksRequest(namespace=namespace, page_size=1000)
     return len(pb.ListTasksResponse.FromString(call(channel, "Collection/ListTasks", request)).tasks)
 
 
-def all_at_once(count: int, work: Callable[[int], T]) -> list[T]:
+def run_concurrently(count: int, work: Callable[[int], T]) -> list[T]:
     with ThreadPoolExecutor(count) as threads:
         return list(threads.map(work, range(count)))
 
 
-def refusal(error: grpc.RpcError) -> tuple[StatusCode, str, str]:
+def parse_error(error: grpc.RpcError) -> tuple[StatusCode, str, str]:
     """Return the status code, reason and field of an error."""
     info, bad = ErrorInfo(), BadRequest()
     status = rpc_status.from_call(error)
@@ -184,9 +184,9 @@ def test_maximum_size_tasks_can_be_created_concurrently(
     payload = b"x" * LARGE
     requests = [task(namespace, request_id=f"{namespace}-{n}", payload=payload) for n in range(number)]
     if how == "calls":
-        all_at_once(number, lambda n: create(channel, requests[n]))
+        run_concurrently(number, lambda n: create(channel, requests[n]))
     elif how == "stream":
-        assert {(one.status, one.message) for one in streamed(channel, requests)} == {(0, "")}
+        assert {(one.status, one.message) for one in create_on_stream(channel, requests)} == {(0, "")}
     else:
 
         async def create_all() -> None:
@@ -195,7 +195,7 @@ def test_maximum_size_tasks_can_be_created_concurrently(
 
         asyncio.run(create_all())
     # A task created through one peer may take a moment to be listed by another.
-    wait_for(lambda: stored(peers.channel("leader"), namespace) == number, 10, "all are listed")
+    wait_for(lambda: count_stored(peers.channel("leader"), namespace) == number, 10, "all are listed")
 
 
 def test_client_creates_batch_larger_than_one_message(peers: Peers, namespace: str) -> None:
@@ -214,9 +214,9 @@ def test_client_creates_batch_larger_than_one_message(peers: Peers, namespace: s
 def test_oversized_task_does_not_fail_other_stream_items(peers: Peers, namespace: str, role: str) -> None:
     fitting = task(namespace, payload=b"x" * LARGE)
     too_large = task(namespace, payload=b"x" * (15 << 20))
-    answers = streamed(peers.channel(role), [fitting, too_large, fitting, fitting])
-    assert [one.status for one in answers] == [0, StatusCode.INVALID_ARGUMENT.value[0], 0, 0]
-    assert (answers[1].reason, answers[1].field) == ("INVALID_FIELD", "payload")
+    responses_received = create_on_stream(peers.channel(role), [fitting, too_large, fitting, fitting])
+    assert [one.status for one in responses_received] == [0, StatusCode.INVALID_ARGUMENT.value[0], 0, 0]
+    assert (responses_received[1].reason, responses_received[1].field) == ("INVALID_FIELD", "payload")
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
@@ -225,8 +225,8 @@ def test_stream_succeeds_when_json_escaping_inflates_metadata(
 ) -> None:
     """A control character takes six bytes in JSON, so a batch can fit one message but not one command."""
     request = task(namespace, metadata={"k": "\x01" * 2700}, payload=b"x" * 6000)
-    answers = streamed(peers.channel(role), [request] * 600)
-    assert {(one.status, one.message) for one in answers} == {(0, "")}
+    responses_received = create_on_stream(peers.channel(role), [request] * 600)
+    assert {(one.status, one.message) for one in responses_received} == {(0, "")}
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
@@ -245,17 +245,17 @@ def test_errors_include_reason_and_field_for_unary_stream_and_batch(
             (StatusCode.INVALID_ARGUMENT, "INVALID_FIELD", "metadata"),
         ),
     ):
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejection:
             create(channel, request)
-        assert refusal(refused.value) == expected
-        (item,) = streamed(channel, [request])
+        assert parse_error(rejection.value) == expected
+        (item,) = create_on_stream(channel, [request])
         (result,) = batch(channel, pb.CreateTasksRequest(tasks=[request])).results
         number = expected[0].value[0]
         for one in (item, result):
             assert (one.status, one.reason, one.field) == (number, *expected[1:])
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejection:
         batch(channel, pb.CreateTasksRequest())
-    assert refusal(refused.value) == (StatusCode.INVALID_ARGUMENT, "INVALID_FIELD", "tasks")
+    assert parse_error(rejection.value) == (StatusCode.INVALID_ARGUMENT, "INVALID_FIELD", "tasks")
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
@@ -303,22 +303,24 @@ def test_create_returns_same_etag_as_read(peers: Peers, namespace: str, role: st
         create(channel, one)
         for one in (task(namespace), task(namespace, tts_seconds=600, request_id="r", metadata={"a": "b"}))
     ]
-    made += [one.task for one in streamed(channel, [task(namespace), task(namespace, payload=bytes(5000))])]
+    made += [
+        one.task for one in create_on_stream(channel, [task(namespace), task(namespace, payload=bytes(5000))])
+    ]
     asked = pb.CreateTasksRequest(tasks=[task(namespace), task(namespace)], with_etags=True)
     made += [pb.Task(id=one.task_id, etag=one.etag) for one in batch(channel, asked).results]
     asked.with_etags = False
     assert [one.etag for one in batch(channel, asked).results] == ["", ""]
     for one in made:
         request = pb.GetTaskRequest(namespace=namespace, task_id=one.id, linearizable=True)
-        stored = pb.Task.FromString(again(channel, "Collection/GetTask", request))
-        assert one.etag and one.etag == stored.etag
+        count_stored = pb.Task.FromString(call_with_retry(channel, "Collection/GetTask", request))
+        assert one.etag and one.etag == count_stored.etag
 
 
 def test_new_task_is_immediately_readable_on_follower(peers: Peers, namespace: str) -> None:
     for _ in range(50):
         made = create(peers.channel("leader"), task(namespace))
         request = pb.GetTaskRequest(namespace=namespace, task_id=made.id)
-        found = again(peers.channel("follower"), "Collection/GetTask", request)
+        found = call_with_retry(peers.channel("follower"), "Collection/GetTask", request)
         assert pb.Task.FromString(found).etag == made.etag
 
 
@@ -334,8 +336,10 @@ def test_metrics_count_each_created_task_of_a_batch(peers: Peers, namespace: str
     five = pb.CreateTasksRequest(request_id=f"{namespace}-{role}", tasks=[task(other)] * 5)
     requests = [five, pb.CreateTasksRequest()]
     assert len(list(stream(iter([one.SerializeToString() for one in requests]), timeout=60))) == 2
-    counted = {labels: value for labels, value in peers.counted(role).items() if namespace in labels[1]}
-    assert counted == {
+    count_created = {
+        labels: value for labels, value in peers.count_created(role).items() if namespace in labels[1]
+    }
+    assert count_created == {
         ("CreateTasks", namespace): 9,
         ("CreateTasks", other): 1,
         ("CreateTasksStream", other): 5,
@@ -346,22 +350,22 @@ def test_keys_are_written_read_and_watched_at_any_peer(peers: Peers, namespace: 
     """The leader of the task shard also leads the key store, and the other peers forward writes to it."""
     at, elsewhere = peers.channel("follower"), peers.channel("leader")
     watching = elsewhere.stream_stream("/z4.KeyValue/WatchKeys")
-    told = watching(iter([pb.WatchKeysRequest(prefix=namespace).SerializeToString()]), timeout=60)
+    read_term = watching(iter([pb.WatchKeysRequest(prefix=namespace).SerializeToString()]), timeout=60)
     kinds: list[str] = []
     while len(kinds) < 2:
-        kinds += [change.kind for change in pb.WatchKeysResponse.FromString(next(told)).changes]
+        kinds += [change.kind for change in pb.WatchKeysResponse.FromString(next(read_term)).changes]
     assert kinds == ["begin", "ready"]
     request = pb.SetKeyRequest(request_id=namespace, key=namespace, value=b"1")
     first = pb.WriteKeysResponse.FromString(call(at, "KeyValue/SetKey", request))
     assert pb.WriteKeysResponse.FromString(call(elsewhere, "KeyValue/SetKey", request)) == first
     found = pb.Key.FromString(call(at, "KeyValue/GetKey", pb.GetKeyRequest(key=namespace)))
     assert (found.value, found.version) == (b"1", first.version)
-    (change,) = pb.WatchKeysResponse.FromString(next(told)).changes
+    (change,) = pb.WatchKeysResponse.FromString(next(read_term)).changes
     assert (change.key, change.value, change.version) == (namespace, b"1", first.version)
-    told.cancel()
+    read_term.cancel()
     late = pb.SetKeyRequest(key=namespace, value=b"2", expected_version=0)
     for role in ("leader", "follower"):
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejection:
             call(peers.channel(role), "KeyValue/SetKey", late)
         expected = (StatusCode.FAILED_PRECONDITION, "KEY_CHANGED", "expected_version")
-        assert refusal(refused.value) == expected
+        assert parse_error(rejection.value) == expected

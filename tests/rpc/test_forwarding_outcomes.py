@@ -27,7 +27,7 @@ Lead = Callable[[bytes], Awaitable[bytes]]
 
 
 @dataclass
-class Known:
+class FakeLeadership:
     """A fake `Leadership` whose leader is remote, local or unknown."""
 
     address: str = ""
@@ -50,7 +50,7 @@ class Known:
         return self.channels[0]
 
 
-async def hanging_up() -> asyncio.Server:
+async def start_closing_server() -> asyncio.Server:
     """Start a server that accepts a call and then closes the connection."""
 
     async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -67,24 +67,24 @@ def address_of(server: asyncio.Server) -> str:
     return f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
-async def never(_: bytes) -> bytes:
+async def hang(_: bytes) -> bytes:
     await asyncio.Event().wait()
     return b""
 
 
-async def refused(_: bytes) -> bytes:
+async def reject_without_leader(_: bytes) -> bytes:
     raise no_leader()
 
 
-async def lost(_: bytes) -> bytes:
+async def fail_with_unknown_outcome(_: bytes) -> bytes:
     raise CallError(StatusCode.DEADLINE_EXCEEDED, "outcome unknown", reason=OUTCOME_UNKNOWN)
 
 
-def forwarding_to(known: Known) -> Forwarding:
+def forwarding_to(known: FakeLeadership) -> Forwarding:
     return Forwarding(None, known)  # type: ignore[arg-type]  # no host is asked
 
 
-async def send(known: Known, lead: Lead, *, tried: bool = False) -> CallError:
+async def send(known: FakeLeadership, lead: Lead, *, tried: bool = False) -> CallError:
     forwarder = Forwarder(forwarding_to(known), lead)
     with pytest.raises(CallError) as ended:
         await forwarder.send(b"", 0.5, was_attempted=tried)
@@ -96,24 +96,24 @@ async def send(known: Known, lead: Lead, *, tried: bool = False) -> CallError:
 @pytest.mark.parametrize(
     ("lead", "tried", "code"),
     [
-        (refused, False, StatusCode.UNAVAILABLE),
-        (refused, True, StatusCode.DEADLINE_EXCEEDED),
-        (never, False, StatusCode.DEADLINE_EXCEEDED),
-        (lost, False, StatusCode.DEADLINE_EXCEEDED),
+        (reject_without_leader, False, StatusCode.UNAVAILABLE),
+        (reject_without_leader, True, StatusCode.DEADLINE_EXCEEDED),
+        (hang, False, StatusCode.DEADLINE_EXCEEDED),
+        (fail_with_unknown_outcome, False, StatusCode.DEADLINE_EXCEEDED),
     ],
 )
 def test_local_create_reports_unknown_outcome_only_if_it_may_have_applied(
     lead: Lead, tried: bool, code: StatusCode
 ) -> None:
-    error = asyncio.run(send(Known(local=True), lead, was_attempted=tried))
+    error = asyncio.run(send(FakeLeadership(local=True), lead, was_attempted=tried))
     assert error.code is code
     assert (error.reason == OUTCOME_UNKNOWN) == (code is StatusCode.DEADLINE_EXCEEDED)
 
 
 def test_create_fails_as_unavailable_when_leader_is_unreachable() -> None:
-    assert asyncio.run(send(Known(), never)).code is StatusCode.UNAVAILABLE
-    nobody = Known("127.0.0.1:1")
-    assert asyncio.run(send(nobody, never)).code is StatusCode.UNAVAILABLE, "the connection is refused"
+    assert asyncio.run(send(FakeLeadership(), hang)).code is StatusCode.UNAVAILABLE
+    nobody = FakeLeadership("127.0.0.1:1")
+    assert asyncio.run(send(nobody, hang)).code is StatusCode.UNAVAILABLE, "the connection is refused"
 
 
 async def test_withdrawn_create_is_never_sent() -> None:
@@ -126,7 +126,7 @@ async def test_withdrawn_create_is_never_sent() -> None:
         sent.extend(task.namespace for task in tasks)
         return pb.CreateTasksResponse(results=[{"task_id": "x"} for _ in tasks]).SerializeToString()
 
-    known = Known()
+    known = FakeLeadership()
     forwarder = Forwarder(forwarding_to(known), lead)
     waiting = [
         forwarder.add(pb.CreateTaskRequest(namespace=name).SerializeToString(), ended.append)
@@ -144,9 +144,9 @@ async def test_withdrawn_create_is_never_sent() -> None:
 
 def test_create_outcome_is_unknown_when_connection_breaks() -> None:
     async def run() -> CallError:
-        server = await hanging_up()
+        server = await start_closing_server()
         async with server:
-            return await send(Known(address_of(server)), never)
+            return await send(FakeLeadership(address_of(server)), hang)
 
     error = asyncio.run(run())
     assert (error.code, error.reason) == (StatusCode.DEADLINE_EXCEEDED, OUTCOME_UNKNOWN), error.message
@@ -154,9 +154,9 @@ def test_create_outcome_is_unknown_when_connection_breaks() -> None:
 
 def test_change_outcome_is_unknown_when_connection_breaks() -> None:
     async def run() -> None:
-        server = await hanging_up()
+        server = await start_closing_server()
         async with server:
-            known = Known(address_of(server))
+            known = FakeLeadership(address_of(server))
             with pytest.raises(CallError) as ended:
                 await forwarding_to(known).unary("/z4.Collection/ChangeTask", b"", LocalCall((), 1.0))
             await known.channels[0].close()
@@ -178,7 +178,7 @@ def test_forwarded_range_change_has_longer_timeout(
         server = grpc.aio.server()
         handlers = {"ChangeTasks": grpc.unary_unary_rpc_method_handler(change)}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("z4.Collection", handlers),))
-        known = Known(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
+        known = FakeLeadership(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
         await server.start()
         answer = await forwarding_to(known).unary(
             "/z4.Collection/ChangeTasks", b"", LocalCall((), None), RANGE_TIMEOUT_S
@@ -193,25 +193,25 @@ def test_forwarded_range_change_has_longer_timeout(
 def test_forwarded_stream_is_unavailable_when_leader_aborts_during_write() -> None:
     """If a write fails, gRPC reports INTERNAL and drops the leader's status, so the client must retry."""
 
-    class Talking(LocalCall):
+    class EndlessSender(LocalCall):
         async def read(self) -> bytes:
             await asyncio.sleep(0)
             return b"more"
 
-    async def refuse(_: object, context: grpc.aio.ServicerContext) -> None:
+    async def reject(_: object, context: grpc.aio.ServicerContext) -> None:
         await context.read()
         await context.abort_with_status(leadership_moved().to_status())
 
     async def run() -> None:
         server = grpc.aio.server()
-        handlers = {"Consume": grpc.stream_stream_rpc_method_handler(refuse)}
+        handlers = {"Consume": grpc.stream_stream_rpc_method_handler(reject)}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("z4.Queue", handlers),))
-        known = Known(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
+        known = FakeLeadership(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
         await server.start()
         reasons = set()
         for _ in range(30):
             with pytest.raises(CallError) as ended:
-                await forwarding_to(known).stream("/z4.Queue/Consume", Talking((), None))  # type: ignore[arg-type]
+                await forwarding_to(known).stream("/z4.Queue/Consume", EndlessSender((), None))  # type: ignore[arg-type]
             assert ended.value.code is StatusCode.UNAVAILABLE, ended.value
             reasons.add(ended.value.reason)
         assert reasons <= {"LEADERSHIP_MOVED", "LEADER_LOST"}
@@ -223,7 +223,7 @@ def test_forwarded_stream_is_unavailable_when_leader_aborts_during_write() -> No
 
 @pytest.mark.parametrize("steps", [0, 1, 3])
 def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) -> None:
-    class Breaking:
+    class FailingForwarding:
         """A fake forwarding layer that applies ``steps`` commands and then loses leadership."""
 
         left = steps
@@ -242,7 +242,7 @@ def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) ->
         removed: list[tuple[str, str, int]] = []
         changing = TaskChanges(
             build_context(
-                forwarding=Breaking(),
+                forwarding=FailingForwarding(),
                 builder=CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST),
                 reader=SimpleNamespace(),
                 metrics=SimpleNamespace(removed=lambda *one: removed.append(one)),

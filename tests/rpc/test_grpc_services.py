@@ -22,7 +22,7 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = b"\x00\x00\x00\x04\x00\x00\x00\x00\x00"
 HALF_HEADERS = b"\x00\x00\x20\x01\x00\x00\x00\x00\x01\x82"
 """A HEADERS frame that declares 32 bytes but contains only one."""
-BEGINNINGS = {
+PREFIXES = {
     "nothing": b"",
     "half a preface": PREFACE[:11],
     "the preface alone": PREFACE,
@@ -32,7 +32,7 @@ BEGINNINGS = {
 }
 HANDSHAKE_MS = 300
 PING_MS = 300
-CONNECTIONS_MAX = 40
+MAX_CONNECTIONS = 40
 BUSY_S = 30.0
 """The extra time allowed for a busy machine, in seconds."""
 
@@ -41,7 +41,7 @@ PATIENCE = ListenerConfig(patience_s=HANDSHAKE_MS / 1000, limits=ConnectionLimit
 
 
 @asynccontextmanager
-async def served(config: ListenerConfig) -> AsyncIterator[int]:
+async def serve(config: ListenerConfig) -> AsyncIterator[int]:
     """Run a server that has only the standard services, such as health, and yield its port."""
     services = Services(Methods())
     application = GrpcApp()
@@ -55,13 +55,13 @@ async def served(config: ListenerConfig) -> AsyncIterator[int]:
 
 @pytest.fixture
 async def port() -> AsyncIterator[int]:
-    async with served(PATIENCE) as port:
+    async with serve(PATIENCE) as port:
         yield port
 
 
-def opened(port: int, beginning: bytes) -> socket.socket:
+def open_connection(port: int, prefix: bytes) -> socket.socket:
     connection = socket.create_connection(("127.0.0.1", port), timeout=60)
-    connection.sendall(beginning)
+    connection.sendall(prefix)
     connection.setblocking(False)
     return connection
 
@@ -80,7 +80,7 @@ async def is_dropped(connection: socket.socket) -> bool:
     return True
 
 
-async def answer_s(port: int) -> float:
+async def measure_call_s(port: int) -> float:
     """Return the duration, in seconds, of a successful call on a new connection.
 
     The call is retried until it succeeds. The server drops slow clients, and it also rejects new ones until
@@ -101,9 +101,9 @@ async def answer_s(port: int) -> float:
             return time.monotonic() - started_s
 
 
-@pytest.mark.parametrize("beginning", BEGINNINGS.values(), ids=BEGINNINGS)
-async def test_stalled_connection_is_closed(port: int, beginning: bytes) -> None:
-    connection = opened(port, beginning)
+@pytest.mark.parametrize("beginning", PREFIXES.values(), ids=PREFIXES)
+async def test_stalled_connection_is_closed(port: int, prefix: bytes) -> None:
+    connection = open_connection(port, prefix)
     try:
         assert await is_dropped(connection)
     finally:
@@ -111,10 +111,10 @@ async def test_stalled_connection_is_closed(port: int, beginning: bytes) -> None
 
 
 async def test_idle_connections_delay_no_calls_and_are_all_closed(port: int) -> None:
-    beginnings = list(BEGINNINGS.values())
-    silent = [opened(port, beginnings[at % len(beginnings)]) for at in range(CONNECTIONS_MAX // 2)]
+    prefixes = list(PREFIXES.values())
+    silent = [open_connection(port, prefixes[at % len(prefixes)]) for at in range(MAX_CONNECTIONS // 2)]
     try:
-        times_s = [await answer_s(port) for _ in range(5)]
+        times_s = [await measure_call_s(port) for _ in range(5)]
         assert min(times_s) < 1.0
         dropped = await asyncio.gather(*(is_dropped(connection) for connection in silent))
         assert all(dropped)
@@ -124,10 +124,10 @@ async def test_idle_connections_delay_no_calls_and_are_all_closed(port: int) -> 
 
 
 async def test_connections_above_the_limit_are_closed_immediately() -> None:
-    async with served(ListenerConfig(connections_max=CONNECTIONS_MAX)) as port:
-        strangers = [opened(port, b"") for _ in range(4 * CONNECTIONS_MAX)]
-        dropped = [asyncio.ensure_future(is_dropped(connection)) for connection in strangers]
-        while sum(one.done() for one in dropped) < 3 * CONNECTIONS_MAX:
+    async with serve(ListenerConfig(connections_max=MAX_CONNECTIONS)) as port:
+        unauthenticated = [open_connection(port, b"") for _ in range(4 * MAX_CONNECTIONS)]
+        dropped = [asyncio.ensure_future(is_dropped(connection)) for connection in unauthenticated]
+        while sum(one.done() for one in dropped) < 3 * MAX_CONNECTIONS:
             assert not all(one.done() for one in dropped)
             await asyncio.wait(
                 [one for one in dropped if not one.done()], return_when=asyncio.FIRST_COMPLETED
@@ -136,6 +136,6 @@ async def test_connections_above_the_limit_are_closed_immediately() -> None:
         for one in dropped:
             one.cancel()
         await asyncio.gather(*dropped, return_exceptions=True)
-        for connection in strangers:
+        for connection in unauthenticated:
             connection.close()
-        await answer_s(port)
+        await measure_call_s(port)

@@ -18,12 +18,12 @@ class Watcher:
     """A Watch client that records each status. If ``is_stuck`` is set, it blocks after the first."""
 
     def __init__(self, service: HealthService, *, is_stuck: bool = False) -> None:
-        self.told: list[int] = []
+        self.statuses: list[int] = []
         self._is_stuck = is_stuck
         self.task = asyncio.create_task(service.Watch(HealthCheckRequest(service="a"), self))
 
     async def write(self, answer: HealthCheckResponse) -> None:
-        self.told.append(answer.status)
+        self.statuses.append(answer.status)
         if self._is_stuck:
             await asyncio.Event().wait()
 
@@ -32,12 +32,12 @@ async def test_watchers_are_notified_in_batches_despite_a_stalled_watcher() -> N
     service = HealthService(["a"])
     watchers = [Watcher(service, is_stuck=at == 0) for at in range(2_000)]
     await asyncio.sleep(0)
-    assert all(watcher.told == [NOT_SERVING] for watcher in watchers)
+    assert all(watcher.statuses == [NOT_SERVING] for watcher in watchers)
     service.set_serving(True)
     most, before = 0, 2_000
     while before < 2 * 2_000 - 1:
         await asyncio.sleep(0)
-        now = sum(len(watcher.told) for watcher in watchers)
+        now = sum(len(watcher.statuses) for watcher in watchers)
         most, before = max(most, now - before), now
     assert most < 100, "notifications per loop iteration"
     for serving in (False, True, False, True):
@@ -45,11 +45,11 @@ async def test_watchers_are_notified_in_batches_despite_a_stalled_watcher() -> N
         await asyncio.sleep(0)
     for _ in range(500):
         await asyncio.sleep(0)
-    assert all(watcher.told[-1] == SERVING for watcher in watchers[1:])
+    assert all(watcher.statuses[-1] == SERVING for watcher in watchers[1:])
     service.set_stopping()
     service.set_serving(True)
     late = Watcher(service)
     await asyncio.sleep(0)
-    assert late.told == [NOT_SERVING]
+    assert late.statuses == [NOT_SERVING]
     for watcher in (*watchers, late):
         watcher.task.cancel()

@@ -23,17 +23,17 @@ pytestmark = pytest.mark.fast
 
 
 class Creator:
-    """A fake creator that holds each create in ``kept`` until the test completes it."""
+    """A fake creator that holds each create in ``pending`` until the test completes it."""
 
     def __init__(self) -> None:
-        self.kept: list[Any] = []
+        self.pending: list[Any] = []
 
     def create(self, _data: bytes, request: pb.CreateTaskRequest, done: Any, *, pipelined: bool) -> None:
         assert pipelined
-        self.kept.append((request.namespace, done))
+        self.pending.append((request.namespace, done))
 
     def count(self, namespace: str) -> int:
-        return sum(one == namespace for one, _ in self.kept)
+        return sum(one == namespace for one, _ in self.pending)
 
 
 class Sender:
@@ -42,7 +42,7 @@ class Sender:
     def __init__(self, namespace: str, left: int = 1_000_000, payload: bytes = b"") -> None:
         self._item = pb.CreateTaskRequest(namespace=namespace, payload=payload).SerializeToString()
         self._left = left
-        self.answers_count = 0
+        self.response_count = 0
 
     async def read(self) -> object:
         self._left -= 1
@@ -51,10 +51,10 @@ class Sender:
         return self._item if self._left >= 0 else grpc.aio.EOF
 
     async def write(self, _answer: bytes) -> None:
-        self.answers_count += 1
+        self.response_count += 1
 
 
-Begin = Callable[[Sender], asyncio.Task[None]]
+StartStream = Callable[[Sender], asyncio.Task[None]]
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def creator() -> Creator:
 
 
 @pytest.fixture
-def begin(creator: Creator) -> Begin:
+def start_stream(creator: Creator) -> StartStream:
     """Return a function that starts a create stream for a sender."""
     creates = TaskCreates(
         creator,  # type: ignore[arg-type]
@@ -75,23 +75,23 @@ def begin(creator: Creator) -> Begin:
     return lambda sender: asyncio.create_task(creates.create_task_stream(sender))  # type: ignore[arg-type]
 
 
-async def settled() -> None:
+async def run_pending_callbacks() -> None:
     for _ in range(200):
         await asyncio.sleep(0)
 
 
-async def test_streams_share_in_flight_window_fairly(creator: Creator, begin: Begin) -> None:
+async def test_streams_share_in_flight_window_fairly(creator: Creator, start_stream: StartStream) -> None:
     """A single stream gets the whole window, so that it needs as few commit rounds as possible."""
-    streams = [begin(Sender("0"))]
-    await settled()
+    streams = [start_stream(Sender("0"))]
+    await run_pending_callbacks()
     assert creator.count("0") == STREAMS_WINDOW
-    streams += [begin(Sender(str(number))) for number in range(1, 16)]
+    streams += [start_stream(Sender(str(number))) for number in range(1, 16)]
     for _ in range(40):
-        await settled()
-        kept, creator.kept = creator.kept, []
-        for _, done in kept:
+        await run_pending_callbacks()
+        pending, creator.pending = creator.pending, []
+        for _, done in pending:
             done(CreateResult("0" * 26))
-    await settled()
+    await run_pending_callbacks()
     counts = [creator.count(str(number)) for number in range(16)]
     assert sum(counts) <= STREAMS_WINDOW + 16 * STREAM_SHARE
     assert min(counts) >= STREAMS_WINDOW // 16 // 2
@@ -100,34 +100,34 @@ async def test_streams_share_in_flight_window_fairly(creator: Creator, begin: Be
     await asyncio.gather(*streams, return_exceptions=True)
 
 
-async def test_few_large_tasks_are_in_flight_per_stream(creator: Creator, begin: Begin) -> None:
-    stream = begin(Sender("large", payload=bytes(1 << 20)))
-    await settled()
+async def test_few_large_tasks_are_in_flight_per_stream(creator: Creator, start_stream: StartStream) -> None:
+    stream = start_stream(Sender("large", payload=bytes(1 << 20)))
+    await run_pending_callbacks()
     assert creator.count("large") == STREAM_SHARE
     stream.cancel()
     await asyncio.gather(stream, return_exceptions=True)
 
 
 async def test_new_stream_makes_progress_despite_many_flooding_streams(
-    creator: Creator, begin: Begin
+    creator: Creator, start_stream: StartStream
 ) -> None:
-    first = begin(Sender("first"))
-    await settled()
-    floods = [first, *(begin(Sender("flood")) for _ in range(60))]
-    await settled()
-    assert len(creator.kept) <= STREAMS_WINDOW + 60 * STREAM_SHARE
+    first = start_stream(Sender("first"))
+    await run_pending_callbacks()
+    floods = [first, *(start_stream(Sender("flood")) for _ in range(60))]
+    await run_pending_callbacks()
+    assert len(creator.pending) <= STREAMS_WINDOW + 60 * STREAM_SHARE
     late = Sender("late", 10)
-    stream = begin(late)
-    await settled()
+    stream = start_stream(late)
+    await run_pending_callbacks()
     assert creator.count("late") == STREAM_SHARE
     for _ in range(10):
-        kept, creator.kept = creator.kept, []
-        for _, done in kept:
+        pending, creator.pending = creator.pending, []
+        for _, done in pending:
             done(CreateResult("0" * 26))
-        await settled()
+        await run_pending_callbacks()
     async with asyncio.timeout(60):
         await stream
-    assert late.answers_count == 10
+    assert late.response_count == 10
     for flood in floods:
         flood.cancel()
     await asyncio.gather(*floods, return_exceptions=True)
@@ -140,7 +140,7 @@ class Batches:
         return BatchResponse(data, {})
 
 
-class Idler(Sender):
+class StalledReader(Sender):
     """A client that sends requests but never reads a response."""
 
     async def write(self, answer: bytes) -> None:
@@ -159,14 +159,14 @@ async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPa
         clock_us=lambda: 0,
     )
 
-    def begin(sender: Sender) -> asyncio.Task[None]:
+    def start_stream(sender: Sender) -> asyncio.Task[None]:
         return asyncio.create_task(batches.create_tasks_stream(sender))  # type: ignore[arg-type]
 
-    small = begin(Idler("small", 1))
-    await settled()
-    idlers = [Idler("idle", payload=bytes(100_000)) for _ in range(60)]
-    streams = [begin(idler) for idler in idlers]
-    await settled()
+    small = start_stream(StalledReader("small", 1))
+    await run_pending_callbacks()
+    stalled_readers = [StalledReader("idle", payload=bytes(100_000)) for _ in range(60)]
+    streams = [start_stream(stalled_reader) for stalled_reader in stalled_readers]
+    await run_pending_callbacks()
     ended = [stream for stream in streams if stream.done()]
     assert 40 <= len(ended) < 60
     for stream in ended:
@@ -174,14 +174,14 @@ async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPa
         assert isinstance(problem, CallError) and problem.reason == OUTCOME_UNKNOWN
     reader = Sender("reads", 100, payload=bytes(100_000))
     async with asyncio.timeout(60):
-        await begin(reader)
+        await start_stream(reader)
         assert await batches.create_tasks(
             bytes(100_000),
             SimpleNamespace(  # type: ignore[arg-type]
                 time_remaining=lambda: None, invocation_metadata=lambda: ()
             ),
         )
-    assert reader.answers_count == 100 and not small.done()
+    assert reader.response_count == 100 and not small.done()
     for stream in (small, *streams):
         stream.cancel()
     await asyncio.gather(small, *streams, return_exceptions=True)

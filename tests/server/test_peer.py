@@ -22,7 +22,7 @@ from z4sql.web.cluster_history import ClusterHistory
 pytestmark = pytest.mark.fast
 
 
-def made(kind: Any, **parts: object) -> Any:
+def build_partial(kind: Any, **parts: object) -> Any:
     """Create an instance of ``kind`` without calling its constructor, with only the given attributes."""
     one = kind.__new__(kind)
     for name, part in parts.items():
@@ -57,11 +57,11 @@ async def test_background_loops_continue_after_an_error(
     monkeypatch.setattr(kind, look, fail if is_plain else fail_later)
     monkeypatch.setattr(MetricsPublisher, "_measure_disk", lambda _: None)
     running: dict[Any, Any] = {
-        MetricsPublisher: lambda: made(MetricsPublisher, _state=PeerState(tmp_path)).run(),
-        Health: lambda: made(Health, _changed=asyncio.Event()).run(),
-        MemberReports: lambda: made(MemberReports).run(),
-        ClusterHistory: lambda: made(ClusterHistory, _response_cache={}).run(),
-        KvShard: lambda: made(
+        MetricsPublisher: lambda: build_partial(MetricsPublisher, _state=PeerState(tmp_path)).run(),
+        Health: lambda: build_partial(Health, _changed=asyncio.Event()).run(),
+        MemberReports: lambda: build_partial(MemberReports).run(),
+        ClusterHistory: lambda: build_partial(ClusterHistory, _response_cache={}).run(),
+        KvShard: lambda: build_partial(
             KvShard, _leadership=(1, True), _shard=3, _host=SimpleNamespace(leader=lambda _: 1)
         )._sweep(),
     }

@@ -13,7 +13,7 @@ from z4sql.services import backups
 pytestmark = pytest.mark.fast
 
 
-class Idle:
+class StalledReader:
     """A client that never reads."""
 
     async def write(self, _: bytes) -> None:
@@ -22,6 +22,6 @@ class Idle:
 
 async def test_backup_is_aborted_when_client_stops_reading(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backups, "_READ_TIMEOUT_S", 0.01)
-    client: Any = Idle()
+    client: Any = StalledReader()
     with pytest.raises(CallError, match="backup timed out"):
         await backups._send(iter([b"part"] * 3), client)

@@ -53,7 +53,7 @@ def change(channel: grpc.Channel, request: pb.ChangeTaskRequest) -> pb.Task:
     return pb.ChangeTaskResponse.FromString(call(channel, "Collection/ChangeTask", request)).task
 
 
-def asked(namespace: str, task_id: str, kind: str, **fields: object) -> pb.ChangeTaskRequest:
+def build_request(namespace: str, task_id: str, kind: str, **fields: object) -> pb.ChangeTaskRequest:
     request = pb.ChangeTaskRequest(namespace=namespace, task_id=task_id, **fields)  # type: ignore[arg-type]
     if kind in ("cancel", "run_now", "redrive", "remove"):
         getattr(request, kind).SetInParent()
@@ -65,7 +65,7 @@ def change_many(channel: grpc.Channel, namespace: str, kind: str, **fields: obje
     return pb.ChangeTasksResponse.FromString(call(channel, "Collection/ChangeTasks", request)).changed
 
 
-def listed(channel: grpc.Channel, namespace: str, **fields: object) -> list[pb.Task]:
+def list_all(channel: grpc.Channel, namespace: str, **fields: object) -> list[pb.Task]:
     """Return the tasks of all pages of a listing."""
     tasks: list[pb.Task] = []
     request = pb.ListTasksRequest(namespace=namespace, **fields)  # type: ignore[arg-type]
@@ -77,7 +77,7 @@ def listed(channel: grpc.Channel, namespace: str, **fields: object) -> list[pb.T
             return tasks
 
 
-def refused(channel: grpc.Channel, method: str, request: object) -> tuple[StatusCode, str, str, str]:
+def call_for_error(channel: grpc.Channel, method: str, request: object) -> tuple[StatusCode, str, str, str]:
     """Make a call that must fail, and return its status code, message, reason and field."""
     with pytest.raises(grpc.RpcError) as error:
         call(channel, method, request)
@@ -93,9 +93,9 @@ def refused(channel: grpc.Channel, method: str, request: object) -> tuple[Status
 def test_pages_hold_every_task_once_in_order(channel: grpc.Channel, namespace: str) -> None:
     ids = create_many(channel, namespace, 250, tts_seconds=600)
     for page_size in (0, 1_000, 7):
-        assert [task.id for task in listed(channel, namespace, page_size=page_size)] == sorted(ids)
-    assert not listed(channel, namespace, states=["done"])
-    assert len(listed(channel, namespace, states=["scheduled", "dead"])) == 250
+        assert [task.id for task in list_all(channel, namespace, page_size=page_size)] == sorted(ids)
+    assert not list_all(channel, namespace, states=["done"])
+    assert len(list_all(channel, namespace, states=["scheduled", "dead"])) == 250
     later = pb.ListTasksRequest(namespace=namespace)
     getattr(later, "from").FromSeconds(int(time.time()) + 10_000)
     assert not pb.ListTasksResponse.FromString(call(channel, "Collection/ListTasks", later)).tasks
@@ -104,15 +104,15 @@ def test_pages_hold_every_task_once_in_order(channel: grpc.Channel, namespace: s
 def test_pages_of_large_payloads_stay_within_a_message(channel: grpc.Channel, namespace: str) -> None:
     payloads = [bytes([at]) * 700_000 for at in range(9)]
     ids = [create_many(channel, namespace, 1, payload=one, tts_seconds=600)[0] for one in payloads]
-    tasks = listed(channel, namespace, with_payload=True)
+    tasks = list_all(channel, namespace, with_payload=True)
     assert {task.id: task.payload for task in tasks} == dict(zip(ids, payloads, strict=True))
-    assert not any(task.payload for task in listed(channel, namespace))
+    assert not any(task.payload for task in list_all(channel, namespace))
 
 
 def test_reschedule_changes_delivery_time_and_preserves_id(channel: grpc.Channel, namespace: str) -> None:
     (task_id,) = create_many(channel, namespace, 1, tts_seconds=600)
     with ConsumeCall(channel, namespace, credit=1) as consumer:
-        request = asked(namespace, task_id, "reschedule")
+        request = build_request(namespace, task_id, "reschedule")
         due_ns = time.time_ns() + 500_000_000
         request.reschedule.FromNanoseconds(due_ns)
         moved = change(channel, request)
@@ -125,24 +125,24 @@ def test_reschedule_changes_delivery_time_and_preserves_id(channel: grpc.Channel
 def test_an_update_is_guarded_by_its_etag(channel: grpc.Channel, namespace: str) -> None:
     (task_id,) = create_many(channel, namespace, 1, tts_seconds=600, payload=b"old")
     before = get(channel, namespace, task_id)
-    request = asked(namespace, task_id, "update", etag=before.etag)
+    request = build_request(namespace, task_id, "update", etag=before.etag)
     request.update.payload = b"new"
     request.update.metadata.pairs["k"] = "v"
     after = change(channel, request)
     assert (after.payload, dict(after.metadata)) == (b"new", {"k": "v"}) and after.etag != before.etag
-    code, message, reason, _ = refused(channel, "Collection/ChangeTask", request)
+    code, message, reason, _ = call_for_error(channel, "Collection/ChangeTask", request)
     assert (code, reason) == (StatusCode.FAILED_PRECONDITION, "WRONG_ETAG") and "etag" in message
 
 
 def test_retried_change_is_applied_once_with_request_id(channel: grpc.Channel, namespace: str) -> None:
     (task_id,) = create_many(channel, namespace, 1, tts_seconds=600)
-    first = change(channel, asked(namespace, task_id, "cancel", request_id=f"{namespace}-cancel"))
+    first = change(channel, build_request(namespace, task_id, "cancel", request_id=f"{namespace}-cancel"))
     assert first.state == "canceled"
-    change(channel, asked(namespace, task_id, "redrive"))
-    again = change(channel, asked(namespace, task_id, "cancel", request_id=f"{namespace}-cancel"))
+    change(channel, build_request(namespace, task_id, "redrive"))
+    again = change(channel, build_request(namespace, task_id, "cancel", request_id=f"{namespace}-cancel"))
     assert again.state == "scheduled", "a retry returns the first result with the current task"
-    other = asked(namespace, task_id, "run_now", request_id=f"{namespace}-cancel")
-    code, _, _, field = refused(channel, "Collection/ChangeTask", other)
+    other = build_request(namespace, task_id, "run_now", request_id=f"{namespace}-cancel")
+    code, _, _, field = call_for_error(channel, "Collection/ChangeTask", other)
     assert (code, field) == (StatusCode.ALREADY_EXISTS, "request_id")
 
 
@@ -159,7 +159,7 @@ def test_settings_with_a_request_id_are_set_once(channel: grpc.Channel, namespac
     assert call(channel, "Admin/UpdateNamespace", update(max_attempts=5)) == first
     now = call(channel, "Admin/GetNamespace", pb.GetNamespaceRequest(namespace=namespace))
     assert pb.Namespace.FromString(now).max_attempts == 7, "the change is not applied twice"
-    code, _, reason, field = refused(channel, "Admin/UpdateNamespace", update(max_attempts=6))
+    code, _, reason, field = call_for_error(channel, "Admin/UpdateNamespace", update(max_attempts=6))
     assert (code, reason, field) == (StatusCode.ALREADY_EXISTS, "REQUEST_ID_REUSED", "request_id")
 
 
@@ -190,9 +190,9 @@ def test_create_response_has_etag_that_is_valid_for_first_change(
     for task in made:
         assert task.etag and task.etag == get(channel, namespace, task.id).etag
     first = made[0]
-    request = asked(namespace, first.id, "cancel", etag=first.etag)
+    request = build_request(namespace, first.id, "cancel", etag=first.etag)
     assert change(channel, request).state == "canceled"
-    assert refused(channel, "Collection/ChangeTask", request)[2] == "WRONG_ETAG"
+    assert call_for_error(channel, "Collection/ChangeTask", request)[2] == "WRONG_ETAG"
 
 
 def test_retried_create_response_has_no_etag(channel: grpc.Channel, namespace: str) -> None:
@@ -230,7 +230,7 @@ def test_invalid_change_reports_code_and_field(
     (task_id,) = create_many(channel, namespace, 1, tts_seconds=600)
     given = {"namespace": namespace, "task_id": task_id} | fields
     kind = given.pop("change", "cancel")
-    found = refused(channel, "Collection/ChangeTask", asked(kind=kind, **given))
+    found = call_for_error(channel, "Collection/ChangeTask", build_request(kind=kind, **given))
     assert (found[0], found[3]) == (code, field), found
 
 
@@ -238,7 +238,7 @@ def test_a_dry_run_counts_and_changes_nothing(channel: grpc.Channel, namespace: 
     create_many(channel, namespace, 2_300, tts_seconds=600)
     assert change_many(channel, namespace, "cancel", dry_run=True) == 2_300
     assert change_many(channel, namespace, "redrive", dry_run=True) == 0
-    assert {task.state for task in listed(channel, namespace, page_size=1_000)} == {"scheduled"}
+    assert {task.state for task in list_all(channel, namespace, page_size=1_000)} == {"scheduled"}
     assert change_many(channel, namespace, "cancel") == 2_300
     assert change_many(channel, namespace, "redrive", states=["dead"]) == 0
     assert change_many(channel, namespace, "redrive", states=["canceled"]) == 2_300
@@ -251,12 +251,12 @@ def test_change_by_ids_affects_only_listed_tasks_in_matching_state(
 ) -> None:
     ids = create_many(channel, namespace, 600, tts_seconds=600)
     unseen = create_many(channel, namespace, 5, tts_seconds=600)
-    change(channel, asked(namespace, ids[0], "cancel"))
-    change(channel, asked(namespace, ids[1], "remove"))
+    change(channel, build_request(namespace, ids[0], "cancel"))
+    change(channel, build_request(namespace, ids[1], "remove"))
     named = [*ids, ids[2]]
     assert change_many(channel, namespace, "purge", task_ids=named, states=["scheduled"], dry_run=True) == 598
     assert change_many(channel, namespace, "purge", task_ids=named, states=["scheduled"]) == 598
-    assert {task.id for task in listed(channel, namespace)} == {ids[0], *unseen}
+    assert {task.id for task in list_all(channel, namespace)} == {ids[0], *unseen}
     assert change_many(channel, namespace, "run_now", task_ids=[ids[0]]) == 0, "it is canceled"
     assert change_many(channel, namespace, "redrive", task_ids=[ids[0]], states=["dead"]) == 0
     assert change_many(channel, namespace, "redrive", task_ids=[ids[0]], states=["scheduled"]) == 0
@@ -282,7 +282,7 @@ def test_f19_purge_under_load_completes_and_new_tasks_are_delivered(
         stopping.set()
         writer.join()
     change_many(channel, namespace, "purge")
-    assert not listed(channel, namespace)
+    assert not list_all(channel, namespace)
     with ConsumeCall(channel, namespace, credit=10) as consumer:
         (fresh,) = create_many(channel, namespace, 1)
         assert [one.task.id for one in consumer.wait(1)] == [fresh]
@@ -305,16 +305,16 @@ def test_invalid_range_change_reports_its_field(
     channel: grpc.Channel, namespace: str, fields: dict[str, object], field: str
 ) -> None:
     request = pb.ChangeTasksRequest(**({"namespace": namespace} | fields))  # type: ignore[arg-type]
-    found = refused(channel, "Collection/ChangeTasks", request)
+    found = call_for_error(channel, "Collection/ChangeTasks", request)
     assert (found[0], found[3]) == (StatusCode.INVALID_ARGUMENT, field)
 
 
 def test_f20_reading_settings_does_not_create_namespace(channel: grpc.Channel, namespace: str) -> None:
     request = pb.GetNamespaceRequest(namespace=namespace)
-    assert refused(channel, "Admin/GetNamespace", request)[0] is StatusCode.NOT_FOUND
+    assert call_for_error(channel, "Admin/GetNamespace", request)[0] is StatusCode.NOT_FOUND
     with ConsumeCall(channel, namespace, credit=1) as consumer:
         wait_for(lambda: consumer.started, 20, "started")
-        assert refused(channel, "Admin/GetNamespace", request)[0] is StatusCode.NOT_FOUND
+        assert call_for_error(channel, "Admin/GetNamespace", request)[0] is StatusCode.NOT_FOUND
     update = pb.UpdateNamespaceRequest(namespace=namespace, ack_deadline_seconds=7)
     made = pb.Namespace.FromString(call(channel, "Admin/UpdateNamespace", update))
     assert (made.id, made.ack_deadline_seconds, made.max_attempts) == (namespace, 7, 20)
@@ -328,10 +328,10 @@ def test_namespace_with_control_characters_is_rejected(channel: grpc.Channel, na
         ("Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace=name, max_attempts=3)),
         ("Collection/CreateTask", pb.CreateTaskRequest(namespace=name)),
     ):
-        code, message, reason, field = refused(channel, method, request)
+        code, message, reason, field = call_for_error(channel, method, request)
         assert (code, reason, field) == (StatusCode.INVALID_ARGUMENT, "INVALID_FIELD", "namespace")
         assert "control characters" in message
-    assert not listed(channel, name)
+    assert not list_all(channel, name)
 
 
 def test_task_with_past_expiry_is_created_and_then_expires(channel: grpc.Channel, namespace: str) -> None:
@@ -341,7 +341,7 @@ def test_task_with_past_expiry_is_created_and_then_expires(channel: grpc.Channel
     contradiction = pb.CreateTaskRequest(
         namespace=namespace, deliver_at={"seconds": 4_000_000_000}, expire_at={"seconds": 4_000_000_000}
     )
-    code, _, _, field = refused(channel, "Collection/CreateTask", contradiction)
+    code, _, _, field = call_for_error(channel, "Collection/CreateTask", contradiction)
     assert (code, field) == (StatusCode.INVALID_ARGUMENT, "expire_at")
 
 
@@ -350,22 +350,22 @@ def test_out_of_range_nanoseconds_are_rejected(channel: grpc.Channel, namespace:
     for name in ("deliver_at", "expire_at"):
         request = pb.CreateTaskRequest(namespace=namespace)
         getattr(request, name).nanos = nanos
-        code, message, _, field = refused(channel, "Collection/CreateTask", request)
+        code, message, _, field = call_for_error(channel, "Collection/CreateTask", request)
         assert (code, field) == (StatusCode.INVALID_ARGUMENT, name) and "nanos" in message
     (task_id,) = create_many(channel, namespace, 1, tts_seconds=600)
-    change_request = asked(namespace, task_id, "reschedule")
+    change_request = build_request(namespace, task_id, "reschedule")
     change_request.reschedule.nanos = nanos
-    code, message, _, _ = refused(channel, "Collection/ChangeTask", change_request)
+    code, message, _, _ = call_for_error(channel, "Collection/ChangeTask", change_request)
     assert code is StatusCode.INVALID_ARGUMENT and "nanos" in message
 
 
 def test_f20_out_of_range_settings_are_rejected(channel: grpc.Channel, namespace: str) -> None:
     for fields in ({"ack_deadline_seconds": 0}, {"backoff_multiplier": 0.5}, {"max_attempts": 0}):
         request = pb.UpdateNamespaceRequest(namespace=namespace, **fields)  # type: ignore[arg-type]
-        found = refused(channel, "Admin/UpdateNamespace", request)
+        found = call_for_error(channel, "Admin/UpdateNamespace", request)
         assert (found[0], found[3]) == (StatusCode.INVALID_ARGUMENT, next(iter(fields)))
     both = pb.UpdateNamespaceRequest(namespace=namespace, min_backoff_ms=10, max_backoff_ms=5)
-    assert refused(channel, "Admin/UpdateNamespace", both)[0] is StatusCode.INVALID_ARGUMENT
+    assert call_for_error(channel, "Admin/UpdateNamespace", both)[0] is StatusCode.INVALID_ARGUMENT
 
 
 def test_namespace_listing_is_paginated(channel: grpc.Channel) -> None:

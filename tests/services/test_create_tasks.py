@@ -74,11 +74,11 @@ def test_original_api_encoding_creates_and_reads_a_task(channel: grpc.Channel) -
 def test_invalid_task_reports_its_field(
     channel: grpc.Channel, request_fields: dict[str, object], named: str
 ) -> None:
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejection:
         call(channel, "Collection/CreateTask", Request(**({"namespace": "api"} | request_fields)))  # type: ignore[arg-type]
-    assert refused.value.code() is StatusCode.INVALID_ARGUMENT
-    assert refused.value.details().startswith(named)
-    status = rpc_status.from_call(refused.value)
+    assert rejection.value.code() is StatusCode.INVALID_ARGUMENT
+    assert rejection.value.details().startswith(named)
+    status = rpc_status.from_call(rejection.value)
     violations = [detail for detail in status.details if detail.Is(BadRequest.DESCRIPTOR)]
     bad = BadRequest()
     violations[0].Unpack(bad)
@@ -89,9 +89,9 @@ def test_invalid_task_reports_its_field(
 def test_times_outside_years_1970_to_9999_are_rejected(channel: grpc.Channel, seconds: int) -> None:
     request = Request(namespace="api")
     request.deliver_at.seconds = seconds
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejection:
         call(channel, "Collection/CreateTask", request)
-    assert refused.value.code() is StatusCode.INVALID_ARGUMENT and "deliver_at" in refused.value.details()
+    assert rejection.value.code() is StatusCode.INVALID_ARGUMENT and "deliver_at" in rejection.value.details()
 
 
 def test_limits_are_inclusive(channel: grpc.Channel) -> None:
@@ -109,8 +109,8 @@ def test_archive_with_invalid_position_or_oversized_field_is_rejected(channel: g
     """ListNamespaces returns each archive's location and position, so a bad value would break it."""
     create(channel)
 
-    def set_archive(**said: object) -> pb.Archive:
-        archive = pb.Archive(**({"namespace": "api", "location": "/a"} | said))  # type: ignore[arg-type]
+    def set_archive(**status: object) -> pb.Archive:
+        archive = pb.Archive(**({"namespace": "api", "location": "/a"} | status))  # type: ignore[arg-type]
         return pb.Archive.FromString(
             call(channel, "Archives/SetArchive", pb.SetArchiveRequest(archive=archive))
         )
@@ -124,10 +124,10 @@ def test_archive_with_invalid_position_or_oversized_field_is_rejected(channel: g
         ("after", in_a_century.to_bytes(8, "big")),
         *((name, "x" * 5_000) for name in ("location", "file", "cluster_id")),
     ):
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejection:
             set_archive(**{name: value})
-        assert refused.value.code() is StatusCode.INVALID_ARGUMENT, value
-        assert refused.value.details().startswith(f"{name}: ")
+        assert rejection.value.code() is StatusCode.INVALID_ARGUMENT, value
+        assert rejection.value.details().startswith(f"{name}: ")
     read = call(channel, "Archives/ReadFinished", pb.ReadFinishedRequest(namespace="api"))
     after = pb.ReadFinishedResponse.FromString(read).after
     assert set_archive(after=after).after == after
@@ -138,18 +138,18 @@ def test_archive_with_invalid_position_or_oversized_field_is_rejected(channel: g
 
 @pytest.mark.parametrize("method", ["CreateTask", "CreateTasks", "GetTask"])
 def test_malformed_request_is_rejected_without_exposing_internals(channel: grpc.Channel, method: str) -> None:
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejection:
         call(channel, f"Collection/{method}", b"\x0a\xff\xff\xff\xff\x0f")
-    assert refused.value.code() is StatusCode.INVALID_ARGUMENT
-    assert "Decode" not in refused.value.details() and "Traceback" not in refused.value.details()
+    assert rejection.value.code() is StatusCode.INVALID_ARGUMENT
+    assert "Decode" not in rejection.value.details() and "Traceback" not in rejection.value.details()
 
 
 def test_request_id_returns_same_task_and_rejects_different_content(channel: grpc.Channel) -> None:
     first = create(channel, request_id="once", payload=b"a", tts_seconds=60)
     assert create(channel, request_id="once", payload=b"a", tts_seconds=60).id == first.id
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejection:
         create(channel, request_id="once", payload=b"b", tts_seconds=60)
-    assert refused.value.code() is StatusCode.ALREADY_EXISTS and first.id in refused.value.details()
+    assert rejection.value.code() is StatusCode.ALREADY_EXISTS and first.id in rejection.value.details()
 
 
 def test_tts_overrides_deliver_at_and_default_is_now(channel: grpc.Channel) -> None:
@@ -185,9 +185,9 @@ def test_stream_responds_in_order_and_survives_invalid_items(channel: grpc.Chann
                     namespace=namespace, request_id=f"s{at}", payload=struct.pack("<I", at)
                 ).SerializeToString()
 
-    answers = channel.stream_stream("/z4.Collection/CreateTaskStream")(items(), timeout=60)
+    responses_received = channel.stream_stream("/z4.Collection/CreateTaskStream")(items(), timeout=60)
     ids = []
-    for at, data in enumerate(answers):
+    for at, data in enumerate(responses_received):
         response = pb.TaskStreamResponse.FromString(data)
         assert (response.status != 0) == (at in bad), (at, response)
         # An item that cannot be decoded has no request ID.
@@ -205,9 +205,9 @@ def test_stream_responds_in_order_and_survives_invalid_items(channel: grpc.Chann
 def test_get_task_fails_when_id_is_unknown_or_malformed(
     channel: grpc.Channel, task_id: str, code: StatusCode
 ) -> None:
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejection:
         call(channel, "Collection/GetTask", pb.GetTaskRequest(namespace="api", task_id=task_id))
-    assert refused.value.code() is code
+    assert rejection.value.code() is code
 
 
 def test_health_and_reflection_services_respond(channel: grpc.Channel) -> None:

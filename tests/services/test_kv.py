@@ -84,8 +84,8 @@ def test_conditional_write_requires_expected_version(port: int, client: Client) 
     assert put(port, "first", {"value": "a"}, {"if-match": "0"}).status == 200
     assert put(port, "first", {"value": "b"}, {"if-none-match": "*"}).status == 412
     for query, content, headers in (("ttl_ms=1000", {"value": "b"}, None), ("ttl=1000", b"b", RAW)):
-        refused = put(port, f"first?{query}", content, headers)
-        assert (refused.status, refused.content["field"]) == (400, query.partition("=")[0])
+        rejection = put(port, f"first?{query}", content, headers)
+        assert (rejection.status, rejection.content["field"]) == (400, query.partition("=")[0])
     late = put(port, "first", {"value": "b"}, {"if-match": "0"})
     assert (late.status, late.content["reason"]) == (412, "KEY_CHANGED")
     tag = ask(port, "/v1/kv/first").headers["etag"]
@@ -255,8 +255,8 @@ def test_raw_proposal_with_non_utf8_name_is_rejected(port: int, client: Client, 
     """A key that is not valid UTF-8 would make every later listing fail."""
     command.request_id = b"bus"
     asked = {"shard": "keys", "data": b64encode(command.SerializeToString()).decode()}
-    refused = ask(port, "/z4.Admin/ProposeToShard", asked)
-    assert (refused.status, refused.content["field"]) == (400, "data")
+    rejection = ask(port, "/z4.Admin/ProposeToShard", asked)
+    assert (rejection.status, rejection.content["field"]) == (400, "data")
     assert not [*client.keys.list("bus/")]
 
 
@@ -327,9 +327,9 @@ async def test_watch_forwarded_to_dead_peer_fails_as_unavailable() -> None:
         stores = cast(KvStores, SimpleNamespace(others=lambda _shard: [channel]))
         keys = KeyValue(build_context(), stores)
         for _ in range(20):
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as rejection:
                 await keys._relay_watch(KEYS, b"", LocalCall((), None))
-            assert refused.value.code is grpc.StatusCode.UNAVAILABLE
+            assert rejection.value.code is grpc.StatusCode.UNAVAILABLE
 
 
 def test_stored_changes_are_wire_compatible_with_watch_response() -> None:
@@ -337,6 +337,6 @@ def test_stored_changes_are_wire_compatible_with_watch_response() -> None:
         fields = {field.number: field.name for field in ours.DESCRIPTOR.fields if field.name != "store"}
         assert fields == {field.number: field.name for field in theirs.DESCRIPTOR.fields}
     stored = kv.Change(index=1, version=2, kind="set", key="ü".encode(), value=b"\xff")
-    told = pb.WatchKeysResponse.FromString(kv.Changes(index=3, changes=[stored]).SerializeToString())
+    reported = pb.WatchKeysResponse.FromString(kv.Changes(index=3, changes=[stored]).SerializeToString())
     change = pb.KeyChange(index=1, version=2, kind="set", key="ü", value=b"\xff")
-    assert told == pb.WatchKeysResponse(index=3, changes=[change])
+    assert reported == pb.WatchKeysResponse(index=3, changes=[change])

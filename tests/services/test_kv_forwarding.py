@@ -34,7 +34,7 @@ class Cluster:
 
     def __init__(self, silence_us: int) -> None:
         self.written: list[bytes] = []
-        self.asked: list[tuple[str, str]] = []
+        self.calls: list[tuple[str, str]] = []
         self.peers = {name: self._peer(name, silence_us) for name in NAMES}
 
     def _peer(self, name: str, silence_us: int) -> KeyValue:
@@ -46,19 +46,19 @@ class Cluster:
             status=lambda _shard: SimpleNamespace(membership=SimpleNamespace(members=members)),
             silence_us=lambda _shard: silence_us if is_cut_off else 0,
         )
-        leadership: Any = SimpleNamespace(channel_to=lambda to: self._way(name, to))
+        leadership: Any = SimpleNamespace(channel_to=lambda to: self._open_channel(name, to))
         stores = _Stores(cast("Any", host), cast("Any", None), leadership, bus=cast("Any", None), bytes_max=1)
-        stores.copy = SimpleNamespace(write=self._write if name == NAMES[1] else _refuse)
+        stores.copy = SimpleNamespace(write=self._write if name == NAMES[1] else _reject)
         return KeyValue(build_context(builder=SimpleNamespace(cluster_version=lambda: NEWEST)), stores)
 
     async def _write(self, command: kv.Command, _left_s: float) -> kv.WriteResult:
         self.written.append(command.set.key)
         return kv.WriteResult(done=True, version=7)
 
-    def _way(self, one: str, other: str) -> grpc.aio.Channel:
+    def _open_channel(self, one: str, other: str) -> grpc.aio.Channel:
         def method(_path: str) -> Callable[..., Awaitable[bytes]]:
             async def call(data: bytes, timeout: float, metadata: tuple[tuple[str, str], ...]) -> bytes:
-                self.asked.append((one, other))
+                self.calls.append((one, other))
                 if {one, other} == {*NAMES[:2]}:
                     raise _error(StatusCode.UNAVAILABLE, "failed to connect to all addresses")
                 try:
@@ -81,7 +81,7 @@ class _Stores(KvStores):
         return KEYS
 
 
-async def _refuse(_command: kv.Command, _left_s: float) -> kv.WriteResult:
+async def _reject(_command: kv.Command, _left_s: float) -> kv.WriteResult:
     raise NotTheLeader("")
 
 
@@ -94,13 +94,13 @@ async def test_write_is_relayed_through_peer_that_reaches_leader() -> None:
     answer = await cluster.peers["cut off"].set(REQUEST, LocalCall((), 10))
     assert pb.WriteKeysResponse.FromString(answer).version == 7
     assert cluster.written == [b"k"]
-    assert cluster.asked[-2:] == [("cut off", "between"), ("between", "leader")]
+    assert cluster.calls[-2:] == [("cut off", "between"), ("between", "leader")]
 
 
 async def test_write_is_not_relayed_during_election() -> None:
     """Otherwise every call that waits for the election would be relayed between peers."""
     cluster = Cluster(silence_us=1_000_000)
-    with pytest.raises(CallError) as refused:
+    with pytest.raises(CallError) as rejection:
         await cluster.peers["cut off"].set(REQUEST, LocalCall((), 0.2))
-    assert refused.value.code is StatusCode.UNAVAILABLE
-    assert not cluster.asked
+    assert rejection.value.code is StatusCode.UNAVAILABLE
+    assert not cluster.calls

@@ -136,11 +136,11 @@ def test_schedule_at_the_quota_is_reported_and_catches_up(peer: PeerProcess) -> 
         with pytest.raises(QuotaExceeded):
             a.schedules.run_now("a_ticks")
 
-        def find_troubles(user: str) -> list[str]:
-            return [trouble["about"] for trouble in json.loads(post(peer, user, "v1/overview")[1])["alerts"]]
+        def find_alerts(user: str) -> list[str]:
+            return [alert["about"] for alert in json.loads(post(peer, user, "v1/overview")[1])["alerts"]]
 
-        wait_for(lambda: "a_ticks" in find_troubles("a"), 60, "the report in the overview")
-        assert "a_ticks" not in find_troubles("b")
+        wait_for(lambda: "a_ticks" in find_alerts("a"), 60, "the report in the overview")
+        assert "a_ticks" not in find_alerts("b")
         shown = json.loads(run_z4t(peer, "schedule", "get", "a_ticks", "-o", "json")[1])
         assert "max_tasks" in shown["error"] and shown["lateness_seconds"] >= 10
         assert peer.log.read_text().count("schedule_failed") == 1

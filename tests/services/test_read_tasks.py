@@ -48,7 +48,7 @@ def follower(tmp_path: Path) -> Iterator[Follower]:
     machine.close()
 
 
-def finds(follower: Follower) -> dict[str, tuple[Find, bytes]]:
+def build_lookups(follower: Follower) -> dict[str, tuple[Find, bytes]]:
     """Return each handler that looks up by name or ID, with a request for a nonexistent item."""
     forwarding = Forwarding(cast("Host", follower), None)  # type: ignore[arg-type]  # nothing is forwarded
     reader = TaskReader(follower.machine.store)
@@ -67,12 +67,12 @@ async def test_lookup_is_unavailable_instead_of_not_found_without_leader(
     follower: Follower, kind: str
 ) -> None:
     """This happens during an election or when the peer is partitioned from the leader."""
-    find, request = finds(follower)[kind]
+    find, request = build_lookups(follower)[kind]
 
-    async def refusal() -> StatusCode:
-        with pytest.raises(CallError) as refused:
+    async def get_error_code() -> StatusCode:
+        with pytest.raises(CallError) as rejection:
             await find(request, LocalCall((), 10))
-        return refused.value.code
+        return rejection.value.code
 
     for problem in (NotLeader(), ReadFailed("no leader confirmed the read in time")):
 
@@ -80,13 +80,13 @@ async def test_lookup_is_unavailable_instead_of_not_found_without_leader(
             raise error
 
         follower.catches_up = fail
-        assert await refusal() is StatusCode.UNAVAILABLE
+        assert await get_error_code() is StatusCode.UNAVAILABLE
     follower.catches_up = lambda: None
-    assert await refusal() is StatusCode.NOT_FOUND
+    assert await get_error_code() is StatusCode.NOT_FOUND
 
 
 async def test_lookup_waits_for_follower_to_catch_up(follower: Follower) -> None:
-    find, request = finds(follower)["namespace"]
+    find, request = build_lookups(follower)["namespace"]
     follower.catches_up = lambda: add_tasks(follower.machine, [NewTask("mail", {}, b"", NOW_US)])
     found = pb.Namespace.FromString(await find(request, LocalCall((), 10)))
     assert found.tasks["scheduled"] == 1

@@ -24,7 +24,7 @@ Receive = Callable[[], Awaitable[Event]]
 Send = Callable[[Event], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
-UNREAD_BYTES_MAX = 512 << 20
+MAX_UNREAD_BYTES = 512 << 20
 """Process-wide limit on buffered request bodies, in bytes.
 
 When it is exceeded, the request whose body has gone unread the longest is reset.
@@ -37,26 +37,26 @@ _log = structlog.get_logger()
 class Request:
     """One server-side HTTP/2 stream. The application starts when the scheduler calls `read_part`."""
 
-    begins_requests = True
+    runs_application = True
     _all_unread_bytes: ClassVar[int] = 0
     _all_unread: ClassVar[dict[Request, int]] = {}
     """Unread body bytes per request, with the least recently read request first."""
 
     def __init__(
-        self, application: Application, scope: Scope, connection: Http2Connection, number: int, ended: bool
+        self, application: Application, scope: Scope, connection: Http2Connection, stream_id: int, ended: bool
     ) -> None:
         """Create a request. `ended` is True if the request has no body."""
         self._connection = connection
-        self._number = number
+        self._stream_id = stream_id
         self._body: list[bytes] = []
-        self._more = not ended
-        self._told_end = False
+        self._has_more_body = not ended
+        self._end_delivered = False
         self._is_awaited = False
         """True once the application has waited for body data."""
-        self._arrival: asyncio.Future[None] | None = None
-        self._room: asyncio.Future[None] | None = None
+        self._data_ready: asyncio.Future[None] | None = None
+        self._writable: asyncio.Future[None] | None = None
         self._without_body = scope["method"] == "HEAD"
-        self._with_trailers = self._started = self._complete = self._gone = False
+        self._with_trailers = self._started = self._complete = self._disconnected = False
         self.share = connection.share
         self._application = application
         self._scope = scope
@@ -66,33 +66,33 @@ class Request:
 
     def read_part(self) -> bool:
         """Start the application unless the request is closed or must wait. Always return False."""
-        if self._task is None and not (self._gone or self._connection.hold(self)):
+        if self._task is None and not (self._disconnected or self._connection.postpone_if_congested(self)):
             charged_s = self._connection.scheduler.charge(REQUEST_S, self.share)
             self._task = self._connection.loop.create_task(self._run(charged_s))
         return False
 
-    def all_read(self) -> None:
+    def on_input_drained(self) -> None:
         """Do nothing, because the application reads the body itself."""
 
     # Called by the application.
 
     async def receive(self) -> Event:
         """Return an ASGI event with the body data received since the last call, waiting if necessary."""
-        while not (self._gone or self._complete):
-            if self._body or (self._told_end < (not self._more)):
+        while not (self._disconnected or self._complete):
+            if self._body or (self._end_delivered < (not self._has_more_body)):
                 data = self._body[0] if len(self._body) == 1 else b"".join(self._body)
                 self._body.clear()
-                self._forget_unread()
-                self._told_end = not self._more
+                self._release_unread()
+                self._end_delivered = not self._has_more_body
                 if data:
-                    self._connection.engine.consumed(len(data), self._number)
+                    self._connection.engine.consumed(len(data), self._stream_id)
                     self._connection.flush_soon()
-                return {"type": "http.request", "body": data, "more_body": self._more}
+                return {"type": "http.request", "body": data, "more_body": self._has_more_body}
             if not self._is_awaited:
                 self._is_awaited = True
-                self._invite()
-            self._arrival = self._connection.loop.create_future()
-            await self._arrival
+                self._send_continue()
+            self._data_ready = self._connection.loop.create_future()
+            await self._data_ready
         return {"type": "http.disconnect"}
 
     async def send(self, event: Event) -> None:
@@ -102,38 +102,38 @@ class Request:
             BrokenPipeError: If the client has disconnected.
             RuntimeError: If the response is already complete or the event type is unsupported.
         """
-        if self._gone:
+        if self._disconnected:
             raise BrokenPipeError("the client has disconnected")
         if self._complete:
             raise RuntimeError(f"cannot send {event['type']}: the response is already complete")
-        connection, number = self._connection, self._number
+        connection, stream_id = self._connection, self._stream_id
         match event["type"]:
             case "http.response.start":
                 self._started = True
                 self._with_trailers = event.get("trailers", False)
                 connection.engine.respond(
-                    number, ((b":status", b"%d" % event["status"]), *event.get("headers", ()))
+                    stream_id, ((b":status", b"%d" % event["status"]), *event.get("headers", ()))
                 )
             case "http.response.body":
                 data = b"" if self._without_body else event.get("body", b"")
                 ends = not (event.get("more_body", False) or self._with_trailers)
                 if data or ends:
-                    connection.engine.send(number, data, end_stream=ends)
+                    connection.engine.send(stream_id, data, end_stream=ends)
                 self._complete = ends
                 more = event.get("more_body", False)
                 if not more:
-                    connection.leaves(number)
-                while more and not self._gone and connection.is_full(number):
+                    connection.track_unsent_response(stream_id)
+                while more and not self._disconnected and connection.is_full(stream_id):
                     connection.flush_soon()
-                    self._room = connection.loop.create_future()
-                    await self._room
+                    self._writable = connection.loop.create_future()
+                    await self._writable
             case "http.response.trailers":
-                connection.engine.send_trailers(number, event["headers"])
+                connection.engine.send_trailers(stream_id, event["headers"])
                 self._complete = True
             case other:
                 raise RuntimeError(f"unsupported ASGI event type {other!r}")
-        if self._complete and self._more:
-            connection.answered(number)
+        if self._complete and self._has_more_body:
+            connection.mark_responded(stream_id)
         connection.flush_soon()
 
     # Called by the connection.
@@ -143,23 +143,23 @@ class Request:
         self.on_data(b"", ended)
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        if self._complete or self._gone:
-            self._connection.engine.consumed(len(data), self._number)
+        if self._complete or self._disconnected:
+            self._connection.engine.consumed(len(data), self._stream_id)
             return
         if data:
             self._body.append(data)
             self._count_unread(len(data))
-        self._more = not ended
-        _wake(self._arrival)
+        self._has_more_body = not ended
+        _wake(self._data_ready)
 
-    def on_room(self) -> None:
-        _wake(self._room)
+    def on_writable(self) -> None:
+        _wake(self._writable)
 
     def on_closed(self) -> int:
-        self._gone = True
-        self._forget_unread()
-        _wake(self._arrival)
-        _wake(self._room)
+        self._disconnected = True
+        self._release_unread()
+        _wake(self._data_ready)
+        _wake(self._writable)
         if self._task is not None and not self._complete:
             self._connection.scheduler.cancellations.submit(self._task.cancel)
         unread_bytes = sum(map(len, self._body))
@@ -174,7 +174,7 @@ class Request:
         # Cancel after the task's first step, so that the application can report the cancellation.
         self._connection.loop.call_soon(self._task.cancel)
 
-    def _invite(self) -> None:
+    def _send_continue(self) -> None:
         """Send "100 Continue" if the client expects it (RFC 9110 §10.1.1).
 
         Some clients delay the body until then. For example, curl waits for one second.
@@ -182,46 +182,46 @@ class Request:
         if not self._started and any(
             name == b"expect" and value.lower() == b"100-continue" for name, value in self._scope["headers"]
         ):
-            self._connection.engine.invite(self._number)
+            self._connection.engine.send_continue(self._stream_id)
             self._connection.flush_soon()
 
     def _count_unread(self, more_bytes: int) -> None:
         Request._all_unread_bytes += more_bytes
         Request._all_unread[self] = Request._all_unread.get(self, 0) + more_bytes
-        while Request._all_unread_bytes > UNREAD_BYTES_MAX:
-            next(iter(Request._all_unread))._give_way()
+        while Request._all_unread_bytes > MAX_UNREAD_BYTES:
+            next(iter(Request._all_unread))._evict()
 
-    def _forget_unread(self) -> None:
+    def _release_unread(self) -> None:
         Request._all_unread_bytes -= Request._all_unread.pop(self, 0)
 
-    def _give_way(self) -> None:
+    def _evict(self) -> None:
         """Reset this stream to free memory for other requests. `on_closed` is called afterward."""
-        self._gone = True
-        self._forget_unread()
-        self._connection.engine.reset(self._number, ENHANCE_YOUR_CALM)
+        self._disconnected = True
+        self._release_unread()
+        self._connection.engine.reset(self._stream_id, ENHANCE_YOUR_CALM)
         self._connection.flush_soon()
 
     async def _run(self, charged_s: float) -> None:
         status = 500
         try:
-            answering = self._application(self._scope, self.receive, self.send)
-            await Metered(self._connection.scheduler, self.share, answering, charged_s)
+            handler = self._application(self._scope, self.receive, self.send)
+            await Metered(self._connection.scheduler, self.share, handler, charged_s)
         except asyncio.CancelledError:
             status = 503
         except Exception:
-            if not self._gone:
+            if not self._disconnected:
                 _log.exception("request_failed", path=self._scope["path"])
-        if self._complete or self._gone:
+        if self._complete or self._disconnected:
             return
         if self._started:
-            self._connection.engine.reset(self._number, INTERNAL_ERROR)
+            self._connection.engine.reset(self._stream_id, INTERNAL_ERROR)
             self._connection.flush_soon()
         else:
             await self.send({"type": "http.response.start", "status": status})
             await self.send({"type": "http.response.body"})
 
 
-def scope_of(shared: Scope, headers: Headers) -> Scope | None:
+def build_scope(shared: Scope, headers: Headers) -> Scope | None:
     """Build the ASGI scope of a request.
 
     Args:

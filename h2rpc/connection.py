@@ -12,18 +12,18 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import ClassVar, Final, Protocol, cast
 
-from h2rpc.engine import NO_ERROR, PROTOCOL_ERROR, TAKEN_BYTES, Broken, Headers, Http2Engine
+from h2rpc.engine import MAX_OUTPUT_BYTES, NO_ERROR, PROTOCOL_ERROR, Headers, Http2Engine, ProtocolError
 from h2rpc.read_scheduler import Reader, ReadScheduler, Share
 
-UNSENT_ANSWERS_BYTES_MAX = 256 << 20
+MAX_UNSENT_RESPONSE_BYTES = 256 << 20
 """Process-wide limit on completed responses that are still waiting to be sent, in bytes.
 
 When it is exceeded, the connection that has gone longest without finishing such a response is aborted.
 """
-_SMALL_ANSWER_BYTES: Final = 1 << 10
+_SMALL_RESPONSE_BYTES: Final = 1 << 10
 """Size up to which an unsent response is not counted, because every stream can afford one."""
 _TICKS_TO_PING: Final = 4
-_TICKS_TO_HANG_UP: Final = 6
+_TICKS_TO_ABORT: Final = 6
 """Number of timer ticks without incoming data after which the connection is aborted.
 
 A stalled event loop counts as a single tick, so a stall does not make healthy connections look dead.
@@ -34,15 +34,15 @@ A stalled event loop counts as a single tick, so a stall does not make healthy c
 class ConnectionLimits:
     """Limits on the resources that the remote endpoint of a connection may use."""
 
-    streams_max: int = 10_000
+    max_streams: int = 10_000
     """The number of concurrent streams. It is high because a proxy may use one connection for all clients."""
-    stream_unread_bytes_max: int = 256 << 10
+    max_stream_unread_bytes: int = 256 << 10
     """Maximum bytes received on one stream that its handler has not read."""
-    unread_bytes_max: int = 64 << 20
+    max_unread_bytes: int = 64 << 20
     """Maximum bytes received on all streams together that their handlers have not read."""
-    stream_unsent_bytes_max: int = 256 << 10
+    max_stream_unsent_bytes: int = 256 << 10
     """Maximum unsent bytes on one stream before its writer must wait."""
-    unsent_answers_bytes_max: int = 8 << 20
+    max_unsent_response_bytes: int = 8 << 20
     """Maximum unsent bytes of completed responses before new requests must wait."""
     ping_s: float = 10.0
     """Idle time before a ping is sent, in seconds. The reply must arrive within half this time."""
@@ -59,7 +59,7 @@ class Stream(Protocol):
         """Handle body data. Call `Http2Engine.consumed` to allow more data to arrive."""
         ...
 
-    def on_room(self) -> None:
+    def on_writable(self) -> None:
         """Resume writing, because the stream's send buffer is no longer full."""
         ...
 
@@ -75,7 +75,7 @@ class Stream(Protocol):
         ...
 
 
-class _End(Enum):
+class _ShutdownStage(Enum):
     """The stage that a connection has reached in its graceful shutdown."""
 
     NO = auto()
@@ -100,9 +100,9 @@ class _ClosedTransport(asyncio.Transport):
 class Http2Connection(asyncio.Protocol):
     """A client or server HTTP/2 connection that dispatches events to its streams' handlers."""
 
-    begins_requests = False
-    _all_leaving_bytes: ClassVar[int] = 0
-    _all_leaving: ClassVar[dict[Http2Connection, None]] = {}
+    runs_application = False
+    _all_unsent_bytes: ClassVar[int] = 0
+    _all_unsent: ClassVar[dict[Http2Connection, None]] = {}
     """Connections with unsent completed responses, ordered by when they last finished sending one."""
 
     def __init__(
@@ -131,7 +131,7 @@ class Http2Connection(asyncio.Protocol):
         """The client's ``HOST:PORT``. The listener sets it on the server side."""
         self._accept = accept
         self._limits = limits
-        self._malformed_answer = malformed
+        self._malformed_response = malformed
         self.share = share or Share(is_known=accept is None)
         self.scheduler = scheduler or ReadScheduler()
         self._unread = b""
@@ -140,16 +140,16 @@ class Http2Connection(asyncio.Protocol):
         """Malformed streams that were reset before they reached `accept`."""
         self._streams: dict[int, Stream] = {}
         self._full: dict[int, Stream] = {}
-        self._answered: dict[int, int] = {}
+        self._responded: dict[int, int] = {}
         """Streams whose response is complete but whose request is still open, with their age in ticks."""
-        self._leaving: dict[int, int] = {}
+        self._unsent: dict[int, int] = {}
         """Streams whose response is complete but not fully sent, with the bytes unsent at completion."""
-        self._leaving_bytes = 0
-        self._held: list[Reader] = []
+        self._unsent_bytes = 0
+        self._postponed: list[Reader] = []
         """Requests that will start once enough of the pending responses have been sent."""
         self._flushing = self._paused = False
-        self._end = _End.NO
-        self._silent_ticks = 0
+        self._end = _ShutdownStage.NO
+        self._idle_ticks = 0
         self._timer: asyncio.TimerHandle | None = None
 
     # Called by stream handlers.
@@ -160,14 +160,14 @@ class Http2Connection(asyncio.Protocol):
         Raises:
             ConnectionError: If the connection is closing and accepts no new streams.
         """
-        if self._end is not _End.NO or self.transport.is_closing():
+        if self._end is not _ShutdownStage.NO or self.transport.is_closing():
             raise ConnectionError("cannot open a stream: the connection is closing")
-        number = self.engine.request(headers)
-        self._streams[number] = stream
+        stream_id = self.engine.request(headers)
+        self._streams[stream_id] = stream
         self.flush_soon()
-        return number
+        return stream_id
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Clean up after a failed or cancelled connection attempt.
 
         On cancellation, uvloop closes the new transport without calling `connection_lost`.
@@ -180,45 +180,45 @@ class Http2Connection(asyncio.Protocol):
     def streams_count(self) -> int:
         return len(self._streams)
 
-    def is_full(self, number: int) -> bool:
-        """Return True if the stream's send buffer is full. The writer must then wait for `Stream.on_room`."""
-        if self.engine.queued_bytes(number) <= self._limits.stream_unsent_bytes_max:
+    def is_full(self, stream_id: int) -> bool:
+        """Return True if the stream's send buffer is full. The writer then waits for `Stream.on_writable`."""
+        if self.engine.queued_bytes(stream_id) <= self._limits.max_stream_unsent_bytes:
             return False
-        self._full[number] = self._streams[number]
+        self._full[stream_id] = self._streams[stream_id]
         return True
 
-    def answered(self, number: int) -> None:
+    def mark_responded(self, stream_id: int) -> None:
         """Record that a stream's response is complete although its request is still open.
 
         The rest of the request is discarded. If the client does not finish the request, the stream is reset
         after a delay. An immediate reset could reach a client that is still sending before the response does.
         """
-        self._answered[number] = 0
+        self._responded[stream_id] = 0
 
-    def leaves(self, number: int) -> None:
+    def track_unsent_response(self, stream_id: int) -> None:
         """Count a stream's completed response against the limits on unsent responses.
 
         No writer waits for this data anymore, so backpressure does not bound it. If the process exceeds
-        `UNSENT_ANSWERS_BYTES_MAX`, the slowest connections are aborted.
+        `MAX_UNSENT_RESPONSE_BYTES`, the slowest connections are aborted.
         """
-        unsent_bytes = self.engine.queued_bytes(number)
-        if unsent_bytes <= _SMALL_ANSWER_BYTES:
+        unsent_bytes = self.engine.queued_bytes(stream_id)
+        if unsent_bytes <= _SMALL_RESPONSE_BYTES:
             return
-        self._leaving[number] = unsent_bytes
-        self._count_leaving(unsent_bytes)
-        while Http2Connection._all_leaving_bytes > UNSENT_ANSWERS_BYTES_MAX:
-            slowest = next(iter(Http2Connection._all_leaving))
-            slowest._forget_leaving()
+        self._unsent[stream_id] = unsent_bytes
+        self._count_unsent(unsent_bytes)
+        while Http2Connection._all_unsent_bytes > MAX_UNSENT_RESPONSE_BYTES:
+            slowest = next(iter(Http2Connection._all_unsent))
+            slowest._release_unsent()
             slowest.transport.abort()
 
-    def hold(self, request: Reader) -> bool:
+    def postpone_if_congested(self, request: Reader) -> bool:
         """Postpone `request` if too much response data is unsent, and return True if it was postponed.
 
         A postponed request is resubmitted to the scheduler once the backlog has shrunk.
         """
-        if self._leaving_bytes <= self._limits.unsent_answers_bytes_max:
+        if self._unsent_bytes <= self._limits.max_unsent_response_bytes:
             return False
-        self._held.append(request)
+        self._postponed.append(request)
         return True
 
     def flush_soon(self) -> None:
@@ -232,31 +232,31 @@ class Http2Connection(asyncio.Protocol):
         self._flushing = False
         if self.transport.is_closing() or not self._write():
             return
-        if self.engine.is_over:
-            self._hang_up()
+        if self.engine.is_finished:
+            self._close_all()
             return
         if self._full:
-            for number in [each for each in self._full if not self._is_still_full(each)]:
+            for stream_id in [each for each in self._full if not self._is_still_full(each)]:
                 # The handler may write immediately, which flushes and re-enters this method.
-                if (stream := self._full.pop(number, None)) is not None:
-                    stream.on_room()
-        if self._held and self._leaving_bytes <= self._limits.unsent_answers_bytes_max:
-            held, self._held = self._held, []
+                if (stream := self._full.pop(stream_id, None)) is not None:
+                    stream.on_writable()
+        if self._postponed and self._unsent_bytes <= self._limits.max_unsent_response_bytes:
+            held, self._postponed = self._postponed, []
             for request in held:
                 self.scheduler.read(request)
-        if self._end is _End.DRAINING:
+        if self._end is _ShutdownStage.DRAINING:
             if not self._streams:
                 self.transport.close()
-            elif self._reset_answered(0):
+            elif self._reset_responded(0):
                 self.flush_soon()
 
     # Called by the listener.
 
     def drain(self) -> None:
         """Ask the client to open no new streams, and close the connection once the open ones finish."""
-        if self._end is _End.NO and not self.transport.is_closing():
-            self._end = _End.ANNOUNCED
-            self.engine.announce_end()
+        if self._end is _ShutdownStage.NO and not self.transport.is_closing():
+            self._end = _ShutdownStage.ANNOUNCED
+            self.engine.announce_shutdown()
             self.flush()  # Flush first, or the ping would overtake the notice.
             self.engine.ping()
             self.flush()
@@ -265,8 +265,8 @@ class Http2Connection(asyncio.Protocol):
         """Stop all open streams and then close the connection."""
         if self.transport.is_closing():
             return
-        if self._end is not _End.DRAINING:
-            self._end = _End.DRAINING
+        if self._end is not _ShutdownStage.DRAINING:
+            self._end = _ShutdownStage.DRAINING
             self.engine.end()
         for stream in list(self._streams.values()):
             stream.stop()
@@ -280,9 +280,9 @@ class Http2Connection(asyncio.Protocol):
         self.engine = Http2Engine(
             self,
             client=self._accept is None,
-            streams_max=limits.streams_max,
-            stream_window_bytes=limits.stream_unread_bytes_max,
-            connection_window_bytes=limits.unread_bytes_max,
+            max_streams=limits.max_streams,
+            stream_window_bytes=limits.max_stream_unread_bytes,
+            connection_window_bytes=limits.max_unread_bytes,
         )
         self._timer = self.loop.call_later(limits.ping_s / _TICKS_TO_PING, self._tick)
         self.flush()
@@ -296,7 +296,7 @@ class Http2Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._hang_up()
+        self._close_all()
 
     def pause_writing(self) -> None:
         self._paused = True
@@ -312,18 +312,18 @@ class Http2Connection(asyncio.Protocol):
         if self.transport.is_closing():
             self._unread = b""
             return False
-        self._silent_ticks = 0
+        self._idle_ticks = 0
         try:
             size = self.engine.receive(self._unread)
-        except Broken:
+        except ProtocolError:
             self._unread = b""
-            self._hang_up()
+            self._close_all()
             return False
         self._unread = self._unread[size:]
         self.flush_soon()
         return bool(self._unread)
 
-    def all_read(self) -> None:
+    def on_input_drained(self) -> None:
         if not self.transport.is_closing():
             self.transport.resume_reading()
 
@@ -345,96 +345,96 @@ class Http2Connection(asyncio.Protocol):
 
     def on_closed(self, stream: int, code: int) -> None:
         self._full.pop(stream, None)
-        self._answered.pop(stream, None)
-        if stream in self._leaving:
-            Http2Connection._all_leaving.pop(self, None)
-            self._count_leaving(-self._leaving.pop(stream))
+        self._responded.pop(stream, None)
+        if stream in self._unsent:
+            Http2Connection._all_unsent.pop(self, None)
+            self._count_unsent(-self._unsent.pop(stream))
         known = self._streams.pop(stream, None)
         if known is not None and (unread_bytes := known.on_closed()):
             self.engine.consumed(unread_bytes, stream)
-        if known is None and code == PROTOCOL_ERROR and self._malformed_answer:
+        if known is None and code == PROTOCOL_ERROR and self._malformed_response:
             self._malformed.append(stream)
 
     def on_pong(self) -> None:
-        if self._end is _End.ANNOUNCED:
+        if self._end is _ShutdownStage.ANNOUNCED:
             # The client has seen the shutdown notice, and all its earlier requests have arrived.
-            self._end = _End.DRAINING
+            self._end = _ShutdownStage.DRAINING
             self.engine.end()
 
-    def on_going_away(self) -> None:
+    def on_goaway(self) -> None:
         if self._accept is None:
-            self._end = _End.DRAINING
+            self._end = _ShutdownStage.DRAINING
 
     def _write(self) -> bool:
         """Write pending output, and return False if the transport's buffer filled up first.
 
         Writing continues when the transport resumes. Data blocked by HTTP/2 flow control stays queued.
         """
-        size = TAKEN_BYTES
+        size = MAX_OUTPUT_BYTES
         while not self._paused:
-            if size < TAKEN_BYTES:
+            if size < MAX_OUTPUT_BYTES:
                 return True
             data = self.engine.take()
             size = len(data)
             if self._malformed:
-                data = self.engine.with_answers(data, self._malformed, self._malformed_answer)
+                data = self.engine.replace_resets(data, self._malformed, self._malformed_response)
                 self._malformed.clear()
             if data:
                 self.transport.write(data)
         return False
 
-    def _hang_up(self) -> None:
+    def _close_all(self) -> None:
         """Close the transport and all streams. The connection must not be used afterward."""
         self.transport.close()
         streams, self._streams = self._streams, {}
         self._full.clear()
-        self._answered.clear()
-        self._held.clear()
-        self._forget_leaving()
+        self._responded.clear()
+        self._postponed.clear()
+        self._release_unsent()
         for stream in streams.values():
             stream.on_closed()
 
-    def _count_leaving(self, more_bytes: int) -> None:
-        self._leaving_bytes += more_bytes
-        Http2Connection._all_leaving_bytes += more_bytes
-        if self._leaving_bytes:
-            Http2Connection._all_leaving.setdefault(self)
+    def _count_unsent(self, more_bytes: int) -> None:
+        self._unsent_bytes += more_bytes
+        Http2Connection._all_unsent_bytes += more_bytes
+        if self._unsent_bytes:
+            Http2Connection._all_unsent.setdefault(self)
 
-    def _forget_leaving(self) -> None:
-        self._leaving.clear()
-        self._count_leaving(-self._leaving_bytes)
-        Http2Connection._all_leaving.pop(self, None)
+    def _release_unsent(self) -> None:
+        self._unsent.clear()
+        self._count_unsent(-self._unsent_bytes)
+        Http2Connection._all_unsent.pop(self, None)
 
-    def _is_still_full(self, number: int) -> bool:
-        return self.engine.queued_bytes(number) > self._limits.stream_unsent_bytes_max
+    def _is_still_full(self, stream_id: int) -> bool:
+        return self.engine.queued_bytes(stream_id) > self._limits.max_stream_unsent_bytes
 
-    def _reset_answered(self, ticks_min: int) -> bool:
-        """Reset the half-open streams whose response is fully sent and at least `ticks_min` ticks old.
+    def _reset_responded(self, min_ticks: int) -> bool:
+        """Reset the half-open streams whose response is fully sent and at least `min_ticks` ticks old.
 
         Return True if any stream was reset.
         """
         ready = [
-            number
-            for number, ticks in self._answered.items()
-            if ticks >= ticks_min and not self.engine.queued_bytes(number)
+            stream_id
+            for stream_id, ticks in self._responded.items()
+            if ticks >= min_ticks and not self.engine.queued_bytes(stream_id)
         ]
-        for number in ready:
-            del self._answered[number]
-            self.engine.reset(number, NO_ERROR)
+        for stream_id in ready:
+            del self._responded[stream_id]
+            self.engine.reset(stream_id, NO_ERROR)
         return bool(ready)
 
     def _tick(self) -> None:
         if not self._unread:
-            self._silent_ticks += 1
-        self.engine.forget_idle()
-        if self._silent_ticks >= _TICKS_TO_HANG_UP:
+            self._idle_ticks += 1
+        self.engine.reset_idle_count()
+        if self._idle_ticks >= _TICKS_TO_ABORT:
             self.transport.abort()
             return
         if not self.transport.is_closing():
-            if self._answered:
-                self._reset_answered(1)
-                self._answered = {number: ticks + 1 for number, ticks in self._answered.items()}
-            if self._silent_ticks == _TICKS_TO_PING:
+            if self._responded:
+                self._reset_responded(1)
+                self._responded = {stream_id: ticks + 1 for stream_id, ticks in self._responded.items()}
+            if self._idle_ticks == _TICKS_TO_PING:
                 self.engine.ping()
             self.flush()
         self._timer = self.loop.call_later(self._limits.ping_s / _TICKS_TO_PING, self._tick)

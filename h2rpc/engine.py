@@ -29,14 +29,14 @@ ENHANCE_YOUR_CALM: Final = 11
 """HTTP/2 error codes for resetting a stream (RFC 9113 §7)."""
 
 
-_IDLE_EVENTS_MAX: Final = 50_000
-"""Maximum number of frames with little or no payload between calls to `Http2Engine.forget_idle`.
+_MAX_IDLE_EVENTS: Final = 50_000
+"""Maximum number of frames with little or no payload between calls to `Http2Engine.reset_idle_count`.
 
 Such frames cost more to parse than to send, so they can be used for a flood.
 """
-_RESETS_A_SECOND: Final = 1_000
+_MAX_RESETS_PER_SECOND: Final = 1_000
 """Maximum sustained rate of stream resets per second. A higher rate closes the connection."""
-_MESSAGE_BYTES_MIN: Final = 5
+_MIN_MESSAGE_BYTES: Final = 5
 _PREFACE_BYTES: Final = 24
 _FRAME_HEAD_BYTES: Final = 9
 _HEADERS_TYPE: Final = 1
@@ -46,7 +46,7 @@ _FRAME_COST_BYTES: Final = 32
 """Parsing cost of a frame other than HEADERS, in bytes, in addition to its payload."""
 _HEADERS_FRAME: Final = b"\x01\x05"
 """Type and flags of a HEADERS frame with END_HEADERS and END_STREAM set (RFC 9113 §6.2)."""
-TAKEN_BYTES: Final = 256 << 10
+MAX_OUTPUT_BYTES: Final = 256 << 10
 """Maximum bytes that one `Http2Engine.take` call returns.
 
 This bounds the data copied for a client that opens large windows and then reads nothing.
@@ -60,7 +60,7 @@ _MALFORMED_RESET: Final = re.compile(
 )
 
 
-class Broken(Exception):
+class ProtocolError(Exception):
     """The remote endpoint violated the protocol or sent a flood, so the connection must be closed."""
 
 
@@ -81,7 +81,7 @@ class Observer(Protocol):
         """Handle a ping acknowledgment, which proves that everything sent before the ping was read."""
         ...
 
-    def on_going_away(self) -> None:
+    def on_goaway(self) -> None:
         """Handle a GOAWAY frame, after which the remote endpoint accepts no new streams."""
         ...
 
@@ -94,29 +94,29 @@ class Http2Engine:
         observer: Observer,
         *,
         client: bool,
-        streams_max: int,
+        max_streams: int,
         stream_window_bytes: int,
         connection_window_bytes: int,
-        header_bytes_max: int = 64 << 10,
+        max_header_bytes: int = 64 << 10,
     ) -> None:
         """Create the engine and queue the initial settings.
 
         Args:
             observer: The receiver of connection events.
             client: True for the client side of a connection.
-            streams_max: The maximum number of concurrent streams.
+            max_streams: The maximum number of concurrent streams.
             stream_window_bytes: The bytes that may arrive on one stream before `consumed` is called.
             connection_window_bytes: The same limit for the whole connection. A server uses the HTTP/2 default
-                until `widen` is called.
-            header_bytes_max: The maximum size of a received header list.
+                until `widen_window` is called.
+            max_header_bytes: The maximum size of a received header list.
         """
         self._observer = observer
         limits = ngh2.Configuration(
             auto_window_update=False,
-            max_inbound_header_list_size=header_bytes_max,
-            peer_max_concurrent_streams=streams_max,
+            max_inbound_header_list_size=max_header_bytes,
+            peer_max_concurrent_streams=max_streams,
             # A proxy may cancel the calls of all its clients at the same time on one connection.
-            stream_reset_rate_limit=(streams_max, _RESETS_A_SECOND),
+            stream_reset_rate_limit=(max_streams, _MAX_RESETS_PER_SECOND),
         )
         self._idle_events = 0
         self._head = b""
@@ -125,9 +125,9 @@ class Http2Engine:
         role = ngh2.Role.CLIENT if client else ngh2.Role.SERVER
         self._connection = connection = ngh2.Connection(role, limits)
         settings = {
-            ngh2.Setting.MAX_CONCURRENT_STREAMS: streams_max,
+            ngh2.Setting.MAX_CONCURRENT_STREAMS: max_streams,
             ngh2.Setting.INITIAL_WINDOW_SIZE: stream_window_bytes,
-            ngh2.Setting.MAX_HEADER_LIST_SIZE: header_bytes_max,
+            ngh2.Setting.MAX_HEADER_LIST_SIZE: max_header_bytes,
         }
         if client:
             settings[ngh2.Setting.ENABLE_PUSH] = 0
@@ -139,10 +139,10 @@ class Http2Engine:
         self.send = connection.send_data
         """Queue body data, which is sent as flow control allows."""
         self.send_trailers = connection.send_trailers
-        self.widen = partial(connection.set_local_window_size, connection_window_bytes)
+        self.widen_window = partial(connection.set_local_window_size, connection_window_bytes)
         self.queued_bytes = connection.queued_body_size
         self.ping = connection.ping
-        self.announce_end = connection.send_shutdown_notice
+        self.announce_shutdown = connection.send_shutdown_notice
         """Ask the remote endpoint to open no new streams. Streams already in flight are accepted."""
 
     def respond(self, stream: int, headers: Headers, *, end_stream: bool = False) -> bool:
@@ -156,7 +156,7 @@ class Http2Engine:
             return False  # `Observer.on_closed` will be called shortly.
         return True
 
-    def invite(self, stream: int) -> None:
+    def send_continue(self, stream: int) -> None:
         """Send "100 Continue" so that the client sends the request body (RFC 9110 §15.2.1)."""
         with suppress(ngh2.StreamUnavailableError, ngh2.ConnectionStateError):
             self._connection.send_informational_response(stream, ((b":status", b"100"),))
@@ -183,16 +183,16 @@ class Http2Engine:
         """Parse a prefix of `data` that takes 1-2 ms to process, and return its length in bytes.
 
         Raises:
-            Broken: If the remote endpoint violated the protocol or sent a flood of frames.
+            ProtocolError: If the remote endpoint violated the protocol or sent a flood of frames.
         """
         size = self._part_bytes(data)
         try:
             self._connection.receive_data(data[:size])
         except ngh2.NGH2Error as error:
-            raise Broken(str(error)) from None
-        self._tell()
-        if self._idle_events > _IDLE_EVENTS_MAX:
-            raise Broken("received too many empty frames")
+            raise ProtocolError(str(error)) from None
+        self._dispatch_events()
+        if self._idle_events > _MAX_IDLE_EVENTS:
+            raise ProtocolError("received too many empty frames")
         return size
 
     def _part_bytes(self, data: bytes) -> int:
@@ -213,19 +213,19 @@ class Http2Engine:
         self._head, self._frame_left_bytes = text[at:], max(0, at - size)
         return len(data)
 
-    def forget_idle(self) -> None:
+    def reset_idle_count(self) -> None:
         """Reset the count of near-empty frames that is used to detect floods. Call this periodically."""
         self._idle_events = 0
 
     def take(self) -> bytes:
-        """Return the next bytes to send. More may be pending if the length reaches `TAKEN_BYTES`."""
+        """Return the next bytes to send. More may be pending if the length reaches `MAX_OUTPUT_BYTES`."""
         data = b""
         with suppress(ngh2.ConnectionStateError):  # The connection is already closed.
-            data = self._connection.data_to_send(TAKEN_BYTES)
-        self._tell()
+            data = self._connection.data_to_send(MAX_OUTPUT_BYTES)
+        self._dispatch_events()
         return data
 
-    def with_answers(self, data: bytes, streams: Collection[int], headers: Headers) -> bytes:
+    def replace_resets(self, data: bytes, streams: Collection[int], headers: Headers) -> bytes:
         """Replace the resets of malformed requests in outgoing data with error responses.
 
         The library resets malformed requests without reporting them. A response also closes the stream, but
@@ -240,7 +240,9 @@ class Http2Engine:
             table_bytes = self._connection.remote_settings[ngh2.Setting.HEADER_TABLE_SIZE]
             if table_bytes < _TABLE_BYTES:
                 return data  # The library must first announce its smaller header table.
-        block = b"".join(b"\0" + _text(name) + _text(value) for name, value in headers)
+        block = b"".join(
+            b"\0" + _encode_hpack_string(name) + _encode_hpack_string(value) for name, value in headers
+        )
         head = len(block).to_bytes(3, "big") + _HEADERS_FRAME
         left = {stream.to_bytes(4, "big") for stream in streams}
 
@@ -254,16 +256,16 @@ class Http2Engine:
         return _MALFORMED_RESET.sub(answer, data)
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """True if the connection has nothing more to read or write."""
         return not (self._connection.want_read or self._connection.want_write)
 
-    def _tell(self) -> None:
+    def _dispatch_events(self) -> None:
         observer = self._observer
         for event in self._connection.events():
             match event:
                 case ngh2.DataReceived():
-                    if len(event.data) < _MESSAGE_BYTES_MIN:
+                    if len(event.data) < _MIN_MESSAGE_BYTES:
                         self._idle_events += 1
                     observer.on_data(event.stream_id, event.data, event.end_stream)
                 case ngh2.RequestReceived() | ngh2.ResponseReceived():
@@ -275,12 +277,12 @@ class Http2Engine:
                 case ngh2.PingAcknowledged():
                     observer.on_pong()
                 case ngh2.GoAwayReceived():
-                    observer.on_going_away()
+                    observer.on_goaway()
                 case _:
                     self._idle_events += 1  # The library has already handled this event.
 
 
-def _text(text: bytes) -> bytes:
+def _encode_hpack_string(text: bytes) -> bytes:
     """Encode an HPACK string literal, whose length is an integer with a 7-bit prefix (RFC 7541 §5)."""
     if len(text) < 0x7F:
         return bytes((len(text),)) + text

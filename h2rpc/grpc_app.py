@@ -23,9 +23,9 @@ from h2rpc.grpc_messages import (
     MAX_QUOTED_CHARACTERS,
     CallEnded,
     CallOptions,
-    Messages,
+    CompressedMessage,
+    MessageParser,
     Metadata,
-    Packed,
     fields,
     framed,
     metadata_of,
@@ -33,7 +33,7 @@ from h2rpc.grpc_messages import (
 )
 from h2rpc.sockets import address_text
 
-MESSAGE_BYTES_MAX: Final = 16 << 20
+MAX_MESSAGE_BYTES: Final = 16 << 20
 
 _HEADERS: Final = (CONTENT_TYPE, (b"grpc-accept-encoding", b"identity,deflate,gzip"))
 _START: Final[Event] = {
@@ -43,7 +43,7 @@ _START: Final[Event] = {
     "trailers": True,
 }
 _OK: Final[Event] = {"type": "http.response.trailers", "headers": ((b"grpc-status", b"0"),)}
-_MESSAGES_A_TURN: Final = 16
+_MESSAGES_PER_ITERATION: Final = 16
 """Number of messages after which a stream yields to the event loop.
 
 Reading buffered messages never blocks, so a stream could otherwise starve the others. Each KiB read or
@@ -58,17 +58,17 @@ class GrpcApp:
 
     def __init__(
         self,
-        message_bytes_max: int = MESSAGE_BYTES_MAX,
+        max_message_bytes: int = MAX_MESSAGE_BYTES,
         admit: Callable[[str, Metadata, str], int] | None = None,
     ) -> None:
         """Create an application without handlers.
 
         Args:
-            message_bytes_max: The maximum size of a request message if `admit` is None.
+            max_message_bytes: The maximum size of a request message if `admit` is None.
             admit: Called with the path, metadata and client address before any message is read. It returns
                 the call's maximum message size in bytes, or raises `CallEnded` to reject the call.
         """
-        self._admit = admit or (lambda _path, _metadata, _address: message_bytes_max)
+        self._admit = admit or (lambda _path, _metadata, _address: max_message_bytes)
         self._handlers: list[grpc.GenericRpcHandler] = []
         self._found: dict[str, grpc.RpcMethodHandler] = {}
 
@@ -97,9 +97,9 @@ class GrpcApp:
             await send({"type": "http.response.body", "body": b"gRPC requires HTTP/2\n"})
             return
         with suppress(OSError):  # The client has disconnected.
-            await self._answer(scope, receive, send)
+            await self._serve_request(scope, receive, send)
 
-    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _serve_request(self, scope: Scope, receive: Receive, send: Send) -> None:
         path = scope["path"]
         call = ServerCall(scope, receive, send)
         try:
@@ -110,8 +110,8 @@ class GrpcApp:
         except CallEnded as ended:
             await call.end(ended.code, ended.details, ended.metadata)
         except asyncio.CancelledError:
-            if call.refusal is not None:
-                await call.end(call.refusal.code, call.refusal.details)
+            if call.eviction_status is not None:
+                await call.end(call.eviction_status.code, call.eviction_status.details)
             elif call.time_remaining() == 0.0:
                 await call.end(StatusCode.DEADLINE_EXCEEDED, "deadline exceeded")
             else:
@@ -136,15 +136,15 @@ class ServerCall:
         self._client = scope.get("client")
         self._receive = receive
         self._send = send
-        self._messages = Messages(0)
+        self._messages = MessageParser(0)
         self._task = asyncio.current_task()
-        self.refusal: CallEnded | None = None
+        self.eviction_status: CallEnded | None = None
         """The status to report if the call was cancelled to free its message buffer."""
         self._decode: Callable[[bytes], Any] | None = None
         self._encode: Callable[[Any], bytes] | None = None
         self._deadline_s: float | None = None
         self._half_closed = self._started = self._body_ended = False
-        self._messages_in_turn = 0
+        self._messages_since_yield = 0
         self._code = StatusCode.OK
         self._details = ""
         self._trailing: Metadata = ()
@@ -166,14 +166,14 @@ class ServerCall:
 
     async def read(self) -> Any:
         """Return the next request message, or `grpc.aio.EOF` after the last one."""
-        self._messages_in_turn += 1
-        if self._messages_in_turn >= _MESSAGES_A_TURN:
-            self._messages_in_turn = 0
+        self._messages_since_yield += 1
+        if self._messages_since_yield >= _MESSAGES_PER_ITERATION:
+            self._messages_since_yield = 0
             await asyncio.sleep(0)
         messages = self._messages
-        while not messages.whole:
+        while not messages.complete:
             if self._half_closed:
-                if messages.is_cut:
+                if messages.is_truncated:
                     raise CallEnded(
                         StatusCode.INTERNAL, "the request body is truncated in the middle of a message"
                     )
@@ -181,19 +181,19 @@ class ServerCall:
             event = await self._receive()
             if event["type"] != "http.request":
                 raise asyncio.CancelledError
-            messages.take(event.get("body", b""), self._give_up)
+            messages.take(event.get("body", b""), self._cancel_with_status)
             self._half_closed = not event.get("more_body", False)
-        data = messages.whole.popleft()
-        if isinstance(data, Packed):
-            data = await data.unpack_soon()
-        self._messages_in_turn += len(data) >> 10
+        data = messages.complete.popleft()
+        if isinstance(data, CompressedMessage):
+            data = await data.decompress_in_background()
+        self._messages_since_yield += len(data) >> 10
         return data if self._decode is None else self._decode(data)
 
     async def write(self, message: Any) -> None:
         if not self._started:
             await self.send_initial_metadata(())
         body = framed(message if self._encode is None else self._encode(message))
-        self._messages_in_turn += len(body) >> 10
+        self._messages_since_yield += len(body) >> 10
         await self._send({"type": "http.response.body", "body": body, "more_body": True})
 
     async def send_initial_metadata(self, metadata: Metadata) -> None:
@@ -233,26 +233,26 @@ class ServerCall:
             CallEnded: If the call is rejected or aborted. It holds the status to send.
         """
         options = CallOptions.of(self._headers)
-        self._messages = Messages(admit(self.invocation_metadata(), self.peer()), options.encoding)
+        self._messages = MessageParser(admit(self.invocation_metadata(), self.peer()), options.encoding)
         if options.timeout_s is not None:
             self._deadline_s = asyncio.get_running_loop().time() + options.timeout_s
         self._decode, self._encode = handler.request_deserializer, handler.response_serializer
-        behaviour = (
+        behavior = (
             handler.unary_unary or handler.stream_stream or handler.unary_stream or handler.stream_unary
         )
         timer = None
         if self._deadline_s is not None and self._task is not None:
             timer = asyncio.get_running_loop().call_at(self._deadline_s, self._task.cancel)
         try:
-            request = self._requests() if handler.request_streaming else await self._only_request()
-            answer = behaviour(request, self)
-            if hasattr(answer, "__aiter__"):
-                async for message in answer:
+            request = self._requests() if handler.request_streaming else await self._read_unary_request()
+            response = behavior(request, self)
+            if hasattr(response, "__aiter__"):
+                async for message in response:
                     await self.write(message)
                 return
-            message = await answer
+            message = await response
             if not handler.response_streaming and self._code is StatusCode.OK:
-                await self._write_only(message)
+                await self._write_unary_response(message)
         finally:
             if timer is not None:
                 timer.cancel()
@@ -273,12 +273,12 @@ class ServerCall:
         ended = CallEnded(code, details, (*self._trailing, *metadata))
         await self._send({"type": "http.response.trailers", "headers": status_fields(ended)})
 
-    def _give_up(self, refusal: CallEnded) -> None:
-        self.refusal = refusal
+    def _cancel_with_status(self, eviction_status: CallEnded) -> None:
+        self.eviction_status = eviction_status
         if self._task is not None:
             self._task.cancel()
 
-    async def _write_only(self, message: Any) -> None:
+    async def _write_unary_response(self, message: Any) -> None:
         if not self._started:
             self._started = True
             await self._send(_START)
@@ -286,9 +286,9 @@ class ServerCall:
         body = framed(message if self._encode is None else self._encode(message))
         await self._send({"type": "http.response.body", "body": body})
 
-    async def _only_request(self) -> Any:
+    async def _read_unary_request(self) -> Any:
         request = await self.read()
-        if request is grpc.aio.EOF or self._messages.whole:
+        if request is grpc.aio.EOF or self._messages.complete:
             raise CallEnded(StatusCode.UNIMPLEMENTED, "this method requires exactly one request message")
         return request
 

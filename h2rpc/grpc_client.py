@@ -14,9 +14,9 @@ from h2rpc.engine import CANCEL, Headers
 from h2rpc.grpc_messages import (
     CONTENT_TYPE,
     CallEnded,
-    Messages,
+    CompressedMessage,
+    MessageParser,
     Metadata,
-    Packed,
     fields,
     framed,
     status_of,
@@ -32,24 +32,24 @@ class Channel:
     """A gRPC channel that connects on the first call and reconnects if the connection was lost."""
 
     def __init__(
-        self, address: str, tls: Tls | None, limits: ConnectionLimits, message_bytes_max: int
+        self, address: str, tls: Tls | None, limits: ConnectionLimits, max_message_bytes: int
     ) -> None:
         """Create a channel to `address`, given as HOST:PORT with an IPv6 host in brackets."""
         self._address = address
         self._tls = tls
         self._limits = limits
-        self._message_bytes_max = message_bytes_max
+        self._max_message_bytes = max_message_bytes
         self._connection: Http2Connection | None = None
 
     async def call(
-        self, path: str, metadata: Metadata = (), on_room: Callable[[], None] = lambda: None
+        self, path: str, metadata: Metadata = (), on_writable: Callable[[], None] = lambda: None
     ) -> ClientCall:
         """Start a call to the method at `path`, connecting first if necessary.
 
         Args:
             path: The method, as ``/package.Service/Method``.
             metadata: The request metadata.
-            on_room: Called when `ClientCall.is_full` becomes False again.
+            on_writable: Called when `ClientCall.is_full` becomes False again.
 
         Raises:
             OSError: If the server is unreachable.
@@ -58,7 +58,7 @@ class Channel:
         connection = self._connection
         if connection is None or connection.transport.is_closing():
             connection = self._connection = await self._connect()
-        return self.open_call(connection, path, metadata, on_room)
+        return self.open_call(connection, path, metadata, on_writable)
 
     async def _connect(self) -> Http2Connection:
         host, _, port = self._address.rpartition(":")
@@ -69,7 +69,7 @@ class Channel:
                 lambda: connection, host.strip("[]"), int(port), ssl=context
             )
         except BaseException:
-            connection.give_up()
+            connection.abandon()
             raise
         return connection
 
@@ -82,7 +82,7 @@ class Channel:
         connection: Http2Connection,
         path: str,
         metadata: Metadata = (),
-        on_room: Callable[[], None] = lambda: None,
+        on_writable: Callable[[], None] = lambda: None,
     ) -> ClientCall:
         """Start a call on an established connection of this channel."""
         headers = (
@@ -94,7 +94,7 @@ class Channel:
             CONTENT_TYPE,
             *fields((*metadata, *self._credentials(connection))),
         )
-        return ClientCall(connection, headers, self._message_bytes_max, on_room)
+        return ClientCall(connection, headers, self._max_message_bytes, on_writable)
 
     async def ask(self, path: str, request: bytes | Callable[[], bytes], metadata: Metadata = ()) -> bytes:
         """Make a unary call and return the response message.
@@ -111,10 +111,10 @@ class Channel:
         call = await self.call(path, metadata)
         try:
             call.write(request() if callable(request) else request, last=True)
-            answer = await call.read()
-            if answer is None or await call.read() is not None:
+            response = await call.read()
+            if response is None or await call.read() is not None:
                 raise CallEnded(StatusCode.INTERNAL, "invalid response: expected exactly one message")
-            return answer
+            return response
         finally:
             call.cancel()
 
@@ -130,23 +130,23 @@ class ClientCall:
         self,
         connection: Http2Connection,
         headers: Headers,
-        message_bytes_max: int,
-        on_room: Callable[[], None],
+        max_message_bytes: int,
+        on_writable: Callable[[], None],
     ) -> None:
         self._connection = connection
-        self._messages = Messages(message_bytes_max)
+        self._messages = MessageParser(max_message_bytes)
         self._unread_bytes = 0
-        self._arrival = asyncio.Event()
-        self.on_room = on_room
+        self._data_ready = asyncio.Event()
+        self.on_writable = on_writable
         self.ended = asyncio.Event()
         self.status: CallEnded | None = None
         """The error status of the call. None while it is running and after it succeeds."""
-        self._number = connection.open(headers, self)
+        self._stream_id = connection.open(headers, self)
 
     @property
     def is_full(self) -> bool:
-        """True if the send buffer is full, so that the caller should wait for `on_room` before writing."""
-        return self._connection.is_full(self._number)
+        """True if the send buffer is full, so the caller should wait for `on_writable` before writing."""
+        return self._connection.is_full(self._stream_id)
 
     def write(self, message: bytes, *, last: bool = False) -> None:
         """Send a message without blocking, as soon as flow control allows.
@@ -154,7 +154,7 @@ class ClientCall:
         The message is discarded if the call has finished. Set `last` to close the request stream.
         """
         if not self.ended.is_set():
-            self._connection.engine.send(self._number, framed(message), end_stream=last)
+            self._connection.engine.send(self._stream_id, framed(message), end_stream=last)
             self._connection.flush()
 
     async def read(self) -> bytes | None:
@@ -163,24 +163,24 @@ class ClientCall:
         Raises:
             CallEnded: If the call failed.
         """
-        whole = self._messages.whole
-        while not whole:
+        complete = self._messages.complete
+        while not complete:
             if self.ended.is_set():
                 if self.status is not None:
                     raise self.status
                 return None
-            self._arrival.clear()
-            await self._arrival.wait()
-        message = whole.popleft()
-        if isinstance(message, Packed):
-            message = await message.unpack_soon()
-        self._let_more_come()
+            self._data_ready.clear()
+            await self._data_ready.wait()
+        message = complete.popleft()
+        if isinstance(message, CompressedMessage):
+            message = await message.decompress_in_background()
+        self._replenish_window()
         return message
 
     def cancel(self) -> None:
         """Cancel the call. Do nothing if it has already finished."""
         if not self.ended.is_set():
-            self._connection.engine.reset(self._number, CANCEL)
+            self._connection.engine.reset(self._stream_id, CANCEL)
             self._connection.flush_soon()
 
     # Called by the connection.
@@ -197,8 +197,8 @@ class ClientCall:
         except CallEnded as problem:
             self._end(problem)
         self._unread_bytes += len(data)
-        self._let_more_come()
-        self._arrival.set()
+        self._replenish_window()
+        self._data_ready.set()
 
     def on_closed(self) -> int:
         self._end(_LOST)
@@ -208,10 +208,10 @@ class ClientCall:
     def stop(self) -> None:
         self.cancel()
 
-    def _let_more_come(self) -> None:
+    def _replenish_window(self) -> None:
         """Reopen the flow control window if no complete message is waiting to be read."""
-        if self._unread_bytes and not self._messages.whole:
-            self._connection.engine.consumed(self._unread_bytes, self._number)
+        if self._unread_bytes and not self._messages.complete:
+            self._connection.engine.consumed(self._unread_bytes, self._stream_id)
             self._unread_bytes = 0
             self._connection.flush_soon()
 
@@ -219,4 +219,4 @@ class ClientCall:
         if not self.ended.is_set():
             self.status = status
             self.ended.set()
-            self._arrival.set()
+            self._data_ready.set()

@@ -17,9 +17,9 @@ from h2rpc.grpc_messages import (
     CONTENT_TYPE,
     CallEnded,
     CallOptions,
-    Messages,
+    CompressedMessage,
+    MessageParser,
     Metadata,
-    Packed,
     framed,
     metadata_of,
     status_fields,
@@ -30,13 +30,18 @@ _OK: Final = ((b"grpc-status", b"0"),)
 
 
 class DirectCall:
-    """Base class for a server-side gRPC stream. Subclasses process its messages in `_take`."""
+    """Base class for a server-side gRPC stream. Subclasses process its messages in `_process_messages`."""
 
     def __init__(
-        self, connection: Http2Connection, number: int, headers: Headers, ended: bool, message_bytes_max: int
+        self,
+        connection: Http2Connection,
+        stream_id: int,
+        headers: Headers,
+        ended: bool,
+        max_message_bytes: int,
     ) -> None:
         self._connection = connection
-        self._number = number
+        self._stream_id = stream_id
         self._headers = headers
         self._half_closed = ended
         self.has_ended = False
@@ -44,9 +49,9 @@ class DirectCall:
         self._options = CallOptions(None, b"")
         try:
             self._options = CallOptions.of(headers)
-        except CallEnded as refusal:
-            self.end(refusal)
-        self._messages = Messages(message_bytes_max, self._options.encoding)
+        except CallEnded as error:
+            self.end(error)
+        self._messages = MessageParser(max_message_bytes, self._options.encoding)
 
     def invocation_metadata(self) -> Metadata:
         return metadata_of(self._headers)
@@ -59,7 +64,7 @@ class DirectCall:
         """Finish the call with a status and no message. Do nothing if it has already finished."""
         if not self.has_ended:
             headers = (*_START, *status_fields(status))
-            self._connection.engine.respond(self._number, headers, end_stream=True)
+            self._connection.engine.respond(self._stream_id, headers, end_stream=True)
             self._close()
 
     # Called by the connection.
@@ -70,16 +75,16 @@ class DirectCall:
     def on_data(self, data: bytes, ended: bool) -> None:
         self._half_closed = ended
         if data:
-            self._connection.engine.consumed(len(data), self._number)
+            self._connection.engine.consumed(len(data), self._stream_id)
         if self.has_ended:
             return
         try:
             self._messages.take(data, self.end)
-            self._take()
-        except CallEnded as refusal:
-            self.end(refusal)
+            self._process_messages()
+        except CallEnded as error:
+            self.end(error)
 
-    def on_room(self) -> None:
+    def on_writable(self) -> None:
         """Do nothing, because a direct call never waits for space in the send buffer."""
 
     def on_closed(self) -> int:
@@ -89,7 +94,7 @@ class DirectCall:
     def stop(self) -> None:
         self.end(CallEnded(StatusCode.UNAVAILABLE, "the server is shutting down; reconnect to continue"))
 
-    def _take(self) -> None:
+    def _process_messages(self) -> None:
         """Process the messages received so far.
 
         Raises:
@@ -100,7 +105,7 @@ class DirectCall:
     def _close(self) -> None:
         self.has_ended = True
         if not self._half_closed:
-            self._connection.answered(self._number)
+            self._connection.mark_responded(self._stream_id)
         self._connection.flush_soon()
 
 
@@ -110,32 +115,32 @@ class SinkCall(DirectCall):
     def __init__(
         self,
         connection: Http2Connection,
-        number: int,
+        stream_id: int,
         headers: Headers,
         ended: bool,
         *,
         admit: Callable[[dict[str, Any]], Callable[[bytes], None]],
-        message_bytes_max: int,
+        max_message_bytes: int,
     ) -> None:
         """Start the call.
 
         `admit` receives the request metadata and returns the callback for each message. Both `admit` and the
         callback may raise `CallEnded` to finish the call.
         """
-        super().__init__(connection, number, headers, ended, message_bytes_max)
+        super().__init__(connection, stream_id, headers, ended, max_message_bytes)
         self._receive: Callable[[bytes], None]
         if self.has_ended:
             return
         try:
             self._receive = admit(dict(self.invocation_metadata()))
-            self._take()
-        except CallEnded as refusal:
-            self.end(refusal)
+            self._process_messages()
+        except CallEnded as error:
+            self.end(error)
 
-    def _take(self) -> None:
-        while self._messages.whole:
-            message = self._messages.whole.popleft()
-            self._receive(message.unpack() if isinstance(message, Packed) else message)
+    def _process_messages(self) -> None:
+        while self._messages.complete:
+            message = self._messages.complete.popleft()
+            self._receive(message.unpack() if isinstance(message, CompressedMessage) else message)
         if self._half_closed:
             raise CallEnded(StatusCode.OK)
 
@@ -146,12 +151,12 @@ class UnaryCall(DirectCall):
     def __init__(
         self,
         connection: Http2Connection,
-        number: int,
+        stream_id: int,
         headers: Headers,
         ended: bool,
         *,
         begin: Callable[[bytes, UnaryCall], None],
-        message_bytes_max: int,
+        max_message_bytes: int,
         admit: Callable[[Metadata, str], object] = lambda _metadata, _address: None,
     ) -> None:
         """Start the call.
@@ -160,10 +165,10 @@ class UnaryCall(DirectCall):
         and the client address, and may raise `CallEnded` to reject the call. It runs before any data is
         buffered or decompressed, and is skipped if an uncompressed request arrives in one piece.
         """
-        super().__init__(connection, number, headers, ended, message_bytes_max)
+        super().__init__(connection, stream_id, headers, ended, max_message_bytes)
         self._begin = begin
         self._admit: Callable[[Metadata, str], object] | None = admit
-        self._unpacking: asyncio.Future[bytes] | None = None
+        self._decompression: asyncio.Future[bytes] | None = None
         if ended:
             self.on_data(b"", ended)
 
@@ -176,46 +181,48 @@ class UnaryCall(DirectCall):
         if self._admit is not None and not (is_plain_and_whole or self.has_ended):
             try:
                 self._admit(self.invocation_metadata(), self.peer())
-            except CallEnded as refusal:
-                self.end(refusal)
+            except CallEnded as error:
+                self.end(error)
             self._admit = None
         super().on_data(data, ended)
 
     def on_closed(self) -> int:
-        if self._unpacking is not None:
-            self._unpacking.cancel()
+        if self._decompression is not None:
+            self._decompression.cancel()
         return super().on_closed()
 
     def answer(self, message: bytes) -> None:
         """Send the response message with status OK. Do nothing if the call has already finished."""
-        engine, number = self._connection.engine, self._number
-        if not self.has_ended and engine.respond(number, _START):
-            engine.send(number, framed(message))
-            engine.send_trailers(number, _OK)
-            self._connection.leaves(number)
+        engine, stream_id = self._connection.engine, self._stream_id
+        if not self.has_ended and engine.respond(stream_id, _START):
+            engine.send(stream_id, framed(message))
+            engine.send_trailers(stream_id, _OK)
+            self._connection.track_unsent_response(stream_id)
             self._close()
 
-    def _take(self) -> None:
+    def _process_messages(self) -> None:
         messages = self._messages
-        if len(messages.whole) > 1 or (self._half_closed and (not messages.whole or messages.is_cut)):
+        if len(messages.complete) > 1 or (
+            self._half_closed and (not messages.complete or messages.is_truncated)
+        ):
             raise CallEnded(StatusCode.UNIMPLEMENTED, "this method requires exactly one request message")
         if not self._half_closed:
-            messages.keep(self.end)
+            messages.count_buffered(self.end)
             return
-        request = messages.whole.popleft()
-        if isinstance(request, Packed):
-            self._unpacking = request.unpack_soon()
-            self._unpacking.add_done_callback(self._unpacked)
+        request = messages.complete.popleft()
+        if isinstance(request, CompressedMessage):
+            self._decompression = request.decompress_in_background()
+            self._decompression.add_done_callback(self._on_decompressed)
         else:
             self._begin(request, self)
 
-    def _unpacked(self, request: asyncio.Future[bytes]) -> None:
+    def _on_decompressed(self, request: asyncio.Future[bytes]) -> None:
         if request.cancelled():
             return
         try:
             data = request.result()
-        except CallEnded as refusal:
-            self.end(refusal)
+        except CallEnded as error:
+            self.end(error)
             return
         if not self.has_ended:
             self._begin(data, self)

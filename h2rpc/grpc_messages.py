@@ -20,13 +20,13 @@ from h2rpc.engine import Headers
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 
-INCOMPLETE_BYTES_MAX = 512 << 20
+MAX_INCOMPLETE_BYTES = 512 << 20
 """Process-wide limit on the bytes buffered for incomplete messages and unfinished requests."""
 _PROGRESS_BYTES: Final = 64 << 10
-_UNPACKED_AT_ONCE_BYTES: Final = 256 << 10
+_MAX_INLINE_DECOMPRESSED_BYTES: Final = 256 << 10
 _ORDINARY_RATIO: Final = 8
 """Small messages up to this compression ratio are inflated on the loop, which is cheaper than the thread."""
-_UNPACKING_S_MAX: Final = 1.0
+_MAX_DECOMPRESSION_WAIT_S: Final = 1.0
 """Maximum age of the oldest pending decompression, in seconds, before new ones are rejected."""
 MAX_QUOTED_CHARACTERS: Final = 200
 """Length of a path or header that an error quotes. Clients drop a stream whose trailers exceed 8 KiB."""
@@ -35,7 +35,7 @@ _CONTENT_TYPE: Final = re.compile(rb"application/grpc(?![\w-])")
 
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
-_EITHER_HEADER: Final = 47
+_GZIP_OR_DEFLATE: Final = 47
 """The zlib `wbits` value that accepts both gzip and deflate headers."""
 _CODES: Final = {str(code.value[0]).encode(): code for code in StatusCode}
 
@@ -55,81 +55,83 @@ class CallEnded(Exception):
         self.metadata = metadata
 
 
-class Messages:
-    """An incremental parser that splits a body into gRPC messages and appends them to `whole`."""
+class MessageParser:
+    """An incremental parser that splits a body into gRPC messages and appends them to `complete`."""
 
     _incomplete_bytes: ClassVar[int] = 0
     """Total bytes buffered by all instances."""
-    _incomplete: ClassVar[WeakKeyDictionary[Messages, WeakMethod[GiveUp]]] = WeakKeyDictionary()
+    _incomplete: ClassVar[WeakKeyDictionary[MessageParser, WeakMethod[EvictionCallback]]] = (
+        WeakKeyDictionary()
+    )
     """Parsers with buffered data, starting with the one that has gone longest without progress."""
 
-    def __init__(self, bytes_max: int, encoding: bytes = b"identity") -> None:
-        self._bytes_max = bytes_max
+    def __init__(self, max_bytes: int, encoding: bytes = b"identity") -> None:
+        self._max_bytes = max_bytes
         self._encoding = encoding
-        self.whole: deque[bytes | Packed] = deque()
+        self.complete: deque[bytes | CompressedMessage] = deque()
         self._rest = bytearray()
         self._counted_bytes = 0
         self._needed = 5
         """Minimum size of the next message in bytes, including its five-byte prefix."""
 
     def __del__(self) -> None:
-        Messages._incomplete_bytes -= self._counted_bytes
+        MessageParser._incomplete_bytes -= self._counted_bytes
 
     @property
-    def is_cut(self) -> bool:
+    def is_truncated(self) -> bool:
         """True if the data received so far stops in the middle of a message."""
         return bool(self._rest)
 
-    def take(self, data: bytes, give_up: GiveUp) -> None:
-        """Parse more body data, and append the completed messages to `whole`.
+    def take(self, data: bytes, on_evict: EvictionCallback) -> None:
+        """Parse more body data, and append the completed messages to `complete`.
 
         Args:
             data: The next part of the body.
-            give_up: A bound method that fails the call if its buffer is later evicted to free memory.
+            on_evict: A bound method that fails the call if its buffer is later evicted to free memory.
 
         Raises:
             CallEnded: If a message is too large, is corrupt or uses an unknown compression, or if this buffer
                 is evicted immediately.
         """
-        self._cut(data)
+        self._parse(data)
         if self._rest or self._counted_bytes:
-            self._count(len(self._rest), give_up)
+            self._count(len(self._rest), on_evict)
 
-    def keep(self, give_up: GiveUp) -> None:
+    def count_buffered(self, on_evict: EvictionCallback) -> None:
         """Count the complete messages against the memory limit while they wait for the request to finish.
 
-        They are counted until more data arrives. Eviction and `give_up` work as in `take`.
+        They are counted until more data arrives. Eviction and `on_evict` work as in `take`.
         """
-        self._count(len(self._rest) + sum(map(len, self.whole)), give_up)
+        self._count(len(self._rest) + sum(map(len, self.complete)), on_evict)
 
-    def _count(self, held_bytes: int, give_up: GiveUp) -> None:
+    def _count(self, held_bytes: int, on_evict: EvictionCallback) -> None:
         """Record this buffer's size, and evict buffers while the process-wide limit is exceeded.
 
         The slowest sender is evicted, rather than the one whose data happened to arrive last.
         """
         before_bytes, self._counted_bytes = self._counted_bytes, held_bytes
-        Messages._incomplete_bytes += held_bytes - before_bytes
-        incomplete = Messages._incomplete
+        MessageParser._incomplete_bytes += held_bytes - before_bytes
+        incomplete = MessageParser._incomplete
         if not held_bytes or before_bytes // _PROGRESS_BYTES != held_bytes // _PROGRESS_BYTES:
             incomplete.pop(self, None)
         if held_bytes:
-            incomplete.setdefault(self, WeakMethod(give_up))
-        while incomplete and Messages._incomplete_bytes > INCOMPLETE_BYTES_MAX:
+            incomplete.setdefault(self, WeakMethod(on_evict))
+        while incomplete and MessageParser._incomplete_bytes > MAX_INCOMPLETE_BYTES:
             slowest = next(iter(incomplete))
             end = incomplete.pop(slowest)()
             slowest._drop()
             if slowest is self:
-                raise _busy()
+                raise _overload_error()
             if end is not None:
-                end(_busy())
+                end(_overload_error())
 
     def _drop(self) -> None:
         self._rest.clear()
-        self.whole.clear()
-        Messages._incomplete_bytes -= self._counted_bytes
+        self.complete.clear()
+        MessageParser._incomplete_bytes -= self._counted_bytes
         self._counted_bytes = 0
 
-    def _cut(self, data: bytes) -> None:
+    def _parse(self, data: bytes) -> None:
         if self._rest:
             self._rest += data
             if len(self._rest) < self._needed:
@@ -139,8 +141,8 @@ class Messages:
         at, size, inflated_bytes = 0, len(data), 0
         while size - at >= 5:
             length = int.from_bytes(data[at + 1 : at + 5], "big")
-            if length > self._bytes_max:
-                raise _too_large(f"a message of {length} bytes", self._bytes_max)
+            if length > self._max_bytes:
+                raise _size_error(f"a message of {length} bytes", self._max_bytes)
             end = at + 5 + length
             if end > size:
                 self._needed = 5 + length
@@ -148,38 +150,42 @@ class Messages:
             message = data[at + 5 : end]
             if data[at]:
                 # A few kilobytes can hold hundreds of messages that each inflate to the limit.
-                inflated = self._inflated(message, _UNPACKED_AT_ONCE_BYTES - inflated_bytes)
-                inflated_bytes += len(inflated) if isinstance(inflated, bytes) else _UNPACKED_AT_ONCE_BYTES
-                self.whole.append(inflated)
+                inflated = self._decompress_inline(message, _MAX_INLINE_DECOMPRESSED_BYTES - inflated_bytes)
+                inflated_bytes += (
+                    len(inflated) if isinstance(inflated, bytes) else _MAX_INLINE_DECOMPRESSED_BYTES
+                )
+                self.complete.append(inflated)
             else:
-                self.whole.append(message)
+                self.complete.append(message)
             at = end
         else:
             self._needed = 5
         if at < size:
             self._rest += data[at:]
 
-    def _inflated(self, message: bytes, budget_bytes: int) -> bytes | Packed:
+    def _decompress_inline(self, message: bytes, budget_bytes: int) -> bytes | CompressedMessage:
         if self._encoding not in (b"gzip", b"deflate"):
             named = self._encoding[:MAX_QUOTED_CHARACTERS].decode("latin-1")
             raise CallEnded(
                 StatusCode.UNIMPLEMENTED, f"unsupported message encoding {named!r}; use gzip or deflate"
             )
-        inflater = zlib.decompressobj(_EITHER_HEADER)
-        allowed_bytes = min(max(budget_bytes, _ORDINARY_RATIO * len(message), 1), _UNPACKED_AT_ONCE_BYTES)
-        begun = _next(inflater, message, min(self._bytes_max, allowed_bytes))
-        return begun if inflater.eof else Packed(message, self._bytes_max)
+        inflater = zlib.decompressobj(_GZIP_OR_DEFLATE)
+        allowed_bytes = min(
+            max(budget_bytes, _ORDINARY_RATIO * len(message), 1), _MAX_INLINE_DECOMPRESSED_BYTES
+        )
+        prefix = _decompress(inflater, message, min(self._max_bytes, allowed_bytes))
+        return prefix if inflater.eof else CompressedMessage(message, self._max_bytes)
 
 
-class Packed:
+class CompressedMessage:
     """A compressed message that is too large to decompress on the event loop."""
 
-    _begun_s: ClassVar[WeakKeyDictionary[asyncio.Future[bytes], float]] = WeakKeyDictionary()
+    _submitted_s: ClassVar[WeakKeyDictionary[asyncio.Future[bytes], float]] = WeakKeyDictionary()
     """Submission time of each pending decompression. Finished ones remain until garbage collected."""
 
-    def __init__(self, message: bytes, bytes_max: int) -> None:
+    def __init__(self, message: bytes, max_bytes: int) -> None:
         self._message = message
-        self._bytes_max = bytes_max
+        self._max_bytes = max_bytes
 
     def __len__(self) -> int:
         return len(self._message)
@@ -190,12 +196,12 @@ class Packed:
         Raises:
             CallEnded: If the message is corrupt or too large.
         """
-        whole = _next(zlib.decompressobj(_EITHER_HEADER), self._message, self._bytes_max + 1)
-        if len(whole) > self._bytes_max:
-            raise _too_large("the decompressed message", self._bytes_max)
-        return whole
+        complete = _decompress(zlib.decompressobj(_GZIP_OR_DEFLATE), self._message, self._max_bytes + 1)
+        if len(complete) > self._max_bytes:
+            raise _size_error("the decompressed message", self._max_bytes)
+        return complete
 
-    def unpack_soon(self) -> asyncio.Future[bytes]:
+    def decompress_in_background(self) -> asyncio.Future[bytes]:
         """Queue the message for decompression in a background thread, and return a future of the result.
 
         Messages are decompressed one at a time, because a few kilobytes can expand to many megabytes.
@@ -203,42 +209,44 @@ class Packed:
         Raises:
             CallEnded: If the oldest queued message has already waited too long.
         """
-        loop, all_begun_s = asyncio.get_running_loop(), Packed._begun_s
+        loop, all_submitted_s = asyncio.get_running_loop(), CompressedMessage._submitted_s
         now_s = loop.time()
-        oldest_s = next((begun_s for one, begun_s in all_begun_s.items() if not one.done()), now_s)
-        if now_s - oldest_s > _UNPACKING_S_MAX:
-            raise _busy()
-        unpacking = loop.run_in_executor(_unpacker, self.unpack)
-        all_begun_s[unpacking] = now_s
+        oldest_s = next(
+            (submitted_s for future, submitted_s in all_submitted_s.items() if not future.done()), now_s
+        )
+        if now_s - oldest_s > _MAX_DECOMPRESSION_WAIT_S:
+            raise _overload_error()
+        unpacking = loop.run_in_executor(_decompressor, self.unpack)
+        all_submitted_s[unpacking] = now_s
         return unpacking
 
 
-_unpacker: Final = ThreadPoolExecutor(1, "unpacker")
+_decompressor: Final = ThreadPoolExecutor(1, "unpacker")
 
 
-def _next(inflater: zlib._Decompress, packed: bytes, bytes_max: int) -> bytes:
-    """Decompress and return at most `bytes_max` bytes of `packed`.
+def _decompress(inflater: zlib._Decompress, packed: bytes, max_bytes: int) -> bytes:
+    """Decompress and return at most `max_bytes` bytes of `packed`.
 
     Raises:
         CallEnded: If the data is corrupt or truncated.
     """
     try:
-        part = inflater.decompress(packed, bytes_max)
+        part = inflater.decompress(packed, max_bytes)
     except zlib.error as error:
-        raise _damaged(str(error)) from None
-    if len(part) < bytes_max and not inflater.eof:
-        raise _damaged("the data is truncated")
+        raise _decompression_error(str(error)) from None
+    if len(part) < max_bytes and not inflater.eof:
+        raise _decompression_error("the data is truncated")
     return part
 
 
-def _damaged(how: str) -> CallEnded:
-    return CallEnded(StatusCode.INTERNAL, f"cannot decompress the message: {how}")
+def _decompression_error(reason: str) -> CallEnded:
+    return CallEnded(StatusCode.INTERNAL, f"cannot decompress the message: {reason}")
 
 
-GiveUp = Callable[[CallEnded], None]
+EvictionCallback = Callable[[CallEnded], None]
 
 
-def _busy() -> CallEnded:
+def _overload_error() -> CallEnded:
     return CallEnded(
         StatusCode.RESOURCE_EXHAUSTED,
         "the server is receiving too many large messages; the request was not executed, so it is safe "
@@ -246,8 +254,8 @@ def _busy() -> CallEnded:
     )
 
 
-def _too_large(what: str, bytes_max: int) -> CallEnded:
-    return CallEnded(StatusCode.RESOURCE_EXHAUSTED, f"{what} exceeds the size limit of {bytes_max} bytes")
+def _size_error(subject: str, max_bytes: int) -> CallEnded:
+    return CallEnded(StatusCode.RESOURCE_EXHAUSTED, f"{subject} exceeds the size limit of {max_bytes} bytes")
 
 
 def framed(message: bytes) -> bytes:
@@ -266,7 +274,7 @@ def fields(metadata: Metadata) -> list[tuple[bytes, bytes]]:
 def metadata_of(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
     """Convert header fields to gRPC metadata. `CallOptions.of` must have validated them first."""
     return tuple(
-        (name.decode("latin-1"), _unpacked(value) if name.endswith(b"-bin") else value.decode("latin-1"))
+        (name.decode("latin-1"), _decode_base64(value) if name.endswith(b"-bin") else value.decode("latin-1"))
         for name, value in headers
     )
 
@@ -292,7 +300,7 @@ class CallOptions(NamedTuple):
                 encoding = value
             elif name.endswith(b"-bin"):
                 try:
-                    _unpacked(value)
+                    _decode_base64(value)
                 except binascii.Error:
                     quoted = name[:MAX_QUOTED_CHARACTERS]
                     raise CallEnded(
@@ -332,7 +340,7 @@ def _timeout_s(value: bytes) -> float:
     return int(value[:-1]) * unit
 
 
-def _unpacked(value: bytes) -> bytes:
+def _decode_base64(value: bytes) -> bytes:
     """Decode base64 with or without padding.
 
     Raises:

@@ -23,11 +23,11 @@ from uvicorn.server import ServerState
 from h2rpc.asgi import Application, Event, Receive, Scope, Send, tls_extension
 from h2rpc.read_scheduler import HTTP1_REQUEST_S, Metered, ReadScheduler, Share
 
-HEADER_BYTES_MAX: Final = 64 << 10
+MAX_HEADER_BYTES: Final = 64 << 10
 _FIELD_BYTES: Final = len(": \r\n")
 _PART_BYTES: Final = 16 << 10
-_ANSWER_BYTES: Final = 64 << 10
-_WHOLE_ADDRESS: Final = re.compile(rb"(?i:https?)://([^/?#@]+)(/.*)?")
+_RESPONSE_CHUNK_BYTES: Final = 64 << 10
+_ABSOLUTE_TARGET: Final = re.compile(rb"(?i:https?)://([^/?#@]+)(/.*)?")
 _INT: Final = struct.Struct("i")
 _ACKED: Final = struct.Struct("Q")
 _ACKED_AT: Final = 120
@@ -50,7 +50,7 @@ class Port(Protocol):
     @property
     def ping_s(self) -> float: ...
 
-    def meet(self, connection: Http1, headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    def authenticate(self, connection: Http1, headers: Iterable[tuple[bytes, bytes]]) -> bool:
         """Mark an unauthenticated connection as authenticated if `headers` allow, and return True if so."""
         ...
 
@@ -76,16 +76,16 @@ class Http1(H11Protocol):
     uvicorn alone waits indefinitely for the rest of a request and for a client that stops reading.
     """
 
-    begins_requests = True
+    runs_application = True
 
     def __init__(self, port: Port, share: Share) -> None:
         super().__init__(port.http1, port.http1_state, {})
-        self.app = self._answer
+        self.app = self._serve_request
         self.share = share
         self._port = port
         self._extensions: dict[str, Any] = {}
         self._unparsed = b""
-        self._answering: asyncio.Task[Any] | None = None
+        self._handler: asyncio.Task[Any] | None = None
         self._charged_s = 0.0
         """Estimated cost charged to the scheduler for the latest request, in seconds."""
         self._has_next = False
@@ -97,7 +97,7 @@ class Http1(H11Protocol):
         self._due_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._parts_sent = 0
-        self._taken = -1
+        self._acked_bytes = -1
         self._unsent_timer: asyncio.TimerHandle
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
@@ -139,8 +139,8 @@ class Http1(H11Protocol):
 
         A client that pipelines requests therefore gets no more time than one that waits for each response.
         """
-        is_over = self.conn.our_state is self.conn.their_state is h11.DONE
-        self._has_next = is_over and not self.transport.is_closing() and bool(self.conn.trailing_data[0])
+        is_finished = self.conn.our_state is self.conn.their_state is h11.DONE
+        self._has_next = is_finished and not self.transport.is_closing() and bool(self.conn.trailing_data[0])
         super().on_response_complete()
 
     def handle_events(self) -> None:
@@ -149,7 +149,7 @@ class Http1(H11Protocol):
         elif not self._unparsed and not self._port.scheduler.read(self):
             self.transport.pause_reading()
 
-    def all_read(self) -> None:
+    def on_input_drained(self) -> None:
         if self._drains:
             self.drain()
         if not (self.flow.read_paused or self.transport.is_closing()):
@@ -167,29 +167,29 @@ class Http1(H11Protocol):
             self.shutdown()
 
     def stop_streams(self) -> None:
-        if self._answering is None:
+        if self._handler is None:
             self.transport.abort()
         else:
-            self._answering.cancel()
+            self._handler.cancel()
 
     def abort(self) -> None:
         self.transport.abort()
 
-    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _serve_request(self, scope: Scope, receive: Receive, send: Send) -> None:
         scope["extensions"] = self._extensions
-        _take_whole_address(scope)
+        _rewrite_absolute_target(scope)
         headers = scope["headers"]
         if not self.share.is_known:
-            self._port.meet(self, headers)
+            self._port.authenticate(self, headers)
         names = [name for name, _ in headers]
         status = 0
         if scope["path"][:1] != "/" or (b"transfer-encoding" in names and b"content-length" in names):
             # A proxy might interpret these bytes as a different or additional request.
             status = 400
-        elif sum(len(name) + len(value) + _FIELD_BYTES for name, value in headers) > HEADER_BYTES_MAX:
+        elif sum(len(name) + len(value) + _FIELD_BYTES for name, value in headers) > MAX_HEADER_BYTES:
             status = 431
         if status:
-            await _refuse(send, status)
+            await _reject(send, status)
             return
 
         async def answer(event: Event) -> None:
@@ -202,8 +202,8 @@ class Http1(H11Protocol):
                 await send(event)
                 return
             body, more = event.get("body", b""), event.get("more_body", False)
-            for at in range(0, len(body), _ANSWER_BYTES):
-                part = body[at : at + _ANSWER_BYTES]
+            for at in range(0, len(body), _RESPONSE_CHUNK_BYTES):
+                part = body[at : at + _RESPONSE_CHUNK_BYTES]
                 await send({"type": "http.response.body", "body": part, "more_body": True})
                 self._parts_sent += 1
             if not more:
@@ -211,18 +211,18 @@ class Http1(H11Protocol):
                     await self._read_rest(receive)
                 await send({"type": "http.response.body"})
 
-        self._answering = asyncio.current_task()
+        self._handler = asyncio.current_task()
         try:
-            answering = self._port.application(scope, receive, answer)
-            await Metered(self._port.scheduler, self.share, answering, self._charged_s)
+            handler = self._port.application(scope, receive, answer)
+            await Metered(self._port.scheduler, self.share, handler, self._charged_s)
         except asyncio.CancelledError:
             if self.cycle.response_started:
                 raise  # uvicorn closes the connection.
-            await _refuse(send, 503)
+            await _reject(send, 503)
         except Exception:
             _log.exception("request_failed", path=scope["path"])  # uvicorn finishes the response.
         finally:
-            self._answering = None
+            self._handler = None
 
     async def _read_rest(self, receive: Receive) -> None:
         """Discard the rest of the request body, and abort the connection if that times out."""
@@ -236,61 +236,64 @@ class Http1(H11Protocol):
     def _wait_for_client(self) -> None:
         """Restart the timeout for the part of the request that the client must send next.
 
-        The headers must arrive in full within `patience_s`. For a body, only the gap between reads is
+        The headers must arrive in full within `timeout_s`. For a body, only the gap between reads is
         limited, and the application limits the total time. uvicorn's own timer applies between requests.
         """
         self._stop_waiting()
-        patience_s, now_s, state = self._port.patience_s, self.loop.time(), self.conn.their_state
+        timeout_s, now_s, state = self._port.patience_s, self.loop.time(), self.conn.their_state
         if state is not self._awaited:
             self._awaited = state
-            self._due_s = now_s + patience_s
+            self._due_s = now_s + timeout_s
         if state is h11.IDLE:
-            self._timer = self.loop.call_at(self._due_s, self._hang_up)
+            self._timer = self.loop.call_at(self._due_s, self._on_request_timeout)
         elif state is h11.SEND_BODY:
-            self._timer = self.loop.call_at(now_s + patience_s, self._hang_up)
+            self._timer = self.loop.call_at(now_s + timeout_s, self._on_request_timeout)
 
     def _watch_unsent(self) -> None:
         """Periodically check that the client is reading its response, and abort the connection if not.
 
         Pings serve the same purpose in HTTP/2.
         """
-        waiting, taken = _unread(self.transport) or (self.transport.get_write_buffer_size(), self._parts_sent)
-        if waiting and taken == self._taken:
+        waiting, acked = _socket_send_counts(self.transport) or (
+            self.transport.get_write_buffer_size(),
+            self._parts_sent,
+        )
+        if waiting and acked == self._acked_bytes:
             self.transport.abort()
-        self._taken = taken
+        self._acked_bytes = acked
         self._unsent_timer = self.loop.call_later(self._port.ping_s, self._watch_unsent)
 
     def _stop_waiting(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _hang_up(self) -> None:
+    def _on_request_timeout(self) -> None:
         if self.flow.read_paused or self._unparsed or self._has_next:  # The server is causing the delay.
             self._wait_for_client()
         else:
             self.transport.abort()
 
 
-async def _refuse(send: Send, status: int) -> None:
+async def _reject(send: Send, status: int) -> None:
     """Send a response with only a status, and close the connection."""
     headers = [(b"connection", b"close")]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body"})
 
 
-def _take_whole_address(scope: Scope) -> None:
+def _rewrite_absolute_target(scope: Scope) -> None:
     """Rewrite `scope` for an absolute request target such as ``GET http://HOST/PATH``.
 
     The target's host overrides the Host header (RFC 9112 §3.2.2).
     """
-    if address := _WHOLE_ADDRESS.fullmatch(scope["raw_path"]):
+    if address := _ABSOLUTE_TARGET.fullmatch(scope["raw_path"]):
         host, path = address.groups()
         scope["raw_path"] = path or b"/"
         scope["path"] = unquote(scope["raw_path"].decode("ascii"))
         scope["headers"] = [(b"host", host), *(one for one in scope["headers"] if one[0] != b"host")]
 
 
-def _unread(transport: asyncio.Transport) -> tuple[int, int] | None:
+def _socket_send_counts(transport: asyncio.Transport) -> tuple[int, int] | None:
     """Return the socket's unacknowledged and acknowledged byte counts, or None if unavailable.
 
     The counts come from the Linux kernel, because under TLS asyncio only sees data not yet encrypted.

@@ -21,13 +21,13 @@ from typing import Final, Protocol, cast
 from uvicorn import Config
 from uvicorn.server import ServerState
 
-from h2rpc.asgi import Application, Request, Scope, scope_of, tls_extension
+from h2rpc.asgi import Application, Request, Scope, build_scope, tls_extension
 from h2rpc.connection import ConnectionLimits, Http2Connection, Stream
 from h2rpc.engine import REFUSED_STREAM, Headers
 from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, is_grpc, status_fields
-from h2rpc.http1 import HEADER_BYTES_MAX, Http1
+from h2rpc.http1 import MAX_HEADER_BYTES, Http1
 from h2rpc.read_scheduler import HTTP1_REQUEST_S, ReadScheduler, Share
-from h2rpc.sockets import address_text, connections_room, listening_sockets
+from h2rpc.sockets import address_text, connection_file_limit, listening_sockets
 
 ALPN: Final = ("h2", "http/1.1")
 """The ALPN protocols that a listener's TLS context should offer."""
@@ -35,11 +35,11 @@ ALPN: Final = ("h2", "http/1.1")
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _AUTHORIZATION: Final = re.compile(rb"\n(?i:authorization): *([^\r\n]*)")
 """Pattern for the Authorization header in a raw HTTP/1.1 request."""
-_LOOKED_AT_BYTES: Final = 8 << 10
-_ACCEPTED_AT_ONCE: Final = 64
-_ADDRESSES_MAX: Final = 4_096
+_MAX_SCANNED_BYTES: Final = 8 << 10
+_ACCEPT_BATCH_SIZE: Final = 64
+_MAX_ADDRESSES: Final = 4_096
 """Maximum number of client addresses for which the cost of opening connections is tracked."""
-_NO_ROOM_S: Final = 0.1
+_ACCEPT_RETRY_S: Final = 0.1
 """Delay before accepting again after the system has run out of sockets, in seconds."""
 _OPENING_S: Final = 0.0002
 _HANDSHAKE_S: Final = 0.002
@@ -81,7 +81,7 @@ class Authenticator(Protocol):
 class ListenerConfig:
     """The limits, timeouts and authentication hooks of a listener."""
 
-    connections_max: int = 10_000
+    max_connections: int = 10_000
     """Maximum number of connections.
 
     At the limit, an unauthenticated connection is dropped to admit a new one. If there is none, the new
@@ -91,11 +91,11 @@ class ListenerConfig:
     """Returns True if a request's headers authenticate the client. Other clients get lower limits."""
     shares: ConnectionShares | None = None
     """Per-user shares. A connection beyond its user's share is treated as unauthenticated."""
-    strangers_max: int = 1_000
+    max_unauthenticated_connections: int = 1_000
     """Limit on unauthenticated connections. Beyond it, the address with the most loses its oldest."""
-    stranger_streams_max: int = 32
+    max_unauthenticated_streams: int = 32
     """Maximum number of concurrent streams on an unauthenticated connection."""
-    stranger_header_bytes_max: int = 16 << 10
+    max_unauthenticated_header_bytes: int = 16 << 10
     """Maximum header size of an unauthenticated HTTP/2 request. Others get the connection's limit."""
     patience_s: float = 5.0
     """Timeout in seconds for each handshake step, for HTTP/1.1 headers, and for a pause in the body."""
@@ -105,7 +105,7 @@ class ListenerConfig:
     authenticator: Authenticator | None = None
 
 
-class _Open(Protocol):
+class _Connection(Protocol):
     """An open connection at any stage, as the listener tracks it."""
 
     @property
@@ -165,14 +165,14 @@ class Listener:
         self._sockets = listening_sockets(host, port)
         self.port: int = self._sockets[0].getsockname()[1]
         self.is_stopping = False
-        self._open: set[_Open] = set()
-        self._share_of = lru_cache(_ADDRESSES_MAX)(lambda _host: Share(arrives=True))
+        self._open: set[_Connection] = set()
+        self._share_of = lru_cache(_MAX_ADDRESSES)(lambda _host: Share(is_new_connection=True))
         """Scheduler accounting per client address, so that one opening many connections is served last."""
-        self._strangers: dict[_Open, str] = {}
+        self._unauthenticated: dict[_Connection, str] = {}
         """The client address of each unauthenticated connection, oldest first."""
         self._other_files = 0
         """Estimated number of open files that are not connections of this listener."""
-        self._all_ended = asyncio.Event()
+        self._all_closed = asyncio.Event()
         self.http1 = Config(
             application,
             http="h11",
@@ -182,7 +182,7 @@ class Listener:
             access_log=False,
             server_header=False,
             proxy_headers=False,
-            h11_max_incomplete_event_size=HEADER_BYTES_MAX,
+            h11_max_incomplete_event_size=MAX_HEADER_BYTES,
             timeout_keep_alive=_HTTP1_IDLE_S,
         )
         self.http1_state = ServerState()
@@ -215,30 +215,30 @@ class Listener:
         self._sockets.clear()
         for connection in list(self._open):
             connection.drain()
-        if not await self._ended(grace_s):
-            self.scheduler.is_ending = True
+        if not await self._wait_until_closed(grace_s):
+            self.scheduler.is_stopping = True
             for connection in list(self._open):
                 connection.stop_streams()
-            if not await self._ended(_CLOSE_TIMEOUT_S):
+            if not await self._wait_until_closed(_CLOSE_TIMEOUT_S):
                 for connection in list(self._open):
                     connection.abort()
 
-    def opened(self, connection: _Open, host: str) -> None:
+    def opened(self, connection: _Connection, host: str) -> None:
         """Count a connection from the client address `host`."""
         self._open.add(connection)
         if not connection.share.is_known:
-            self._strangers[connection] = host
+            self._unauthenticated[connection] = host
 
-    def ended(self, connection: _Open) -> None:
+    def ended(self, connection: _Connection) -> None:
         """Stop counting a connection that has closed or has been replaced by its next stage."""
         self._open.discard(connection)
         if self.config.shares is not None:
             self.config.shares.release(connection)
-        self._strangers.pop(connection, None)
+        self._unauthenticated.pop(connection, None)
         if not self._open:
-            self._all_ended.set()
+            self._all_closed.set()
 
-    def meet(self, connection: _Open, headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    def authenticate(self, connection: _Connection, headers: Iterable[tuple[bytes, bytes]]) -> bool:
         """Mark an unauthenticated connection as authenticated if `headers` allow, and return True if so.
 
         Return False if the credentials are not accepted or the user already has too many connections.
@@ -246,12 +246,12 @@ class Listener:
         if not self.config.is_known(headers):
             return False
         if (shares := self.config.shares) is not None:
-            limit = min(self.config.connections_max, connections_room() - self._other_files)
+            limit = min(self.config.max_connections, connection_file_limit() - self._other_files)
             # An HTTP/1.1 request can start after its connection has ended, and would never release the slot.
             if connection not in self._open or not shares.acquire(connection, headers, limit):
                 return False
         connection.share.is_known = True
-        self._strangers.pop(connection, None)
+        self._unauthenticated.pop(connection, None)
         return True
 
     def _listen(self, listening: socket.socket) -> None:
@@ -259,9 +259,9 @@ class Listener:
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
     def _accept(self, listening: socket.socket) -> None:
-        max_files = connections_room()
-        room = min(self.config.connections_max, max_files)
-        for _ in range(_ACCEPTED_AT_ONCE):
+        max_files = connection_file_limit()
+        max_connections = min(self.config.max_connections, max_files)
+        for _ in range(_ACCEPT_BATCH_SIZE):
             try:
                 accepted, address = listening.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -269,41 +269,41 @@ class Listener:
             except OSError:
                 loop = asyncio.get_running_loop()
                 loop.remove_reader(listening)
-                loop.call_later(_NO_ROOM_S, self._listen, listening)
-                self._drop_oldest_stranger()
+                loop.call_later(_ACCEPT_RETRY_S, self._listen, listening)
+                self._drop_oldest_unauthenticated()
                 return
             # Descriptors are allocated lowest first, so the new one approximates the number of open files.
             self._other_files = max(accepted.fileno() - len(self._open), 0)
-            is_full = len(self._open) >= room or accepted.fileno() >= max_files
-            if (is_full or len(self._strangers) >= self.config.strangers_max) and not (
-                self._drop_oldest_stranger()
-            ):
+            is_full = len(self._open) >= max_connections or accepted.fileno() >= max_files
+            if (
+                is_full or len(self._unauthenticated) >= self.config.max_unauthenticated_connections
+            ) and not (self._drop_oldest_unauthenticated()):
                 accepted.close()
                 continue
             accepted.setblocking(False)
-            self.opened(_Arrival(self, accepted, self._tls, self._share_of(address[0])), address[0])
+            self.opened(_AcceptedSocket(self, accepted, self._tls, self._share_of(address[0])), address[0])
 
-    def _drop_oldest_stranger(self) -> bool:
+    def _drop_oldest_unauthenticated(self) -> bool:
         """Drop the oldest unauthenticated connection of the address that has the most, if there is one.
 
         A flood from one address therefore cannot displace a client that is still authenticating.
         """
-        if not self._strangers:
+        if not self._unauthenticated:
             return False
-        [(busiest, _)] = Counter(self._strangers.values()).most_common(1)
-        oldest = next(one for one, host in self._strangers.items() if host == busiest)
-        del self._strangers[oldest]
+        [(busiest, _)] = Counter(self._unauthenticated.values()).most_common(1)
+        oldest = next(one for one, host in self._unauthenticated.items() if host == busiest)
+        del self._unauthenticated[oldest]
         oldest.abort()
         return True
 
-    async def _ended(self, timeout_s: float) -> bool:
+    async def _wait_until_closed(self, timeout_s: float) -> bool:
         """Wait up to `timeout_s` seconds for all connections to close, and return True if they did."""
-        self._all_ended.clear()
+        self._all_closed.clear()
         if not self._open:
             return True
         try:
             async with asyncio.timeout(timeout_s):
-                await self._all_ended.wait()
+                await self._all_closed.wait()
         except TimeoutError:
             return False
         return True
@@ -335,19 +335,19 @@ class _Http2(Http2Connection):
     def abort(self) -> None:
         self.transport.abort()
 
-    def _begin(self, number: int, headers: Headers, ended: bool) -> Stream | None:
+    def _begin(self, stream_id: int, headers: Headers, ended: bool) -> Stream | None:
         authenticator = self._listener.config.authenticator
         if authenticator is not None and (rejection := authenticator.check_request(self, headers)):
-            self._refuse(number, b"200", ended, (CONTENT_TYPE, *status_fields(rejection)))
+            self._reject(stream_id, b"200", ended, (CONTENT_TYPE, *status_fields(rejection)))
             return None
         if not self.share.is_known:
-            if self._listener.meet(self, headers):
-                self.engine.widen()
-            elif self.streams_count >= self._listener.config.stranger_streams_max:
-                self.engine.reset(number, REFUSED_STREAM)
+            if self._listener.authenticate(self, headers):
+                self.engine.widen_window()
+            elif self.streams_count >= self._listener.config.max_unauthenticated_streams:
+                self.engine.reset(stream_id, REFUSED_STREAM)
                 return None
-            elif _listed_bytes(headers) > self._listener.config.stranger_header_bytes_max:
-                self._refuse(number, b"431", ended)
+            elif _header_list_bytes(headers) > self._listener.config.max_unauthenticated_header_bytes:
+                self._reject(stream_id, b"431", ended)
                 return None
         if self._listener.direct:
             named = dict(headers)
@@ -357,25 +357,25 @@ class _Http2(Http2Connection):
                 and named[b":method"] == b"POST"
                 and is_grpc(named.get(b"content-type", b""))
             ):
-                return handler(self, number, headers, ended)
-        scope = scope_of(self._shared, headers)
+                return handler(self, stream_id, headers, ended)
+        scope = build_scope(self._shared, headers)
         if scope is not None:
-            request = Request(self._listener.application, scope, self, number, ended)
+            request = Request(self._listener.application, scope, self, stream_id, ended)
             self._listener.scheduler.read(request)
             return request
-        self._refuse(number, b"400", ended)
+        self._reject(stream_id, b"400", ended)
         return None
 
-    def _refuse(self, number: int, status: bytes, ended: bool, headers: Headers = ()) -> None:
-        self.engine.respond(number, ((b":status", status), *headers), end_stream=True)
+    def _reject(self, stream_id: int, status: bytes, ended: bool, headers: Headers = ()) -> None:
+        self.engine.respond(stream_id, ((b":status", status), *headers), end_stream=True)
         if not ended:
-            self.answered(number)
+            self.mark_responded(stream_id)
 
 
-class _Arrival:
+class _AcceptedSocket:
     """An accepted socket that has no transport yet. It stays this cheap until its first data arrives."""
 
-    begins_requests = False
+    runs_application = False
 
     def __init__(
         self, listener: Listener, accepted: socket.socket, tls: ssl.SSLContext | None, share: Share
@@ -400,7 +400,7 @@ class _Arrival:
 
     def drain(self) -> None:
         """Close the socket unless data has arrived, in which case it is opened and drained later."""
-        if self._opening is None and self._is_gone():
+        if self._opening is None and self._is_disconnected():
             self.abort()
 
     def stop_streams(self) -> None:
@@ -408,7 +408,7 @@ class _Arrival:
 
     def read_part(self) -> bool:
         """Start opening the connection, unless the client has disconnected. Always return False."""
-        if self._is_gone():
+        if self._is_disconnected():
             self._end()
         else:
             self._listener.scheduler.charge(_OPENING_S if self._tls is None else _HANDSHAKE_S, self.share)
@@ -416,18 +416,18 @@ class _Arrival:
             self._opening.add_done_callback(self._on_opened)
         return False
 
-    def all_read(self) -> None:
+    def on_input_drained(self) -> None:
         """Do nothing, because the opened connection reads its own data."""
 
     def _on_readable(self) -> None:
         self._timer.cancel()
         self._loop.remove_reader(self._socket)
-        if self._is_gone():
+        if self._is_disconnected():
             self._end()
         else:
             self._listener.scheduler.read(self)
 
-    def _is_gone(self) -> bool:
+    def _is_disconnected(self) -> bool:
         """Return True if the socket is closed or has no data to read.
 
         This is checked before and after queueing, because the queue may be long and opening a connection
@@ -445,7 +445,7 @@ class _Arrival:
         handshake_s = None if self._tls is None else self._listener.patience_s
         with suppress(OSError):
             await self._loop.connect_accepted_socket(
-                lambda: _Opening(self._listener),
+                lambda: _ProtocolDetector(self._listener),
                 self._socket,
                 ssl=self._tls,
                 ssl_handshake_timeout=handshake_s,
@@ -463,7 +463,7 @@ class _Arrival:
         self._listener.ended(self)
 
 
-class _Opening(asyncio.Protocol):
+class _ProtocolDetector(asyncio.Protocol):
     """A connection whose protocol, HTTP/2 or HTTP/1.1, has not been detected yet."""
 
     def __init__(self, listener: Listener) -> None:
@@ -497,10 +497,12 @@ class _Opening(asyncio.Protocol):
             protocol = Http1(self._listener, self.share)
         self._listener.opened(protocol, self._host)
         if isinstance(protocol, Http1):
-            shown = _AUTHORIZATION.findall(self._data, 0, _LOOKED_AT_BYTES)
-            if not self._listener.meet(protocol, [(b"authorization", value) for value in shown]):
+            credentials = _AUTHORIZATION.findall(self._data, 0, _MAX_SCANNED_BYTES)
+            if not self._listener.authenticate(
+                protocol, [(b"authorization", value) for value in credentials]
+            ):
                 # Otherwise a flood of first requests would run before clients that are about to authenticate.
-                self.share.taken_s += HTTP1_REQUEST_S
+                self.share.used_s += HTTP1_REQUEST_S
         self.transport.set_protocol(protocol)
         protocol.connection_made(self.transport)
         protocol.data_received(self._data)
@@ -521,7 +523,7 @@ class _Opening(asyncio.Protocol):
         self.transport.abort()
 
 
-def _listed_bytes(headers: Headers) -> int:
+def _header_list_bytes(headers: Headers) -> int:
     """Return the size of a header list in bytes, as defined by RFC 9113 §6.5.2."""
     return sum(len(name) + len(value) + _FIELD_COST_BYTES for name, value in headers)
 

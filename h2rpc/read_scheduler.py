@@ -19,9 +19,9 @@ from h2rpc.pacer import Pacer
 
 T = TypeVar("T")
 
-_KNOWN_S: Final = 0.008
-_STRANGERS_S: Final = 0.003
-_ARRIVALS_S: Final = 0.002
+_AUTHENTICATED_BUDGET_S: Final = 0.008
+_UNAUTHENTICATED_BUDGET_S: Final = 0.003
+_ACCEPT_BUDGET_S: Final = 0.002
 """Time budget per loop iteration for opening new connections, in seconds."""
 REQUEST_S: Final = 0.0003
 """Estimated event loop time for an HTTP/2 request to the application, in seconds."""
@@ -31,16 +31,16 @@ _HALF_LIFE_S: Final = 5.0
 """Half-life of a client's recorded time usage, in seconds."""
 _FIRST_STEP_S: Final = 0.004
 """Assumed cost of an authenticated client's first request, in seconds. Some read megabytes."""
-_FORGOTTEN: Final = 0.1
+_STEP_DECAY: Final = 0.1
 """Fraction by which the estimate of a client's longest step decays with each shorter step."""
-_TURNS_A_RANK: Final = 32
+_ITERATIONS_PER_RANK: Final = 32
 """Loop iterations of delay per rank, that is, per doubling of a client's recent usage.
 
 After this delay a heavier client runs before new arrivals, which prevents starvation.
 """
-_LITTLE_S: Final = 0.0005
+_TOP_PRIORITY_USAGE_S: Final = 0.0005
 """Recent usage, in seconds, below which a client has top priority. A first HTTP/2 call fits in it."""
-_CANCELLATIONS_PER_TURN: Final = 64
+_CANCELLATIONS_PER_ITERATION: Final = 64
 
 
 class Share:
@@ -48,16 +48,16 @@ class Share:
 
     Args:
         is_known: True if the client is authenticated.
-        arrives: True for connections that are still being opened. They have a separate queue, so they do not
-            wait for other clients' requests.
+        is_new_connection: True for connections that are still being opened. They have a separate queue, so
+            they do not wait for other clients' requests.
     """
 
-    __slots__ = ("_since_s", "arrives", "is_known", "step_s", "taken_s")
+    __slots__ = ("_since_s", "is_known", "is_new_connection", "step_s", "used_s")
 
-    def __init__(self, *, is_known: bool = False, arrives: bool = False) -> None:
+    def __init__(self, *, is_known: bool = False, is_new_connection: bool = False) -> None:
         self.is_known = is_known
-        self.arrives = arrives
-        self.taken_s = 0.0
+        self.is_new_connection = is_new_connection
+        self.used_s = 0.0
         self.step_s = _FIRST_STEP_S
         """Duration of the longest recent step of this client's request handlers, in seconds."""
         self._since_s = perf_counter()
@@ -65,9 +65,9 @@ class Share:
     def rank(self) -> int:
         """Return the client's priority, which grows with the logarithm of its usage. Lower runs first."""
         now_s = perf_counter()
-        self.taken_s *= 0.5 ** ((now_s - self._since_s) / _HALF_LIFE_S)
+        self.used_s *= 0.5 ** ((now_s - self._since_s) / _HALF_LIFE_S)
         self._since_s = now_s
-        return int(self.taken_s / _LITTLE_S).bit_length()
+        return int(self.used_s / _TOP_PRIORITY_USAGE_S).bit_length()
 
 
 class Reader(Protocol):
@@ -77,7 +77,7 @@ class Reader(Protocol):
     def share(self) -> Share: ...
 
     @property
-    def begins_requests(self) -> bool:
+    def runs_application(self) -> bool:
         """True if this reader runs application code, which is queued separately from short parsing work."""
         ...
 
@@ -85,7 +85,7 @@ class Reader(Protocol):
         """Process one part of the pending input, and return True if more remains."""
         ...
 
-    def all_read(self) -> None:
+    def on_input_drained(self) -> None:
         """Handle the notification that a queued reader has processed all its input."""
         ...
 
@@ -93,8 +93,8 @@ class Reader(Protocol):
 class _Queue:
     """A priority queue of readers, with its remaining time budget for this loop iteration."""
 
-    def __init__(self, turn_s: float) -> None:
-        self.turn_s = self.left_s = turn_s
+    def __init__(self, budget_s: float) -> None:
+        self.budget_s = self.left_s = budget_s
         self.stepped_s = 0.0
         """Seconds that the steps of request handlers have used in this iteration."""
         self.waiting: list[tuple[int, int, int, Reader]] = []
@@ -105,17 +105,17 @@ class ReadScheduler:
     """Schedules reads, so that no client delays timers or other clients."""
 
     def __init__(self) -> None:
-        self._strangers, self._arrivals = _Queue(_STRANGERS_S), _Queue(_ARRIVALS_S)
-        self._known, self._requests = _Queue(_KNOWN_S), _Queue(_KNOWN_S)
+        self._unauthenticated, self._arrivals = _Queue(_UNAUTHENTICATED_BUDGET_S), _Queue(_ACCEPT_BUDGET_S)
+        self._authenticated, self._requests = _Queue(_AUTHENTICATED_BUDGET_S), _Queue(_AUTHENTICATED_BUDGET_S)
         self._turn = 0
         self._numbers = count()
         self._steps: dict[Metered[Any], int] = {}
         """Waiting steps of authenticated calls, oldest first, with the sequence numbers of their entries."""
         self._charged_s = 0.0
-        self._is_planned = False
-        self.cancellations = Pacer(_CANCELLATIONS_PER_TURN)
+        self._is_scheduled = False
+        self.cancellations = Pacer(_CANCELLATIONS_PER_ITERATION)
         """Cancels the calls of clients that are gone. One connection can carry thousands."""
-        self.is_ending = False
+        self.is_stopping = False
         """True once the server is cancelling calls at shutdown.
 
         A call that has not started then runs its first step anyway, so that it can report the cancellation.
@@ -124,7 +124,7 @@ class ReadScheduler:
     def read(self, reader: Reader) -> bool:
         """Run `reader` while this loop iteration has budget, and return True if it finished.
 
-        Otherwise the reader continues in later iterations, and `Reader.all_read` is called when it finishes.
+        Otherwise the reader continues later, and `Reader.on_input_drained` is called when it finishes.
         """
         queue = self._queue_of(reader)
         while queue.left_s > 0 and not queue.waiting:
@@ -144,14 +144,14 @@ class ReadScheduler:
         self._charged_s += charged_s
         return charged_s
 
-    def has_time(self, step: Metered[Any], *, is_called: bool) -> bool:
+    def has_time(self, step: Metered[Any], *, is_granted: bool) -> bool:
         """Return True if the budget allows the next step of a call to run now.
 
-        `is_called` is True if the scheduler has already selected the step. It may still have to wait, because
-        other steps selected in the same iteration may have exceeded their estimates.
+        `is_granted` is True if the scheduler has already selected the step. It may still have to wait,
+        because other steps selected in the same iteration may have exceeded their estimates.
         """
         queue = self._queue_of(step)
-        return queue.stepped_s < queue.turn_s if is_called else queue.left_s > 0 and not queue.waiting
+        return queue.stepped_s < queue.budget_s if is_granted else queue.left_s > 0 and not queue.waiting
 
     def wait(self, reader: Reader) -> None:
         """Queue `reader` to run in a later loop iteration.
@@ -161,62 +161,62 @@ class ReadScheduler:
         """
         share, number, queue = reader.share, next(self._numbers), self._queue_of(reader)
         rank = share.rank()
-        place = (self._turn + rank * _TURNS_A_RANK, number) if share.is_known else (rank, -number)
-        heappush(queue.waiting, (*place, rank, reader))
+        priority = (self._turn + rank * _ITERATIONS_PER_RANK, number) if share.is_known else (rank, -number)
+        heappush(queue.waiting, (*priority, rank, reader))
         if isinstance(reader, Metered) and share.is_known:
             self._steps[reader] = number
-        self._plan()
+        self._schedule_iteration()
 
-    def goes_on(self, step: Metered[Any]) -> None:
+    def on_step_resumed(self, step: Metered[Any]) -> None:
         """Stop tracking `step` as waiting, because it has resumed or was cancelled."""
         self._steps.pop(step, None)
 
-    def took(self, step_s: float, charged_s: float, step: Metered[Any]) -> None:
+    def record_step(self, step_s: float, charged_s: float, step: Metered[Any]) -> None:
         """Replace the estimated cost `charged_s` of a step with its measured duration `step_s`."""
-        self._plan()
+        self._schedule_iteration()
         queue, more_s = self._queue_of(step), step_s - charged_s
         queue.stepped_s += step_s
-        queue.left_s = min(queue.left_s - more_s, queue.turn_s)
-        step.share.taken_s += more_s
+        queue.left_s = min(queue.left_s - more_s, queue.budget_s)
+        step.share.used_s += more_s
 
     def _read_part(self, reader: Reader, queue: _Queue) -> bool:
-        self._plan()
+        self._schedule_iteration()
         outer_s, self._charged_s = self._charged_s, 0.0
         # Use the thread's CPU time, so that the client is not charged for other processes.
-        begun_s = thread_time()
+        started_s = thread_time()
         more = reader.read_part()
-        taken_s = thread_time() - begun_s + self._charged_s
-        queue.left_s -= taken_s
-        reader.share.taken_s += taken_s
+        used_s = thread_time() - started_s + self._charged_s
+        queue.left_s -= used_s
+        reader.share.used_s += used_s
         self._charged_s = outer_s
         return more
 
     def _queue_of(self, reader: Reader) -> _Queue:
-        if reader.share.arrives:
+        if reader.share.is_new_connection:
             return self._arrivals
         if not reader.share.is_known:
-            return self._strangers
-        return self._requests if reader.begins_requests else self._known
+            return self._unauthenticated
+        return self._requests if reader.runs_application else self._authenticated
 
-    def _plan(self) -> None:
-        if not self._is_planned:
-            self._is_planned = True
-            asyncio.get_running_loop().call_soon(self._begin_turn)
+    def _schedule_iteration(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._start_iteration)
 
-    def _begin_turn(self) -> None:
+    def _start_iteration(self) -> None:
         """Start a loop iteration. Time that earlier iterations overspent is deducted from its budget.
 
         The step that has waited longest runs second. Otherwise a client with a long-lived stream, which has
         used more time, would always run after the clients that open a new connection for every request.
         """
-        self._is_planned = False
+        self._is_scheduled = False
         self._turn += 1
-        is_oldest_called = False
-        for queue in (self._arrivals, self._strangers, self._known, self._requests):
-            queue.left_s = min(queue.left_s + queue.turn_s, queue.turn_s)
+        is_oldest_granted = False
+        for queue in (self._arrivals, self._unauthenticated, self._authenticated, self._requests):
+            queue.left_s = min(queue.left_s + queue.budget_s, queue.budget_s)
             queue.stepped_s = 0.0
             if queue.waiting:
-                self._plan()
+                self._schedule_iteration()
             while queue.waiting and queue.left_s > 0:
                 _, number, rank, reader = heappop(queue.waiting)
                 if self._steps.get(reader, number) != number:  # type: ignore[call-overload]
@@ -227,9 +227,9 @@ class ReadScheduler:
                 if self._read_part(reader, queue):
                     self.wait(reader)
                 else:
-                    reader.all_read()
-                if queue is self._requests and not is_oldest_called:
-                    is_oldest_called = True
+                    reader.on_input_drained()
+                if queue is self._requests and not is_oldest_granted:
+                    is_oldest_granted = True
                     oldest = next((step for step in self._steps if step.is_waiting), None)
                     if oldest is not None:
                         self._read_part(oldest, queue)
@@ -243,50 +243,50 @@ class Metered(Generic[T]):
     requests start in separate iterations.
     """
 
-    begins_requests = True
+    runs_application = True
 
     def __init__(
-        self, scheduler: ReadScheduler, share: Share, answering: Awaitable[T], charged_s: float | None = None
+        self, scheduler: ReadScheduler, share: Share, handler: Awaitable[T], charged_s: float | None = None
     ) -> None:
-        """Wrap the awaitable `answering`.
+        """Wrap the awaitable `handler`.
 
         `charged_s` is the time already charged for the first step, in seconds. If it is None, the first step
         has not been scheduled and may have to wait.
         """
         self.scheduler = scheduler
         self.share = share
-        self._answering = answering
-        self._is_called = charged_s is not None
+        self._handler = handler
+        self._is_granted = charged_s is not None
         self._charged_s = charged_s or 0.0
         self._turn: asyncio.Future[None]
 
     def __await__(self) -> Generator[Any, Any, T]:
-        _under_way.set(self)
-        answering, scheduler = self._answering.__await__(), self.scheduler
-        problem: BaseException | None = None
-        has_begun = False
+        _current_call.set(self)
+        handler, scheduler = self._handler.__await__(), self.scheduler
+        error: BaseException | None = None
+        has_started = False
         while True:
-            if problem is None and not scheduler.has_time(self, is_called=self._is_called):
-                problem = yield from self._wait()
-            self._is_called = False
-            begun_s = perf_counter()
+            if error is None and not scheduler.has_time(self, is_granted=self._is_granted):
+                error = yield from self._wait()
+            self._is_granted = False
+            started_s = perf_counter()
             try:
-                if problem is not None and not has_begun and scheduler.is_ending:
-                    answering.send(None)
-                has_begun = True
-                awaited = answering.send(None) if problem is None else answering.throw(problem)
+                if error is not None and not has_started and scheduler.is_stopping:
+                    handler.send(None)
+                has_started = True
+                awaited = handler.send(None) if error is None else handler.throw(error)
             except StopIteration as ended:
-                answer: T = ended.value
-                return answer
+                result: T = ended.value
+                return result
             finally:
-                step_s, charged_s, self._charged_s = perf_counter() - begun_s, self._charged_s, 0.0
-                self.share.step_s = max(step_s, self.share.step_s * (1 - _FORGOTTEN))
-                scheduler.took(step_s, charged_s, self)
-                problem = None  # The traceback refers to this frame, and the cycle would retain the request.
+                step_s, charged_s, self._charged_s = perf_counter() - started_s, self._charged_s, 0.0
+                self.share.step_s = max(step_s, self.share.step_s * (1 - _STEP_DECAY))
+                scheduler.record_step(step_s, charged_s, self)
+                error = None  # The traceback refers to this frame, and the cycle would retain the request.
             try:
                 yield awaited
             except BaseException as thrown:
-                problem = thrown
+                error = thrown
 
     @property
     def is_waiting(self) -> bool:
@@ -295,36 +295,36 @@ class Metered(Generic[T]):
     def read_part(self) -> bool:
         """Allow the next step to run. Always return False."""
         if self.is_waiting:
-            self._is_called = True
+            self._is_granted = True
             self._charged_s += self.scheduler.charge(self.share.step_s, self.share)
             self._turn.set_result(None)
         return False
 
-    def all_read(self) -> None:
+    def on_input_drained(self) -> None:
         """Do nothing, because the step resumes when its future is resolved."""
 
     def _wait(self) -> Generator[Any, Any, BaseException | None]:
         """Wait until the scheduler has budget, and return any exception that interrupted the wait."""
         loop = asyncio.get_running_loop()
         try:
-            while not self.scheduler.has_time(self, is_called=self._is_called):
-                self._is_called = False
+            while not self.scheduler.has_time(self, is_granted=self._is_granted):
+                self._is_granted = False
                 self._turn = loop.create_future()
                 self.scheduler.wait(self)
                 yield from self._turn
         except BaseException as thrown:
             return thrown
         finally:
-            self.scheduler.goes_on(self)
+            self.scheduler.on_step_resumed(self)
         return None
 
 
-_under_way: ContextVar[Metered[Any] | None] = ContextVar("current_call", default=None)
+_current_call: ContextVar[Metered[Any] | None] = ContextVar("current_call", default=None)
 
 
 def call_task(part: Awaitable[T]) -> asyncio.Task[T]:
     """Create an asyncio task whose running time is charged to the current call's client."""
-    call = _under_way.get()
+    call = _current_call.get()
 
     async def run() -> T:
         # There is no current call if a different server implementation runs the handler.

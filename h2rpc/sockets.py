@@ -15,10 +15,10 @@ from typing import Final
 
 BACKLOG: Final = 1_024
 """Maximum number of connections waiting to be accepted."""
-_EVERYWHERE: Final = ("0.0.0.0", "::")  # noqa: S104 - where it is asked for
-_BOTH_FAMILIES: Final = dict.fromkeys(_EVERYWHERE, _EVERYWHERE) | {"localhost": ("127.0.0.1", "::1")}
-_SOCKET_NAME_BYTES_MAX: Final = 100
-_FILES_MAX: Final = 1 << 20
+_WILDCARD_HOSTS: Final = ("0.0.0.0", "::")  # noqa: S104 - where it is asked for
+_BOTH_FAMILIES: Final = dict.fromkeys(_WILDCARD_HOSTS, _WILDCARD_HOSTS) | {"localhost": ("127.0.0.1", "::1")}
+_MAX_SOCKET_NAME_BYTES: Final = 100
+_MAX_OPEN_FILES: Final = 1 << 20
 
 
 class CannotListen(OSError):
@@ -66,10 +66,10 @@ def listening_sockets(host: str, port: int) -> list[socket.socket]:
     return sockets
 
 
-def allow_open_files() -> None:
+def raise_open_file_limit() -> None:
     """Raise this process's limit on open files as far as the operating system allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _FILES_MAX)
+    wanted = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_OPEN_FILES)
     while True:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
@@ -81,13 +81,13 @@ def allow_open_files() -> None:
                 return
 
 
-def connections_room() -> int:
+def connection_file_limit() -> int:
     """Return the number of open files above which new connections should be rejected.
 
     A quarter of the process's limit is reserved, because storage fails if it cannot open a file.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return (_FILES_MAX if soft == resource.RLIM_INFINITY else soft) * 3 // 4
+    return (_MAX_OPEN_FILES if soft == resource.RLIM_INFINITY else soft) * 3 // 4
 
 
 def address_text(address: tuple[str, int] | None) -> str:
@@ -110,7 +110,7 @@ def socket_name(path: Path) -> Iterator[str]:
     A socket address holds about 100 bytes (unix(7)), so a longer path is reached through a short alias of
     its directory. The name is valid only inside the ``with`` block.
     """
-    if len(os.fsencode(path)) <= _SOCKET_NAME_BYTES_MAX:
+    if len(os.fsencode(path)) <= _MAX_SOCKET_NAME_BYTES:
         yield str(path)
     elif sys.platform.startswith("linux"):
         directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)

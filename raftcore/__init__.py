@@ -27,7 +27,6 @@ if TYPE_CHECKING:
         MembershipError,
         NotAccepted,
         NotLeader,
-        OtherFormat,
         OutcomeUnknown,
         PayloadTooLarge,
         RaftError,
@@ -37,12 +36,13 @@ if TYPE_CHECKING:
         StorageError,
         StoreClosed,
         UnknownMember,
+        UnsupportedFormat,
         require,
     )
     from raftcore.core.membership import decode_membership, encode_membership
     from raftcore.core.types import Entry, EntryKind, Index, Member, Membership, NodeId, Role, ShardId, Term
     from raftcore.host.batching import OpenBatch
-    from raftcore.host.cluster_time import STEP_US, ClockAnswer, HostClocks, agree
+    from raftcore.host.cluster_time import STEP_US, ClockReading, HostClocks, agree
     from raftcore.host.config import FORMATION_WAIT_S, HostConfig, MemberPolicy
     from raftcore.host.context import FIRST_SHARD
     from raftcore.host.host import Host
@@ -54,15 +54,15 @@ if TYPE_CHECKING:
     from raftcore.storage.directory import (
         PRIVATE,
         directory_bytes,
+        recover_directory,
         replace_directory,
-        settle_directory,
         sync_directory,
     )
     from raftcore.storage.kv import Batch, Item, Keys, Scan, Store, StoreCursor, StoreSnapshot
     from raftcore.storage.tables import MemoryTable, RocksTable
     from raftcore.storage.verification import verify_in_background
     from raftcore.transport.authentication import PeerAuthenticator
-    from raftcore.transport.base import PeerRefused, Unreachable
+    from raftcore.transport.base import PeerRejected, Unreachable
     from raftcore.transport.faults import LinkFault
 
 _EXPORTS = {
@@ -70,13 +70,13 @@ _EXPORTS = {
     "raftcore.core.config": "CoreConfig",
     "raftcore.core.errors": (
         "Busy Corrupt InvariantViolation MembershipError NotAccepted NotLeader "
-        "OtherFormat OutcomeUnknown PayloadTooLarge RaftError ReadFailed Stalled "
+        "UnsupportedFormat OutcomeUnknown PayloadTooLarge RaftError ReadFailed Stalled "
         "StateDamaged StorageError StoreClosed UnknownMember require"
     ),
     "raftcore.core.membership": "decode_membership encode_membership",
     "raftcore.core.types": "Entry EntryKind Index Member Membership NodeId Role ShardId Term",
     "raftcore.host.batching": "OpenBatch",
-    "raftcore.host.cluster_time": "ClockAnswer HostClocks STEP_US agree",
+    "raftcore.host.cluster_time": "ClockReading HostClocks STEP_US agree",
     "raftcore.host.config": "FORMATION_WAIT_S HostConfig MemberPolicy",
     "raftcore.host.context": "FIRST_SHARD",
     "raftcore.host.host": "Host",
@@ -86,12 +86,14 @@ _EXPORTS = {
     "raftcore.host.states": "state_directory",
     "h2rpc.pacer": "Pacer",
     "raftcore.replica": "ReplicaStatus",
-    "raftcore.storage.directory": "PRIVATE directory_bytes replace_directory settle_directory sync_directory",
+    "raftcore.storage.directory": (
+        "PRIVATE directory_bytes recover_directory replace_directory sync_directory"
+    ),
     "raftcore.storage.kv": "Batch Item Keys Scan Store StoreCursor StoreSnapshot",
     "raftcore.storage.tables": "MemoryTable RocksTable",
     "raftcore.storage.verification": "verify_in_background",
     "raftcore.transport.authentication": "PeerAuthenticator",
-    "raftcore.transport.base": "PeerRefused Unreachable",
+    "raftcore.transport.base": "PeerRejected Unreachable",
     "raftcore.transport.faults": "LinkFault",
 }
 _MODULE_BY_NAME = {name: module for module, names in _EXPORTS.items() for name in names.split()}

@@ -4,7 +4,7 @@ The host drives a `Replica` in a loop. It sets the time with ``observe``, passes
 the timers with ``expire``, and calls ``turn`` until it returns None. Between turns, the host reports
 completed work through ``persisted``, ``applied`` and ``loaded``.
 
-Queued commands are batched into one entry as soon as fewer than ``rounds_in_flight_max`` of this leader's
+Queued commands are batched into one entry as soon as fewer than ``max_rounds_in_flight`` of this leader's
 entries are uncommitted. A single command is therefore proposed immediately. Under load, a batch holds the
 commands that arrived while the previous entries were being replicated. This module has no batching timer, but
 `raftcore.host.batching` may delay commands before they get here.
@@ -42,7 +42,7 @@ from raftcore.core.errors import (
 )
 from raftcore.core.messages import Message
 from raftcore.core.raft import RaftCore
-from raftcore.core.ready import InstallSnapshot, LoadEntries, Ready, SnapshotWanted, WriteSet
+from raftcore.core.ready import CreateSnapshot, InstallSnapshot, LoadEntries, Ready, WriteSet
 from raftcore.core.state import RaftState
 from raftcore.core.types import (
     ConfigChange,
@@ -88,7 +88,7 @@ class Turn:
     after_persist: list[Message] = field(default_factory=list)
     apply: Sequence[Entry] = ()
     loads: list[LoadEntries] = field(default_factory=list)
-    snapshot: SnapshotWanted | InstallSnapshot | None = None
+    snapshot: CreateSnapshot | InstallSnapshot | None = None
     role_changed: bool = False
     membership_changed: bool = False
 
@@ -144,22 +144,22 @@ class ReplicaLimits:
         ValueError: If a field is not positive. The message names every invalid field.
     """
 
-    command_bytes_max: int = 8 << 20
-    queued_bytes_max: int = 64 << 20
+    max_command_bytes: int = 8 << 20
+    max_queued_bytes: int = 64 << 20
     max_queued_commands: int = 100_000
-    group_bytes_max: int = 1 << 20
-    group_commands_max: int = 10_000
+    max_group_bytes: int = 1 << 20
+    max_group_commands: int = 10_000
     max_group_cost_us: int = 50_000
     """The limit on the estimated time to apply one entry, which cannot be interrupted.
 
     A single command may exceed it.
     """
-    rounds_in_flight_max: int = 1
-    unapplied_bytes_max: int = 64 << 20
+    max_rounds_in_flight: int = 1
+    max_unapplied_bytes: int = 64 << 20
     """The total size of this leader's unapplied entries at which it stops proposing queued commands."""
-    apply_bytes_max: int = 8 << 20
+    max_apply_bytes: int = 8 << 20
     """The soft limit on the bytes that were passed to the state machine and are not yet applied."""
-    reads_max: int = 100_000
+    max_reads: int = 100_000
     undecided_wait_us: int = 1_800_000
     """How long a call waits for its outcome after leadership is lost. Also the timeout of a read.
 
@@ -189,10 +189,10 @@ class Replica:
         """The Raft state of the core. Callers must not modify it."""
         self._limits = limits
         self._now = Instant(0)
-        self._queue = CommandQueue(limits.queued_bytes_max, limits.max_queued_commands)
+        self._queue = CommandQueue(limits.max_queued_bytes, limits.max_queued_commands)
         self._pending = PendingTable(limits.undecided_wait_us)
-        self._reads = ReadTable(limits.undecided_wait_us, limits.reads_max)
-        self._applier = Applier(core.state, limits.apply_bytes_max)
+        self._reads = ReadTable(limits.undecided_wait_us, limits.max_reads)
+        self._applier = Applier(core.state, limits.max_apply_bytes)
         self._stopped = False
 
     # Time and messages
@@ -205,14 +205,14 @@ class Replica:
     def expire(self) -> None:
         """Run the Raft timers that are due, and fail the commands and reads that have timed out."""
         self.core.expire()
-        for entry in self._pending.give_up(self._now):
+        for entry in self._pending.expire(self._now):
             entry.fail(unknown_outcome)
-        self._reads.give_up(self._now)
+        self._reads.expire(self._now)
 
     def deadline(self) -> Instant:
         """Return the latest time at which `expire` must next be called."""
         deadline = self.core.deadline()
-        for at in (self._pending.give_up_at(), self._reads.give_up_at()):
+        for at in (self._pending.timeout_at(), self._reads.timeout_at()):
             if at is not None and at < deadline:
                 deadline = at
         return deadline
@@ -242,15 +242,15 @@ class Replica:
 
         Raises:
             NotLeader: If this replica is not the leader or has stopped.
-            PayloadTooLarge: If the command exceeds ``command_bytes_max``.
+            PayloadTooLarge: If the command exceeds ``max_command_bytes``.
             Busy: If the command queue is full.
         """
         if self.state.role is not _LEADER or self._stopped:
             raise NotLeader(self.state.leader)
-        if len(command) > self._limits.command_bytes_max:
+        if len(command) > self._limits.max_command_bytes:
             raise PayloadTooLarge(
                 f"the command has {len(command)} bytes, which exceeds the limit of "
-                f"{self._limits.command_bytes_max}"
+                f"{self._limits.max_command_bytes}"
             )
         self._queue.push(command, done, cost_us)
 
@@ -268,7 +268,7 @@ class Replica:
         """
         if self._stopped:
             raise NotLeader(self.state.leader)
-        self._settle_leadership()
+        self._check_leadership()
         id = self.core.change_membership(change, based_on)
         self._pending.add(PendingEntry(id.index, id.term, (), done))
 
@@ -284,7 +284,7 @@ class Replica:
         """
         if self._stopped:
             raise ReadFailed("the replica stopped")
-        self._reads.arrive(done)
+        self._reads.add(done)
 
     def transfer_leadership(self, target: NodeId) -> None:
         """Start transferring leadership to ``target``.
@@ -374,10 +374,10 @@ class Replica:
 
     def turn(self) -> Turn | None:
         """Propose queued commands and return the actions for the host, or None if there is nothing to do."""
-        self._settle_leadership()
+        self._check_leadership()
         if self._queue:
             self._propose_queued()
-        self._reads.ask(self.core.read, self._now)
+        self._reads.start_request(self.core.read, self._now)
         ready = self.core.ready()
         turn = None if ready is None else self._route(ready)
         entries, load = self._applier.take()
@@ -425,7 +425,7 @@ class Replica:
         self.applied(skipped[-1].index, ())
         return entries[len(skipped) :]
 
-    def _settle_leadership(self) -> None:
+    def _check_leadership(self) -> None:
         leading = self.state.role is _LEADER
         leading_in: Term | None = self.state.term if leading else None
         self._pending.lose_leadership(leading_in, self._now)
@@ -438,11 +438,11 @@ class Replica:
         rounds = pending.uncommitted_rounds(self.state.commit)
         while (
             self._queue
-            and rounds < limits.rounds_in_flight_max
-            and pending.own_bytes < limits.unapplied_bytes_max
+            and rounds < limits.max_rounds_in_flight
+            and pending.own_bytes < limits.max_unapplied_bytes
         ):
             group = self._queue.peek_group(
-                limits.group_bytes_max, limits.group_commands_max, limits.max_group_cost_us
+                limits.max_group_bytes, limits.max_group_commands, limits.max_group_cost_us
             )
             try:
                 data = encode_group(group)
@@ -492,18 +492,18 @@ class Replica:
 class Applier:
     """A cursor that passes committed entries to the state machine and tracks which of them are applied.
 
-    Entries are passed in order and exactly once, with about ``bytes_max`` bytes outstanding at most. Entries
+    Entries are passed in order and exactly once, with about ``max_bytes`` bytes outstanding at most. Entries
     that are no longer in memory are first read from the log store, through a `LoadEntries` request whose
     ``peer`` is this replica.
     """
 
-    def __init__(self, raft: RaftState, bytes_max: int) -> None:
+    def __init__(self, raft: RaftState, max_bytes: int) -> None:
         self._raft = raft
-        self._bytes_max = bytes_max
+        self._max_bytes = max_bytes
         self._next = Index(raft.applied + 1)
         self._committed_end = self._next
-        self._handed: deque[Entry] = deque()
-        self._handed_bytes = 0
+        self._applying_batches: deque[Entry] = deque()
+        self._applying_bytes = 0
         self._load: LoadEntries | None = None
         self._loads_count = 0
         self._loaded: list[Entry] = []
@@ -524,7 +524,7 @@ class Applier:
         At most one of the two is present. The result is ``((), None)`` if there is nothing to do now.
         """
         lo = self._next
-        if lo >= self._committed_end or self._handed_bytes >= self._bytes_max or self._load is not None:
+        if lo >= self._committed_end or self._applying_bytes >= self._max_bytes or self._load is not None:
             return (), None
         entries: Sequence[Entry] | None = self._loaded or self._raft.log.slice(lo, self._committed_end)
         self._loaded = []
@@ -535,7 +535,7 @@ class Applier:
                 peer=self._raft.node,
                 lo=lo,
                 hi=self._committed_end,
-                bytes_max=self._bytes_max,
+                max_bytes=self._max_bytes,
             )
             return (), self._load
         taken = self._within_bound(entries)
@@ -546,17 +546,17 @@ class Applier:
             committed_end=self._committed_end,
         )
         self._next = Index(lo + len(taken))
-        self._handed.extend(taken)
+        self._applying_batches.extend(taken)
         return taken, None
 
     def _within_bound(self, entries: Sequence[Entry]) -> Sequence[Entry]:
-        size = self._handed_bytes
+        size = self._applying_bytes
         for count, entry in enumerate(entries, 1):
             size += len(entry.data)
-            if size >= self._bytes_max:
+            if size >= self._max_bytes:
                 entries = entries[:count]
                 break
-        self._handed_bytes = size
+        self._applying_bytes = size
         return entries
 
     def loaded(self, request: LoadEntries, entries: Sequence[Entry] | None) -> None:
@@ -569,26 +569,26 @@ class Applier:
 
     def applied(self, last: Index) -> list[Entry]:
         """Remove and return the outstanding entries up to ``last``, which the state machine has applied."""
-        handed = self._handed
+        applying = self._applying_batches
         require(
-            not handed or last < self._next,
+            not applying or last < self._next,
             "only dispatched entries can be applied",
             last=last,
             next=self._next,
         )
         back: list[Entry] = []
-        while handed and handed[0].index <= last:
-            entry = handed.popleft()
-            self._handed_bytes -= len(entry.data)
+        while applying and applying[0].index <= last:
+            entry = applying.popleft()
+            self._applying_bytes -= len(entry.data)
             back.append(entry)
         return back
 
     def installed(self, last: Index) -> None:
         """Skip the entries up to ``last``, because an installed snapshot includes them."""
-        if last < self._next and not self._handed:
+        if last < self._next and not self._applying_batches:
             return
-        self._handed.clear()
-        self._handed_bytes = 0
+        self._applying_batches.clear()
+        self._applying_bytes = 0
         self._load = None
         self._loaded = []
         self._next = Index(last + 1)
@@ -605,7 +605,7 @@ class PendingEntry:
     change_done: ChangeDone | None
     size: int = 0
     """The size of the entry's data, in bytes."""
-    give_up_at: Instant | None = None
+    timeout_at: Instant | None = None
     """The time at which the callbacks fail with `OutcomeUnknown`. None until leadership is lost."""
 
     def succeed(self, results: Sequence[bytes]) -> None:
@@ -633,9 +633,9 @@ class PendingEntry:
 class CommandQueue:
     """A queue of commands that are not yet in a log entry, limited by total size and by count."""
 
-    def __init__(self, bytes_max: int, commands_max: int) -> None:
-        self._bytes_max = bytes_max
-        self._commands_max = commands_max
+    def __init__(self, max_bytes: int, max_commands: int) -> None:
+        self._max_bytes = max_bytes
+        self._max_commands = max_commands
         self._commands: deque[bytes] = deque()
         self._dones: deque[Done] = deque()
         self._costs_us: deque[int] = deque()
@@ -651,7 +651,7 @@ class CommandQueue:
             Busy: If the size or count limit would be exceeded.
         """
         size = self._bytes + len(command)
-        if self._commands and (size > self._bytes_max or len(self._commands) >= self._commands_max):
+        if self._commands and (size > self._max_bytes or len(self._commands) >= self._max_commands):
             raise Busy(
                 f"the command queue is full ({len(self._commands)} commands, {self._bytes} bytes); retry "
                 "after a delay"
@@ -661,14 +661,14 @@ class CommandQueue:
         self._dones.append(done)
         self._costs_us.append(cost_us)
 
-    def peek_group(self, bytes_max: int, commands_max: int, max_cost_us: int) -> list[bytes]:
+    def peek_group(self, max_bytes: int, max_commands: int, max_cost_us: int) -> list[bytes]:
         """Return the commands of the next entry: as many as the bounds allow, and at least one."""
         group: list[bytes] = []
         size = total_us = 0
         for command, cost_us in zip(self._commands, self._costs_us, strict=True):
             size += len(command)
             total_us += cost_us
-            if group and (size > bytes_max or len(group) >= commands_max or total_us > max_cost_us):
+            if group and (size > max_bytes or len(group) >= max_commands or total_us > max_cost_us):
                 break
             group.append(command)
         return group
@@ -701,7 +701,7 @@ class PendingTable:
         self._own: deque[PendingEntry] = deque()
         """The current leadership's entries, by ascending index. A leader never overwrites its own entries."""
         self._orphans: deque[PendingEntry] = deque()
-        """The entries from terms in which this replica is no longer the leader, by ascending ``give_up_at``.
+        """The entries from this replica's earlier terms as leader, by ascending ``timeout_at``.
         """
         self._own_bytes = 0
 
@@ -741,7 +741,7 @@ class PendingTable:
         """
         if self._own and self._own[0].term != leading_in:
             for entry in self._own:
-                entry.give_up_at = Instant(now + self._undecided_wait_us)
+                entry.timeout_at = Instant(now + self._undecided_wait_us)
             self._orphans.extend(self._own)
             self._own.clear()
             self._own_bytes = 0
@@ -777,22 +777,22 @@ class PendingTable:
 
     def covered_by_snapshot(self, last: Index) -> list[PendingEntry]:
         """Remove and return the pending entries up to ``last``, whose outcome a snapshot has hidden."""
-        gone = [entry for entry in chain(self._own, self._orphans) if entry.index <= last]
+        expired = [entry for entry in chain(self._own, self._orphans) if entry.index <= last]
         self._own = deque(entry for entry in self._own if entry.index > last)
         self._orphans = deque(entry for entry in self._orphans if entry.index > last)
         self._own_bytes = sum(entry.size for entry in self._own)
-        return gone
+        return expired
 
-    def give_up_at(self) -> Instant | None:
+    def timeout_at(self) -> Instant | None:
         """Return the time at which the next pending entry times out, or None if none has a timeout."""
-        return self._orphans[0].give_up_at if self._orphans else None
+        return self._orphans[0].timeout_at if self._orphans else None
 
-    def give_up(self, now: Instant) -> list[PendingEntry]:
+    def expire(self, now: Instant) -> list[PendingEntry]:
         """Remove and return the pending entries that have timed out."""
-        late: list[PendingEntry] = []
-        while self._orphans and (self._orphans[0].give_up_at or 0) <= now:
-            late.append(self._orphans.popleft())
-        return late
+        expired_entries: list[PendingEntry] = []
+        while self._orphans and (self._orphans[0].timeout_at or 0) <= now:
+            expired_entries.append(self._orphans.popleft())
+        return expired_entries
 
     def take_all(self) -> list[PendingEntry]:
         entries = [*self._orphans, *self._own]
@@ -809,13 +809,13 @@ def unknown_outcome() -> RaftError:
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _ReadBatch:
     """The reads that arrived in one loop iteration, which share one confirmation."""
 
     dones: Sequence[ReadDone]
-    give_up_at: Instant
+    timeout_at: Instant
     id: int = 0
-    answered: bool = False
+    is_completed: bool = False
 
 
 class ReadTable:
@@ -824,36 +824,36 @@ class ReadTable:
     Each read completes exactly once, with a locally applied index or with an error. Thesis §6.4.
     """
 
-    def __init__(self, wait_us: int, reads_max: int) -> None:
+    def __init__(self, wait_us: int, max_reads: int) -> None:
         self._wait_us = wait_us
-        self._reads_max = reads_max
+        self._max_reads = max_reads
         self._arriving: list[ReadDone] = []
-        self._unconfirmed: dict[int, _Waiting] = {}
-        self._confirmed: list[tuple[Index, int, _Waiting]] = []
+        self._unconfirmed: dict[int, _ReadBatch] = {}
+        self._confirmed: list[tuple[Index, int, _ReadBatch]] = []
         """A min-heap ordered by read index. The sequence number preserves the order of equal indexes."""
         self._confirmed_count = 0
-        self._by_age: deque[_Waiting] = deque()
+        self._by_age: deque[_ReadBatch] = deque()
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
-    def arrive(self, done: ReadDone) -> None:
-        """Add a read, to be started by the next call of `ask`.
+    def add(self, done: ReadDone) -> None:
+        """Add a read, to be started by the next call of `start_request`.
 
         Raises:
             Busy: If too many reads are pending.
         """
-        if self._count >= self._reads_max:
+        if self._count >= self._max_reads:
             raise Busy(f"too many reads ({self._count}) are waiting for confirmation; retry after a delay")
         self._count += 1
         self._arriving.append(done)
 
-    def ask(self, read: Callable[[], int], now: Instant) -> None:
+    def start_request(self, read: Callable[[], int], now: Instant) -> None:
         """Call ``read`` to request one confirmation for all reads that arrived since the last call."""
         if not self._arriving:
             return
-        waiting = _Waiting(self._arriving, Instant(now + self._wait_us))
+        waiting = _ReadBatch(self._arriving, Instant(now + self._wait_us))
         self._arriving = []
         try:
             waiting.id = read()
@@ -881,21 +881,21 @@ class ReadTable:
         while confirmed and confirmed[0][0] <= applied:
             self._finish(heappop(confirmed)[2], applied)
 
-    def give_up_at(self) -> Instant | None:
+    def timeout_at(self) -> Instant | None:
         """Return the time at which the oldest pending read times out, or None if there is none."""
         by_age = self._by_age
-        while by_age and by_age[0].answered:
+        while by_age and by_age[0].is_completed:
             by_age.popleft()
-        return by_age[0].give_up_at if by_age else None
+        return by_age[0].timeout_at if by_age else None
 
-    def give_up(self, now: Instant) -> None:
+    def expire(self, now: Instant) -> None:
         """Fail the reads that have timed out, so that a lost message cannot block a client forever."""
-        at = self.give_up_at()
+        at = self.timeout_at()
         while at is not None and at <= now:
             waiting = self._by_age.popleft()
             self._unconfirmed.pop(waiting.id, None)
             self._finish(waiting, ReadFailed("the read timed out before a leader confirmed it"))
-            at = self.give_up_at()
+            at = self.timeout_at()
 
     def fail_all(self) -> None:
         arriving, self._arriving = self._arriving, []
@@ -903,13 +903,13 @@ class ReadTable:
         self._unconfirmed.clear()
         self._confirmed.clear()
         self._by_age.clear()
-        for row in (*waiting, _Waiting(arriving, Instant(0))):
+        for row in (*waiting, _ReadBatch(arriving, Instant(0))):
             self._finish(row, ReadFailed("the replica stopped"))
 
-    def _finish(self, waiting: _Waiting, outcome: Index | RaftError) -> None:
-        if waiting.answered:
+    def _finish(self, waiting: _ReadBatch, outcome: Index | RaftError) -> None:
+        if waiting.is_completed:
             return
-        waiting.answered = True
+        waiting.is_completed = True
         self._count -= len(waiting.dones)
         for done in waiting.dones:
             done(outcome)

@@ -19,7 +19,7 @@ from raftcore import (
     NotAccepted,
     OutcomeUnknown,
     PayloadTooLarge,
-    PeerRefused,
+    PeerRejected,
     RaftError,
     ReadFailed,
     ShardId,
@@ -53,16 +53,16 @@ class ServedShard(Protocol):
         """
         ...
 
-    async def query(self, question: bytes, timeout_s: float, *, linearizable: bool) -> bytes:
-        """Validate and execute the query ``question``, and return its result. It raises like `propose`."""
+    async def query(self, query: bytes, timeout_s: float, *, linearizable: bool) -> bytes:
+        """Validate and execute the query ``query``, and return its result. It raises like `propose`."""
         ...
 
 
-class CommandRefused(NotAccepted):
+class CommandRejected(NotAccepted):
     """The error for a request that the shard has rejected permanently. A retry will not succeed."""
 
 
-class _Asked(IntEnum):
+class _RequestKind(IntEnum):
     COMMAND = 0
     QUERY = 1
     STALE_QUERY = 2
@@ -70,10 +70,10 @@ class _Asked(IntEnum):
 
 class _Outcome(IntEnum):
     DONE = 0
-    ELSEWHERE = 1
+    REDIRECT = 1
     """The host did not execute the request. The payload is the address to try next, or is empty."""
     UNKNOWN = 2
-    REFUSED = 3
+    REJECTED = 3
 
 
 class Bus:
@@ -101,7 +101,7 @@ class Bus:
         self._host = host
         self._closed = closed
         self._names = names
-        host.serve(_METHOD, self._asked)
+        host.serve(_METHOD, self._on_request)
 
     def serve(self, shard: ShardId, handler: ServedShard) -> None:
         """Send this host's requests for ``shard`` to ``handler`` instead of the shard's state machine."""
@@ -119,21 +119,21 @@ class Bus:
             The state machine's result for the command.
 
         Raises:
-            CommandRefused: If the shard rejected the command. A retry will not succeed.
+            CommandRejected: If the shard rejected the command. A retry will not succeed.
             NotAccepted: If the shard is unknown, or no leader accepted the command in time. The command will
                 never be applied.
             OutcomeUnknown: If the command may have been applied, or may be applied later.
         """
-        return await self._ask(_Asked.COMMAND, shard, command, timeout_s)
+        return await self._send(_RequestKind.COMMAND, shard, command, timeout_s)
 
     async def query(
-        self, shard: ShardId | str, question: bytes, timeout_s: float, *, linearizable: bool = True
+        self, shard: ShardId | str, query: bytes, timeout_s: float, *, linearizable: bool = True
     ) -> bytes:
         """Run a read-only query on a replica of a shard, preferably the local one.
 
         Args:
             shard: The ID or the name of the shard.
-            question: The query for the shard's state machine.
+            query: The query for the shard's state machine.
             timeout_s: How long to keep trying, in seconds.
             linearizable: If false, the result may be stale.
 
@@ -141,88 +141,94 @@ class Bus:
             The state machine's result for the query.
 
         Raises:
-            CommandRefused: If the shard rejected the query, or does not support queries.
+            CommandRejected: If the shard rejected the query, or does not support queries.
             NotAccepted: If the shard is unknown, or no replica accepted the query in time.
             OutcomeUnknown: If a remote host received the query and did not respond.
         """
-        return await self._ask(
-            _Asked.QUERY if linearizable else _Asked.STALE_QUERY, shard, question, timeout_s
+        return await self._send(
+            _RequestKind.QUERY if linearizable else _RequestKind.STALE_QUERY, shard, query, timeout_s
         )
 
-    async def _ask(self, asked: _Asked, place: ShardId | str, data: bytes, timeout_s: float) -> bytes:
+    async def _send(self, kind: _RequestKind, target: ShardId | str, data: bytes, timeout_s: float) -> bytes:
         """Try this host first and follow its redirects. Without a redirect, try every member in order."""
-        shard = self._names.get(place) if isinstance(place, str) else place
+        shard = self._names.get(target) if isinstance(target, str) else target
         if shard is None:
             known = ", ".join(sorted(self._names)) or "none"
-            raise NotAccepted(f"unknown shard {place!r} (known shards: {known})")
+            raise NotAccepted(f"unknown shard {target!r} (known shards: {known})")
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         own = self._host.config.address
-        places, problem = [own], "the shard has no leader"
-        asked_of: set[str] = set()
+        addresses, problem = [own], "the shard has no leader"
+        tried: set[str] = set()
         while (left_s := deadline_s - loop.time()) > 0:
-            if not places:
+            if not addresses:
                 await asyncio.sleep(_PAUSE_S)
-                places = [own, *(each for each in self._addresses() if each != own)]
-                asked_of.clear()
-            address = places.pop(0)
-            asked_of.add(address)
-            request = _HEAD.pack(asked, shard, left_s) + data
+                addresses = [own, *(each for each in self._addresses() if each != own)]
+                tried.clear()
+            address = addresses.pop(0)
+            tried.add(address)
+            request = _HEAD.pack(kind, shard, left_s) + data
             try:
                 if address == own:
-                    answer = await self._asked(request)
+                    response = await self._on_request(request)
                 else:
-                    answer = await self._host.call(address, _METHOD, request, left_s)
-            except (Unreachable, PeerRefused) as error:
+                    response = await self._host.call(address, _METHOD, request, left_s)
+            except (Unreachable, PeerRejected) as error:
                 problem = str(error)
                 continue
-            outcome, said = _Outcome(answer[0]), answer[1:]
+            outcome, payload = _Outcome(response[0]), response[1:]
             if outcome is _Outcome.DONE:
-                return said
+                return payload
             if outcome is _Outcome.UNKNOWN:
-                raise OutcomeUnknown(said.decode())
-            if outcome is _Outcome.REFUSED:
-                raise CommandRefused(said.decode())
-            if (named := said.decode()) and named not in asked_of:
-                places = [named]
-        raise NotAccepted(f"the request to shard {place} timed out after {timeout_s} s: {problem}")
+                raise OutcomeUnknown(payload.decode())
+            if outcome is _Outcome.REJECTED:
+                raise CommandRejected(payload.decode())
+            if (named := payload.decode()) and named not in tried:
+                addresses = [named]
+        raise NotAccepted(f"the request to shard {target} timed out after {timeout_s} s: {problem}")
 
     def _addresses(self) -> Iterable[str]:
         """Return the addresses of all members of the cluster that this host knows."""
         status = self._host.status(FIRST_SHARD)
         return () if status is None else [member.address for member in status.membership.members]
 
-    async def _asked(self, request: bytes) -> bytes:
-        asked, number, timeout_s = _HEAD.unpack_from(request)
+    async def _on_request(self, request: bytes) -> bytes:
+        kind, number, timeout_s = _HEAD.unpack_from(request)
         shard, data = ShardId(number), request[_HEAD.size :]
         if shard in self._closed:
-            return _answer(_Outcome.REFUSED, f"shard {shard} does not accept requests from the bus".encode())
+            return _encode_response(
+                _Outcome.REJECTED, f"shard {shard} does not accept requests from the bus".encode()
+            )
         served = self._served.get(shard)
         try:
             if served is not None:
-                if asked == _Asked.COMMAND:
-                    return _answer(_Outcome.DONE, await served.propose(data, timeout_s))
-                linearizable = asked == _Asked.QUERY
-                return _answer(_Outcome.DONE, await served.query(data, timeout_s, linearizable=linearizable))
-            if asked == _Asked.COMMAND:
-                return _answer(_Outcome.DONE, await self._host.apply(data, timeout_s, shard))
-            if asked == _Asked.QUERY:
+                if kind == _RequestKind.COMMAND:
+                    return _encode_response(_Outcome.DONE, await served.propose(data, timeout_s))
+                linearizable = kind == _RequestKind.QUERY
+                return _encode_response(
+                    _Outcome.DONE, await served.query(data, timeout_s, linearizable=linearizable)
+                )
+            if kind == _RequestKind.COMMAND:
+                return _encode_response(_Outcome.DONE, await self._host.apply(data, timeout_s, shard))
+            if kind == _RequestKind.QUERY:
                 await self._host.barrier(timeout_s, shard)
             machine = self._host.machine(shard)
             if not isinstance(machine, QueriedMachine):
-                return _answer(_Outcome.REFUSED, f"shard {shard} does not support queries".encode())
-            return _answer(_Outcome.DONE, machine.query(data))
+                return _encode_response(_Outcome.REJECTED, f"shard {shard} does not support queries".encode())
+            return _encode_response(_Outcome.DONE, machine.query(data))
         except PayloadTooLarge as error:
-            return _answer(_Outcome.REFUSED, str(error).encode())
+            return _encode_response(_Outcome.REJECTED, str(error).encode())
         except (NotAccepted, ReadFailed):
             leader = self._host.leader(shard)
             is_other = leader is not None and leader.address != self._host.config.address
-            return _answer(_Outcome.ELSEWHERE, leader.address.encode() if leader and is_other else b"")
+            return _encode_response(
+                _Outcome.REDIRECT, leader.address.encode() if leader and is_other else b""
+            )
         except OutcomeUnknown as error:
-            return _answer(_Outcome.UNKNOWN, str(error).encode())
+            return _encode_response(_Outcome.UNKNOWN, str(error).encode())
         except RaftError as error:
-            return _answer(_Outcome.REFUSED, str(error).encode())
+            return _encode_response(_Outcome.REJECTED, str(error).encode())
 
 
-def _answer(outcome: _Outcome, said: bytes) -> bytes:
-    return bytes((outcome,)) + said
+def _encode_response(outcome: _Outcome, payload: bytes) -> bytes:
+    return bytes((outcome,)) + payload

@@ -20,7 +20,7 @@ from raftcore import (
     Membership,
     NodeId,
     OutcomeUnknown,
-    PeerRefused,
+    PeerRejected,
     RaftError,
     Role,
     ShardId,
@@ -39,27 +39,27 @@ from raftcore.cluster.placement import (
     ReplicaStep,
 )
 
-ReplicaWork = ReplicaStep | MoveLeader | EndReplica
+HostStep = ReplicaStep | MoveLeader | EndReplica
 """The placement steps that run on a host that has a replica of the shard."""
-_KINDS: Final = {kind.__name__: kind for kind in get_args(ReplicaWork)}
+_KINDS: Final = {kind.__name__: kind for kind in get_args(HostStep)}
 """The step classes, by the name that identifies them in requests between hosts."""
-_REPLICAS: Final = "replicas"
-_TAKE: Final = "take a step"
-_ANSWER_S: Final = 1.0
-STEP_S: Final = 20.0
-PROMOTE_S: Final = 3.0
+_REPLICAS_METHOD: Final = "replicas"
+_STEP_METHOD: Final = "take a step"
+_REPORT_TIMEOUT_S: Final = 1.0
+STEP_TIMEOUT_S: Final = 20.0
+PROMOTE_TIMEOUT_S: Final = 3.0
 """The timeout of a promotion, in seconds.
 
 It is short because a learner that has caught up is promoted quickly, and a host that has lost its disk can
 briefly appear to have caught up.
 """
-LEAD_S: Final = 5.0
-BEHIND_MAX: Final = 1_000
+TRANSFER_TIMEOUT_S: Final = 5.0
+MAX_LAG_ENTRIES: Final = 1_000
 """The maximum number of entries by which a member may lag and still become a voter or the leader."""
 
 
 @dataclass(slots=True, frozen=True)
-class LedShard:
+class LeaderReport:
     """The status of a shard, as reported by its leader."""
 
     term: int
@@ -68,7 +68,7 @@ class LedShard:
     is_committed: bool
     membership: Membership
     unready: frozenset[str]
-    """The names of the members that lag by more than `BEHIND_MAX` entries or are unreachable."""
+    """The names of the members that lag by more than `MAX_LAG_ENTRIES` entries or are unreachable."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -76,7 +76,7 @@ class HostReplicas:
     """One host's report of its replica ID in each shard, and of the status of the shards that it leads."""
 
     nodes: Mapping[ShardId, NodeId]
-    led: Mapping[ShardId, LedShard]
+    led: Mapping[ShardId, LeaderReport]
 
     def encode(self) -> bytes:
         led = {
@@ -93,7 +93,7 @@ class HostReplicas:
     def decode(cls, data: bytes) -> HostReplicas:
         known = json.loads(data)
         led = {
-            ShardId(int(shard)): LedShard(
+            ShardId(int(shard)): LeaderReport(
                 each["term"],
                 each["index"],
                 each["is_committed"],
@@ -106,20 +106,20 @@ class HostReplicas:
 
 
 @dataclass(slots=True, frozen=True)
-class Copies:
+class PartialShards:
     """The observed state of the shards that only some hosts have.
 
     ``led`` holds each leader's report. `raftcore.cluster.placement.ObservedState` describes the other fields.
     """
 
-    led: Mapping[ShardId, LedShard] = field(default_factory=dict)
+    led: Mapping[ShardId, LeaderReport] = field(default_factory=dict)
     leaders: Mapping[ShardId, str] = field(default_factory=dict)
     strays: Mapping[ShardId, Mapping[str, NodeId]] = field(default_factory=dict)
     lost: Mapping[ShardId, Collection[str]] = field(default_factory=dict)
 
 
 @dataclass(slots=True, frozen=True)
-class ShardPlace:
+class ShardPlacement:
     """The last known placement of a shard, as the names of its leader, voters and learners.
 
     ``listeners`` holds the learners. ``leader`` is empty if the shard has had no leader for several seconds.
@@ -130,29 +130,29 @@ class ShardPlace:
     listeners: tuple[str, ...] = ()
 
 
-def place_of(membership: Membership, leader: str = "") -> ShardPlace:
-    """Return the `ShardPlace` that lists the voters and learners of ``membership`` by name."""
+def placement_of(membership: Membership, leader: str = "") -> ShardPlacement:
+    """Return the `ShardPlacement` that lists the voters and learners of ``membership`` by name."""
     voters = sorted(each.name for each in membership.members if each.id in membership.voters)
-    return ShardPlace(
+    return ShardPlacement(
         leader, tuple(voters), tuple(sorted({each.name for each in membership.members} - set(voters)))
     )
 
 
-def gathered(
-    answers: Mapping[str, HostReplicas],
+def merge_reports(
+    reports: Mapping[str, HostReplicas],
     created_shards: Iterable[CreatedShard],
     deleted: Collection[ShardId],
     first: Membership,
-) -> Copies:
+) -> PartialShards:
     """Combine the hosts' reports into one view of the shards. This function is pure.
 
     Args:
-        answers: The report of each host that responded, by host name.
+        reports: The report of each host that responded, by host name.
         created_shards: The shards to include.
         deleted: The deleted shards. All of their replicas count as strays.
         first: The membership of the first shard, whose replicas create those of a new shard.
     """
-    led: dict[ShardId, LedShard] = {}
+    led: dict[ShardId, LeaderReport] = {}
     leaders: dict[ShardId, str] = {}
     strays: dict[ShardId, dict[str, NodeId]] = {}
     lost: dict[ShardId, set[str]] = {}
@@ -160,29 +160,29 @@ def gathered(
     for created in created_shards:
         shard = created.shard
         if shard not in deleted:
-            claims = [(each.led[shard].term, name) for name, each in answers.items() if shard in each.led]
+            claims = [(each.led[shard].term, name) for name, each in reports.items() if shard in each.led]
             if not claims:
                 continue
             leaders[shard] = max(claims)[1]
-            led[shard] = answers[leaders[shard]].led[shard]
+            led[shard] = reports[leaders[shard]].led[shard]
         known = led.get(shard)
-        running = {name: each.nodes[shard] for name, each in answers.items() if shard in each.nodes}
+        running = {name: each.nodes[shard] for name, each in reports.items() if shard in each.nodes}
         strays[shard] = {
-            name: node for name, node in running.items() if known is None or _goes_on_without(known, node)
+            name: node for name, node in running.items() if known is None or _proves_removal(known, node)
         }
         founders = {member.id for member in created.membership.members}
         lost[shard] = {
             member.name
             for member in (known.membership.members if known else ())
-            if member.name in answers
+            if member.name in reports
             and running.get(member.name) != member.id
             # A founding member is not lost, because its host is about to create the replica.
             and not (member.id in founders and member.id == parents.get(member.name))
         }
-    return Copies(led, leaders, strays, lost)
+    return PartialShards(led, leaders, strays, lost)
 
 
-def _goes_on_without(led: LedShard, node: NodeId) -> bool:
+def _proves_removal(led: LeaderReport, node: NodeId) -> bool:
     """Return True if the leader's committed membership proves that the replica ``node`` was removed.
 
     A replica ID is a log index, so a membership provides no evidence about IDs above its own index.
@@ -199,11 +199,12 @@ def unready(host: Host, shard: ShardId) -> set[str]:
     return {
         member.name
         for member in status.membership.members
-        if status.last_index - reached.get(member.id, 0) > BEHIND_MAX or not host.hears(member.id, shard)
+        if status.last_index - reached.get(member.id, 0) > MAX_LAG_ENTRIES
+        or not host.is_reachable(member.id, shard)
     }
 
 
-async def carry_out(host: Host, step: ReplicaWork) -> None:
+async def execute_step(host: Host, step: HostStep) -> None:
     """Execute a step on ``host``, which must lead the shard or, for `EndReplica`, have the replica.
 
     Raises:
@@ -212,17 +213,17 @@ async def carry_out(host: Host, step: ReplicaWork) -> None:
     match step:
         case AddReplica(shard, member, voter):
             add = host.add_member if voter else host.add_learner
-            await add(member.name, member.address, STEP_S, shard=shard)
+            await add(member.name, member.address, STEP_TIMEOUT_S, shard=shard)
         case PromoteReplica(shard, name):
-            await host.promote_member(name, PROMOTE_S, shard=shard)
+            await host.promote_member(name, PROMOTE_TIMEOUT_S, shard=shard)
         case DemoteReplica(shard, name):
-            await host.demote_member(name, STEP_S, shard)
+            await host.demote_member(name, STEP_TIMEOUT_S, shard)
         case RemoveReplica(shard, name):
-            await host.remove_member(name, STEP_S, shard=shard)
+            await host.remove_member(name, STEP_TIMEOUT_S, shard=shard)
         case RelocateReplica(shard, member):
-            await host.relocate_member(member.id, member.address, STEP_S, shard=shard)
+            await host.relocate_member(member.id, member.address, STEP_TIMEOUT_S, shard=shard)
         case MoveLeader(name, shard):
-            await host.transfer_leadership(name, LEAD_S, shard)
+            await host.transfer_leadership(name, TRANSFER_TIMEOUT_S, shard)
         case EndReplica(shard, _, node):
             await host.end_replica(shard, node)
         case _:
@@ -234,8 +235,8 @@ class RemoteHosts:
 
     def __init__(self, host: Host) -> None:
         self._host = host
-        host.serve(_REPLICAS, self._asked_for_replicas)
-        host.serve(_TAKE, self._asked_to_take)
+        host.serve(_REPLICAS_METHOD, self._on_replicas_request)
+        host.serve(_STEP_METHOD, self._on_step_request)
 
     async def replicas(
         self, shards: Collection[ShardId], members: Iterable[Member]
@@ -250,18 +251,18 @@ class RemoteHosts:
             request = json.dumps(sorted(shards)).encode()
             try:
                 if member.name == self._host.config.name:
-                    return HostReplicas.decode(await self._asked_for_replicas(request))
+                    return HostReplicas.decode(await self._on_replicas_request(request))
                 return HostReplicas.decode(
-                    await self._host.call(member.address, _REPLICAS, request, _ANSWER_S)
+                    await self._host.call(member.address, _REPLICAS_METHOD, request, _REPORT_TIMEOUT_S)
                 )
-            except (Unreachable, PeerRefused, OutcomeUnknown):
+            except (Unreachable, PeerRejected, OutcomeUnknown):
                 return None
 
-        asked = list(members)
-        answers = await asyncio.gather(*map(ask, asked))
-        return {member.name: each for member, each in zip(asked, answers, strict=True) if each is not None}
+        targets = list(members)
+        reports = await asyncio.gather(*map(ask, targets))
+        return {member.name: each for member, each in zip(targets, reports, strict=True) if each is not None}
 
-    async def take(self, step: ReplicaWork, at: Member, based_on: int) -> None:
+    async def execute(self, step: HostStep, at: Member, based_on: int) -> None:
         """Execute a placement step on the host ``at``, which may be the local one.
 
         ``based_on`` is the index of the membership for which the step was planned. The step is rejected if
@@ -271,12 +272,12 @@ class RemoteHosts:
             RaftError: If the step fails, or its outcome is unknown.
         """
         if at.name == self._host.config.name:
-            await self._carry_out(step, based_on)
+            await self._execute_locally(step, based_on)
             return
         request = json.dumps([type(step).__name__, asdict(step), based_on]).encode()
-        await self._host.call(at.address, _TAKE, request, 2 * STEP_S)
+        await self._host.call(at.address, _STEP_METHOD, request, 2 * STEP_TIMEOUT_S)
 
-    async def _asked_for_replicas(self, request: bytes) -> bytes:
+    async def _on_replicas_request(self, request: bytes) -> bytes:
         nodes, led = {}, {}
         for shard in map(ShardId, json.loads(request)):
             status = self._host.status(shard)
@@ -284,7 +285,7 @@ class RemoteHosts:
                 continue
             nodes[shard] = status.node
             if status.role is Role.LEADER:
-                led[shard] = LedShard(
+                led[shard] = LeaderReport(
                     status.term,
                     status.membership_index,
                     status.membership_index <= status.commit,
@@ -293,14 +294,14 @@ class RemoteHosts:
                 )
         return HostReplicas(nodes, led).encode()
 
-    async def _asked_to_take(self, request: bytes) -> bytes:
+    async def _on_step_request(self, request: bytes) -> bytes:
         try:
-            await self._carry_out(*_decoded(*json.loads(request)))
+            await self._execute_locally(*_decode_step(*json.loads(request)))
         except RaftError as error:
-            raise PeerRefused(str(error)) from error
+            raise PeerRejected(str(error)) from error
         return b""
 
-    async def _carry_out(self, step: ReplicaWork, based_on: int) -> None:
+    async def _execute_locally(self, step: HostStep, based_on: int) -> None:
         """Execute a step locally, after verifying that the shard's membership index is still ``based_on``.
 
         Raises:
@@ -309,14 +310,14 @@ class RemoteHosts:
         status = self._host.status(step.shard)
         if not isinstance(step, EndReplica):
             if status is None or status.role is not Role.LEADER:
-                raise PeerRefused(f"{self._host.config.name} is not the leader of shard {step.shard}")
+                raise PeerRejected(f"{self._host.config.name} is not the leader of shard {step.shard}")
             if status.membership_index != based_on:
-                raise PeerRefused(f"the membership of shard {step.shard} changed after the step was planned")
-        await carry_out(self._host, step)
+                raise PeerRejected(f"the membership of shard {step.shard} changed after the step was planned")
+        await execute_step(self._host, step)
 
 
-def _decoded(kind: str, fields: dict[str, Any], based_on: int) -> tuple[ReplicaWork, Index]:
+def _decode_step(kind: str, fields: dict[str, Any], based_on: int) -> tuple[HostStep, Index]:
     if "member" in fields:
         fields["member"] = Member(**fields["member"])
-    step: ReplicaWork = _KINDS[kind](**fields)
+    step: HostStep = _KINDS[kind](**fields)
     return step, Index(based_on)

@@ -23,9 +23,9 @@ READER: Final = "reader"
 ZONE: Final = "zone"
 """The name of the tag across whose values voters are spread, as in ``zone=a`` and ``zone=b``."""
 REPLACE_AFTER_US: Final = 600_000_000
-COPIES_MAX: Final = 16
+MAX_SHARDS_PER_HOST: Final = 16
 """The maximum number of partial shards (those that only some hosts have) to place on one host."""
-_STEPS_MAX: Final = 100
+_MAX_STEPS: Final = 100
 
 
 @dataclass(slots=True, frozen=True)
@@ -154,11 +154,11 @@ class ObservedState:
     leader: str
     present: Collection[str]
     """The names of the hosts that are reachable."""
-    heard_us: Mapping[str, int]
+    last_contact_us: Mapping[str, int]
     """The time of the last contact with each host, in microseconds on the leader's monotonic clock."""
     created: Collection[ShardId] = ()
     """The IDs of all existing shards other than the first."""
-    may_create: bool = True
+    can_create: bool = True
     """Whether shards may be created now, which requires that every host supports it."""
     others: Mapping[ShardId, Membership] = field(default_factory=dict)
     """The membership of each shard, other than the first, that has a leader."""
@@ -195,42 +195,49 @@ def next_step(desired: DesiredState, observed: ObservedState, now: int) -> Step 
 
 def plan(desired: DesiredState, observed: ObservedState, now: int) -> PlacementPlan:
     """Simulate `next_step` repeatedly, and return the resulting steps and the remaining obstacles."""
-    steps = _foreseen(desired, observed, now)
+    steps = _forecast_steps(desired, observed, now)
     for step in steps:
         observed = after(step, observed)
     hosts, replaced_in_us = _Hosts(desired, observed, now), {}
     voting = set().union(*map(_voting, (observed.first, *observed.others.values())))
     for name in sorted(voting & hosts.members.keys() - hosts.present):
         # Assume that the hosts that are reachable now remain reachable until then.
-        due_us = observed.heard_us.get(name, now) + desired.replace_after_us
-        heard_us = {each: due_us if each in hosts.present else at for each, at in observed.heard_us.items()}
-        if due_us > now and next_step(desired, replace(observed, heard_us=heard_us), due_us) is not None:
+        due_us = observed.last_contact_us.get(name, now) + desired.replace_after_us
+        last_contact_us = {
+            each: due_us if each in hosts.present else at for each, at in observed.last_contact_us.items()
+        }
+        if (
+            due_us > now
+            and next_step(desired, replace(observed, last_contact_us=last_contact_us), due_us) is not None
+        ):
             replaced_in_us[name] = due_us - now
-    obstacles = [*_Votes(desired, observed, hosts).obstacles()]
+    obstacles = [*_VoterPlanner(desired, observed, hosts).obstacles()]
     for shard, wanted in desired.shards.items():
         if shard in observed.others and wanted.copies:
-            obstacles += _Copies(shard, desired, observed, hosts).obstacles()
+            obstacles += _ReplicaPlanner(shard, desired, observed, hosts).obstacles()
         elif shard in observed.created and wanted.copies:
             obstacles.append(f"shard {wanted.name} has no leader; see `z4t shard list`")
     return PlacementPlan(steps, tuple(obstacles), replaced_in_us)
 
 
-def enough_vote(desired: DesiredState, membership: Membership) -> bool:
+def has_enough_voters(desired: DesiredState, membership: Membership) -> bool:
     """Return True if ``membership`` has the desired number of voters, so that a new host is a learner."""
     return 0 < desired.voters <= len(membership.voters)
 
 
-def hosts_for(wanted: DesiredShard, desired: DesiredState, observed: ObservedState, now: int) -> int:
+def count_eligible_hosts(
+    wanted: DesiredShard, desired: DesiredState, observed: ObservedState, now: int
+) -> int:
     """Return the number of hosts that could be voters of a new shard with the placement ``wanted``."""
     shard = ShardId(0)
     desired = replace(desired, shards={**desired.shards, shard: wanted})
     observed = replace(observed, others={**observed.others, shard: Membership(frozenset())})
-    return len(_Copies(shard, desired, observed, _Hosts(desired, observed, now)).candidates)
+    return len(_ReplicaPlanner(shard, desired, observed, _Hosts(desired, observed, now)).candidates)
 
 
-def others_can_lead(desired: DesiredState, observed: ObservedState, now: int, name: str) -> bool:
+def has_other_leader_candidate(desired: DesiredState, observed: ObservedState, now: int, name: str) -> bool:
     """Return True if a reachable voter other than the host ``name`` is eligible to be the leader."""
-    return bool(_Votes(desired, observed, _Hosts(desired, observed, now)).heirs - {name})
+    return bool(_VoterPlanner(desired, observed, _Hosts(desired, observed, now)).leader_candidates - {name})
 
 
 def next_step_without(
@@ -248,7 +255,7 @@ def next_step_without(
     hosts = _Hosts(desired, observed, now)
     for shard, wanted in desired.shards.items():
         if wanted.copies and any(each.name == name for each in _members(observed, shard)):
-            for step in _Copies(shard, desired, observed, hosts).steps():
+            for step in _ReplicaPlanner(shard, desired, observed, hosts).steps():
                 if step not in observed.failed:
                     return step
     return None
@@ -294,9 +301,9 @@ def founders(step: CreateShard, first: Membership) -> Membership:
     return Membership(frozenset(member.id for member in members), members=members)
 
 
-def _foreseen(desired: DesiredState, observed: ObservedState, now: int) -> tuple[Step, ...]:
+def _forecast_steps(desired: DesiredState, observed: ObservedState, now: int) -> tuple[Step, ...]:
     steps: list[Step] = []
-    while len(steps) < _STEPS_MAX and (step := next_step(desired, observed, now)) is not None:
+    while len(steps) < _MAX_STEPS and (step := next_step(desired, observed, now)) is not None:
         steps.append(step)
         observed = after(step, observed)
     return tuple(steps)
@@ -305,10 +312,10 @@ def _foreseen(desired: DesiredState, observed: ObservedState, now: int) -> tuple
 def _steps(desired: DesiredState, observed: ObservedState, now: int) -> Iterator[Step]:
     """Yield the possible steps in order of priority. None of them depends on an earlier one."""
     hosts = _Hosts(desired, observed, now)
-    votes = _Votes(desired, observed, hosts)
+    votes = _VoterPlanner(desired, observed, hosts)
     for shard, wanted in desired.shards.items():
         if shard not in observed.created:
-            if observed.may_create and not wanted.is_deleted:
+            if observed.can_create and not wanted.is_deleted:
                 yield from _creations(shard, desired, observed, hosts)
         elif shard in observed.others and not wanted.copies and not wanted.is_deleted:
             yield from _align(shard, observed.others[shard], observed, votes)
@@ -318,7 +325,7 @@ def _steps(desired: DesiredState, observed: ObservedState, now: int) -> Iterator
             yield EndReplica(shard, name, node)
     for shard, wanted in desired.shards.items():
         if shard in observed.others and wanted.copies:
-            yield from _Copies(shard, desired, observed, hosts).steps()
+            yield from _ReplicaPlanner(shard, desired, observed, hosts).steps()
 
 
 def _creations(
@@ -329,30 +336,32 @@ def _creations(
     if not wanted.copies:
         yield CreateShard(shard)
         return
-    nobody = replace(observed, others={**observed.others, shard: Membership(frozenset())})
-    copies, names = _Copies(shard, desired, nobody, hosts), set[str]()
+    with_empty_shard = replace(observed, others={**observed.others, shard: Membership(frozenset())})
+    copies, names = _ReplicaPlanner(shard, desired, with_empty_shard, hosts), set[str]()
     while len(names) < wanted.copies and (left := copies.candidates - names):
         names.add(copies.ranked(left, names)[0])
     if names:
         yield CreateShard(shard, tuple(sorted(names)))
 
 
-def _align(shard: ShardId, other: Membership, observed: ObservedState, votes: _Votes) -> Iterator[Step]:
+def _align(
+    shard: ShardId, other: Membership, observed: ObservedState, votes: _VoterPlanner
+) -> Iterator[Step]:
     """Yield the steps that bring the membership ``other`` of ``shard`` closer to the first shard's."""
     first, unready = observed.first, observed.unready.get(shard, ())
     wanted = {member.name: member for member in first.members}
-    there = {member.name: member for member in other.members}
+    existing = {member.name: member for member in other.members}
     yield from _corrections(shard, other, observed)
     for name, member in wanted.items():
         is_voter = member.id in first.voters
-        if name not in there:
+        if name not in existing:
             yield AddReplica(shard, member, is_voter)
-        elif is_voter and there[name].id in other.learners and name not in unready:
+        elif is_voter and existing[name].id in other.learners and name not in unready:
             yield PromoteReplica(shard, name)
     if len(other.voters) > len(first.voters):
         voting = _voting(other)
         for name in sorted((voting & wanted.keys()) - votes.voting):
-            if votes.hosts.is_majority_there(voting - {name}):
+            if votes.hosts.is_majority_reachable(voting - {name}):
                 yield DemoteReplica(shard, name)
 
 
@@ -377,15 +386,16 @@ class _Hosts:
         self.in_use = {
             name
             for name, host in self.desired.items()
-            if not host.is_draining and now - observed.heard_us.get(name, now) < desired.replace_after_us
+            if not host.is_draining
+            and now - observed.last_contact_us.get(name, now) < desired.replace_after_us
         }
         """The hosts that are not draining and have been in contact within ``replace_after_us``."""
 
-    def is_majority_there(self, voters: Collection[str]) -> bool:
+    def is_majority_reachable(self, voters: Collection[str]) -> bool:
         """Return True if a majority of ``voters`` is reachable."""
         return 2 * len(self.present & set(voters)) > len(voters)
 
-    def crowd(self, name: str, voting: Collection[str], tag: str) -> int:
+    def count_with_same_tag(self, name: str, voting: Collection[str], tag: str) -> int:
         """Return how many other hosts in ``voting`` have the same value of ``tag`` as the host ``name``."""
         own = self._tag(name, tag)
         return sum(own == self._tag(other, tag) for other in voting if other != name) if own else 0
@@ -395,44 +405,46 @@ class _Hosts:
         return next((each for each in tags if each.startswith(f"{tag}=")), "")
 
 
-class _Votes:
+class _VoterPlanner:
     """The planner for the voters and the leader of the first shard."""
 
     def __init__(self, desired: DesiredState, observed: ObservedState, hosts: _Hosts) -> None:
         self.hosts = hosts
         self._leader = observed.leader
-        may_vote = {name for name, host in hosts.desired.items() if READER not in host.tags}
+        eligible = {name for name, host in hosts.desired.items() if READER not in host.tags}
         self.voting = _voting(observed.first)
-        self._fit = may_vote & hosts.in_use
-        self.heirs = self.voting & self._fit & hosts.present
+        self._eligible = eligible & hosts.in_use
+        self.leader_candidates = self.voting & self._eligible & hosts.present
         """The voters that are reachable and eligible to be the leader."""
         unready = set(observed.unready.get(FIRST_SHARD, ()))
-        self._spare = (self._fit & hosts.present & desired.hosts.keys()) - self.voting - unready
-        self._asked_count = desired.voters
-        self._wanted_count = min(desired.voters or len(may_vote), len(may_vote))
+        self._spare = (self._eligible & hosts.present & desired.hosts.keys()) - self.voting - unready
+        self._requested_count = desired.voters
+        self._wanted_count = min(desired.voters or len(eligible), len(eligible))
 
     def steps(self) -> Iterator[Step]:
         """Yield the possible promotions, leadership transfers and demotions, in order of priority."""
-        if len(self.voting & self._fit) < self._wanted_count:
+        if len(self.voting & self._eligible) < self._wanted_count:
             for name in self._ranked(self._spare):
                 yield PromoteReplica(FIRST_SHARD, name)
-        if self._leader not in self._fit:
-            for name in sorted(self.heirs):
+        if self._leader not in self._eligible:
+            for name in sorted(self.leader_candidates):
                 yield MoveLeader(name)
         if len(self.voting) > self._wanted_count:
             # Demote an eligible voter only if no ineligible voter remains.
-            for name in reversed(self._ranked((self.voting - self._fit or self.voting) - {self._leader})):
-                if self.hosts.is_majority_there(self.voting - {name}):
+            for name in reversed(
+                self._ranked((self.voting - self._eligible or self.voting) - {self._leader})
+            ):
+                if self.hosts.is_majority_reachable(self.voting - {name}):
                     yield DemoteReplica(FIRST_SHARD, name)
 
     def obstacles(self) -> Iterator[str]:
         """Yield messages that explain why there are too few voters, or why an ineligible host still votes."""
-        if len(self.voting) < self._asked_count:
+        if len(self.voting) < self._requested_count:
             yield (
-                f"the cluster has only {len(self.voting)} of {self._asked_count} voters: no other peer is "
-                "eligible"
+                f"the cluster has only {len(self.voting)} of {self._requested_count} voters: "
+                "no other peer is eligible"
             )
-        for name in sorted(self.voting - self._fit):
+        for name in sorted(self.voting - self._eligible):
             if name == self._leader:
                 yield f"{name} remains the leader: no other peer is eligible"
             elif self.hosts.desired[name].is_draining:
@@ -444,11 +456,13 @@ class _Votes:
 
     def _ranked(self, names: Iterable[str]) -> list[str]:
         """Sort hosts by the number of other eligible voters in their zone, and then by when they joined."""
-        hosts, staying = self.hosts, self.voting & self._fit
-        return sorted(names, key=lambda name: (hosts.crowd(name, staying, ZONE), hosts.members[name].id))
+        hosts, remaining = self.hosts, self.voting & self._eligible
+        return sorted(
+            names, key=lambda name: (hosts.count_with_same_tag(name, remaining, ZONE), hosts.members[name].id)
+        )
 
 
-class _Copies:
+class _ReplicaPlanner:
     """The planner for the replicas of one shard that only some hosts have."""
 
     def __init__(self, shard: ShardId, desired: DesiredState, observed: ObservedState, hosts: _Hosts) -> None:
@@ -459,7 +473,7 @@ class _Copies:
         membership = observed.others[shard]
         self._leader = observed.leaders.get(shard, "")
         self._voting = _voting(membership)
-        self._listening = {member.name for member in membership.members} - self._voting
+        self._learners = {member.name for member in membership.members} - self._voting
         self._counts = Counter(
             member.name
             for other, each in observed.others.items()
@@ -467,62 +481,63 @@ class _Copies:
             for member in each.members
         )
         """The number of other partial shards on each host, by host name."""
-        self._fit = {
+        self._eligible = {
             name
             for name in hosts.in_use - wanted.readers
             if name in wanted.voters
             or (READER not in hosts.desired[name].tags and wanted.tags <= hosts.desired[name].tags)
         }
-        if len(self._fit - wanted.avoided) >= wanted.copies:
-            self._fit -= wanted.avoided
-        is_short = len(self._voting & self._fit) < wanted.copies
+        if len(self._eligible - wanted.avoided) >= wanted.copies:
+            self._eligible -= wanted.avoided
+        is_short = len(self._voting & self._eligible) < wanted.copies
         known = hosts.present & desired.hosts.keys()
         self.candidates = {
             name
-            for name in (self._fit if is_short else self._fit & wanted.voters) & known - self._voting
-            if self._counts[name] < COPIES_MAX
+            for name in (self._eligible if is_short else self._eligible & wanted.voters)
+            & known - self._voting
+            if self._counts[name] < MAX_SHARDS_PER_HOST
         }
         """The hosts that may become additional voters."""
 
     def steps(self) -> Iterator[ReplicaStep | MoveLeader]:
         """Yield the possible steps in order of priority. A new replica is a learner until it catches up."""
         shard, hosts, voting = self._shard, self._hosts, self._voting
-        staying = voting & self._fit
+        remaining = voting & self._eligible
         yield from _corrections(shard, self._observed.others[shard], self._observed)
-        coming = self.candidates & self._listening
-        for name in self.ranked(coming - set(self._observed.unready.get(shard, ())), staying):
+        promotable = self.candidates & self._learners
+        for name in self.ranked(promotable - set(self._observed.unready.get(shard, ())), remaining):
             yield PromoteReplica(shard, name)
-        if not coming:
-            for name in self.ranked(self.candidates, staying):
+        if not promotable:
+            for name in self.ranked(self.candidates, remaining):
                 yield AddReplica(shard, hosts.members[name], voter=False)
-        if self._leader not in self._fit:
-            for name in sorted(voting & self._fit & hosts.present):
+        if self._leader not in self._eligible:
+            for name in sorted(voting & self._eligible & hosts.present):
                 yield MoveLeader(name, shard)
         if len(voting) > self._wanted.copies:
-            spare = voting - self._fit or voting - self._wanted.voters or voting
+            spare = voting - self._eligible or voting - self._wanted.voters or voting
             if spare == {self._leader}:
                 for name in sorted((voting - spare) & hosts.present):
                     yield MoveLeader(name, shard)
-            for name in reversed(self.ranked(spare - {self._leader}, staying)):
-                if hosts.is_majority_there(voting - {name}):
+            for name in reversed(self.ranked(spare - {self._leader}, remaining)):
+                if hosts.is_majority_reachable(voting - {name}):
                     is_reader = name in self._wanted.readers
                     yield (DemoteReplica if is_reader else RemoveReplica)(shard, name)
-        for name in sorted(self._wanted.readers & hosts.present - voting - self._listening):
+        for name in sorted(self._wanted.readers & hosts.present - voting - self._learners):
             yield AddReplica(shard, hosts.members[name], voter=False)
-        for name in sorted(self._listening & hosts.members.keys() - self._wanted.readers - coming):
+        for name in sorted(self._learners & hosts.members.keys() - self._wanted.readers - promotable):
             yield RemoveReplica(shard, name)
 
     def obstacles(self) -> Iterator[str]:
         """Yield messages that explain how and why the shard's placement differs from the desired one."""
         name, wanted = self._wanted.name, self._wanted
-        for host in sorted(self._voting - self._fit):
+        for host in sorted(self._voting - self._eligible):
             yield f"cannot move the replica of {name} from {host}: no other peer is eligible"
         if len(self._voting) < wanted.copies:
             yield (
                 f"{name} has only {len(self._voting)} of {wanted.copies} replicas: no other peer is eligible"
             )
-        waited_for = wanted.voters - self._voting | wanted.readers - self._voting - self._listening
-        for host in sorted(waited_for & self._hosts.members.keys() - self._hosts.present):
+        pending = wanted.voters - self._voting | wanted.readers - self._voting - self._learners
+        for host in sorted(pending & self._hosts.members.keys() - self._hosts.present):
             yield f"{host} will receive a replica of {name} when it becomes reachable"
 
     def ranked(self, names: Collection[str], voting: Collection[str]) -> list[str]:
@@ -533,8 +548,8 @@ class _Copies:
         """
 
         def rank(name: str) -> tuple[bool, int, int, str]:
-            crowd = self._hosts.crowd(name, voting, self._wanted.spread)
-            return name not in self._wanted.voters, crowd, self._counts[name], name
+            count_with_same_tag = self._hosts.count_with_same_tag(name, voting, self._wanted.spread)
+            return name not in self._wanted.voters, count_with_same_tag, self._counts[name], name
 
         return sorted(names, key=rank)
 
@@ -564,5 +579,5 @@ def _changed(membership: Membership, step: ReplicaStep) -> Membership:
         case _:
             assert_never(step)
     voters = frozenset(members[name].id for name in voting)
-    everybody = frozenset(member.id for member in members.values())
-    return Membership(voters, learners=everybody - voters, members=tuple(members.values()))
+    member_ids = frozenset(member.id for member in members.values())
+    return Membership(voters, learners=member_ids - voters, members=tuple(members.values()))

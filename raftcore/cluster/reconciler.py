@@ -29,7 +29,7 @@ from raftcore import (
     MembershipError,
     NotLeader,
     OutcomeUnknown,
-    PeerRefused,
+    PeerRejected,
     RaftError,
     ReplicaStatus,
     Role,
@@ -37,15 +37,15 @@ from raftcore import (
     Unreachable,
 )
 from raftcore.cluster.copies import (
-    BEHIND_MAX,
-    LEAD_S,
-    STEP_S,
-    Copies,
+    MAX_LAG_ENTRIES,
+    STEP_TIMEOUT_S,
+    TRANSFER_TIMEOUT_S,
+    PartialShards,
     RemoteHosts,
-    ShardPlace,
-    carry_out,
-    gathered,
-    place_of,
+    ShardPlacement,
+    execute_step,
+    merge_reports,
+    placement_of,
     unready,
 )
 from raftcore.cluster.placement import (
@@ -57,28 +57,28 @@ from raftcore.cluster.placement import (
     PlacementPlan,
     RemoveReplica,
     Step,
-    enough_vote,
+    count_eligible_hosts,
     founders,
-    hosts_for,
+    has_enough_voters,
+    has_other_leader_candidate,
     next_step,
     next_step_without,
-    others_can_lead,
     plan,
 )
 
 log = structlog.get_logger()
 
 _POLL_S: Final = 1.0
-_HELLO_S: Final = 1.0
-_JOIN_S: Final = 10.0
+_HELLO_TIMEOUT_S: Final = 1.0
+_JOIN_TIMEOUT_S: Final = 10.0
 _PAUSE_S: Final = 0.05
 _RETRY_S: Final = 1.0
 """The delay before a failed step is retried, in seconds."""
-_TOLD_S: Final = 10.0
+_FAILURE_REPORT_S: Final = 10.0
 """How long a failed step is reported as an obstacle, in seconds."""
 _LEADERLESS_S: Final = 5.0
 """The seconds without a leader after which a shard is reported as leaderless. Elections take less."""
-_LEAD: Final = "lead a shard"
+_LEAD_METHOD: Final = "lead a shard"
 
 
 class ShardCommands(Protocol):
@@ -102,7 +102,7 @@ class PlacementRecords(Protocol):
     def desired_state(self) -> DesiredState:
         """Return the hosts and shards that the cluster should have."""
 
-    def places(self) -> Mapping[ShardId, ShardPlace]:
+    def places(self) -> Mapping[ShardId, ShardPlacement]:
         """Return the last recorded result of `Reconciler.places`, which may be from an earlier leader."""
 
 
@@ -113,7 +113,7 @@ class Reconciler:
 
     Args:
         host: The local host.
-        everywhere: The shards, other than the first, that have a replica on every host.
+        global_shards: The shards, other than the first, that have a replica on every host.
         commands: Builds the commands that create shards.
         leader: No shard is created until it reports that this host is ready.
         records: Provides the desired state and the last known placement.
@@ -122,7 +122,7 @@ class Reconciler:
     def __init__(
         self,
         host: Host,
-        everywhere: Sequence[ShardId],
+        global_shards: Sequence[ShardId],
         commands: ShardCommands,
         leader: LeaderStatus,
         records: PlacementRecords,
@@ -131,40 +131,40 @@ class Reconciler:
         self._failed: dict[Step, tuple[float, str]] = {}
         """The time (by `time.monotonic`) and the error message of each step that failed recently."""
         self._host = host
-        self._everywhere = dict.fromkeys(everywhere, DesiredShard())
+        self._global_shards = dict.fromkeys(global_shards, DesiredShard())
         self._others = RemoteHosts(host)
-        self._copies = Copies()
+        self._partial_shards = PartialShards()
         """The most recent observation of the shards that only some hosts have."""
-        self._places: dict[ShardId, tuple[ShardPlace, float]] = {}
+        self._placements: dict[ShardId, tuple[ShardPlacement, float]] = {}
         """The last known placement of each of those shards, and when it was seen, by `time.monotonic`."""
         self._commands = commands
         self._leader = leader
         self._changing = asyncio.Lock()
         """The lock that serializes placement steps, such as creating a shard, with removals of hosts."""
-        self._in_a_hurry = asyncio.Event()
+        self._wakeup = asyncio.Event()
         """The event that makes `run` check for the next step immediately."""
-        host.serve(_LEAD, self._asked_to_hand_over)
+        host.serve(_LEAD_METHOD, self._on_leadership_request)
 
     async def run(self) -> None:
         """Execute placement steps whenever this host leads the first shard, until canceled."""
         while True:
             is_done = True
             # A halted replica of the registry would look like an empty desired state.
-            is_halted = any(map(self._host.is_halted, (FIRST_SHARD, *self._everywhere)))
-            if self._leads(FIRST_SHARD) and not is_halted:
+            is_halted = any(map(self._host.is_halted, (FIRST_SHARD, *self._global_shards)))
+            if self._is_leader(FIRST_SHARD) and not is_halted:
                 try:
                     async with self._changing:
-                        is_done = await self._look()
+                        is_done = await self._reconcile_once()
                 except Exception as error:
                     # Errors are expected when members or leaders change, and must not stop the loop.
                     log.debug("placement_check_failed", reason=f"{type(error).__name__}: {error}")
             else:
                 # Discard the observations, which become stale while another host is in charge.
-                self._copies, self._places = Copies(), {}
+                self._partial_shards, self._placements = PartialShards(), {}
             with suppress(TimeoutError):
                 async with asyncio.timeout(_POLL_S if is_done else _PAUSE_S):
-                    await self._in_a_hurry.wait()
-            self._in_a_hurry.clear()
+                    await self._wakeup.wait()
+            self._wakeup.clear()
 
     async def plan(self) -> PlacementPlan:
         """Return the upcoming placement steps and the obstacles to the desired state.
@@ -172,28 +172,28 @@ class Reconciler:
         Raises:
             NotLeader: If this host is not the leader of the first shard.
         """
-        await self._look_for_copies()
+        await self._observe_partial_shards()
         # An election may be in progress, and the plan depends on its result.
-        while any(self.places()[shard].leader for _, shard in self._held_up()):
+        while any(self.places()[shard].leader for _, shard in self._blocked_drains()):
             await asyncio.sleep(_PAUSE_S)
-            await self._look_for_copies()
+            await self._observe_partial_shards()
         desired = self._desired_state()
         planned = plan(desired, replace(self._observe(), failed=()), _now())
-        kept = [
+        blocked = [
             f"cannot move the replica of {_name(desired, shard)} from {name}: the shard has no leader"
-            for name, shard in self._held_up()
+            for name, shard in self._blocked_drains()
         ]
         problems = dict.fromkeys(reason for _, reason in self._failed.values())
-        return replace(planned, obstacles=(*planned.obstacles, *kept, *problems))
+        return replace(planned, obstacles=(*planned.obstacles, *blocked, *problems))
 
-    def _held_up(self) -> list[tuple[str, ShardId]]:
+    def _blocked_drains(self) -> list[tuple[str, ShardId]]:
         """Return (host name, shard) for each draining host that votes in a partial shard without a leader."""
         hosts = self._records.desired_state().hosts
         return [
             (name, shard)
-            for shard, (place, _) in self._places.items()
-            if shard not in self._copies.led
-            for name in place.voters
+            for shard, (placement, _) in self._placements.items()
+            if shard not in self._partial_shards.led
+            for name in placement.voters
             if name in hosts and hosts[name].is_draining
         ]
 
@@ -204,45 +204,45 @@ class Reconciler:
             MembershipError: If no other host is eligible and reachable.
             NotLeader: If this host is not the leader of the first shard.
         """
-        if not others_can_lead(self._desired_state(), self._observe(), _now(), name):
+        if not has_other_leader_candidate(self._desired_state(), self._observe(), _now(), name):
             raise MembershipError(f"cannot drain {name}: no other peer is eligible to be the leader")
 
-    def hosts_for(self, wanted: DesiredShard) -> int:
+    def count_eligible_hosts(self, wanted: DesiredShard) -> int:
         """Return the number of hosts that could be voters of a new shard with the placement ``wanted``.
 
         Raises:
             NotLeader: If this host is not the leader of the first shard.
         """
-        return hosts_for(wanted, self._desired_state(), self._observe(), _now())
+        return count_eligible_hosts(wanted, self._desired_state(), self._observe(), _now())
 
-    def hurry(self) -> None:
+    def wake(self) -> None:
         """Make `run` check for the next step immediately instead of at its next poll."""
-        self._in_a_hurry.set()
+        self._wakeup.set()
 
     async def add_member(self, name: str, address: str, timeout_s: float) -> None:
         """Add a host to the cluster, and wait until it is a member of all shards that every host has.
 
         The host becomes a voter unless the cluster has enough voters. The call waits for the other shards
         because, until the host votes in them, the loss of one host could cost them their quorum. After
-        `_JOIN_S` seconds it logs a warning and returns anyway.
+        `_JOIN_TIMEOUT_S` seconds it logs a warning and returns anyway.
 
         The arguments and errors are those of `Host.add_member`.
         """
-        listens = enough_vote(self._records.desired_state(), self._membership(FIRST_SHARD))
-        add = self._host.add_learner if listens else self._host.add_member
+        as_learner = has_enough_voters(self._records.desired_state(), self._membership(FIRST_SHARD))
+        add = self._host.add_learner if as_learner else self._host.add_member
         await add(name, address, timeout_s)
         try:
-            async with asyncio.timeout(_JOIN_S):
-                while not self._is_everywhere(name):
-                    self.hurry()
+            async with asyncio.timeout(_JOIN_TIMEOUT_S):
+                while not self._is_in_all_global_shards(name):
+                    self.wake()
                     await asyncio.sleep(_PAUSE_S)
         except TimeoutError:
-            log.warning("member_shard_join_timed_out", member=name, waited_s=_JOIN_S)
+            log.warning("member_shard_join_timed_out", member=name, waited_s=_JOIN_TIMEOUT_S)
 
-    def _is_everywhere(self, name: str) -> bool:
+    def _is_in_all_global_shards(self, name: str) -> bool:
         """Return True if the host ``name`` has the same role in every global shard as in the first shard."""
-        shards = {created.shard for created in self._host.created_shards()} & self._everywhere.keys()
-        if self._leader.leads and shards != self._everywhere.keys():
+        shards = {created.shard for created in self._host.created_shards()} & self._global_shards.keys()
+        if self._leader.leads and shards != self._global_shards.keys():
             return False
         memberships = [self._membership(shard) for shard in shards if self._host.status(shard) is not None]
         wanted = _is_voter(self._membership(FIRST_SHARD), name)
@@ -272,9 +272,9 @@ class Reconciler:
             await self._host.barrier(timeout_s)
             shards = []
             for created in self._host.created_shards():
-                if created.shard not in self._everywhere:
+                if created.shard not in self._global_shards:
                     continue
-                if await self._lead(created.shard, deadline_s):
+                if await self._acquire_leadership(created.shard, deadline_s):
                     if any(member.name == name for member in self._membership(created.shard).members):
                         shards.append(created.shard)
                 elif not force:
@@ -286,26 +286,26 @@ class Reconciler:
             shards.append(FIRST_SHARD)
             if not force:
                 await asyncio.gather(*(self._host.check_removal(name, shard) for shard in shards))
-            await self._hand_copies_over(name, deadline_s, force=force)
+            await self._move_replicas_away(name, deadline_s, force=force)
             for shard in shards:
                 left_s = max(0.1, deadline_s - loop.time())
                 await self._host.remove_member(name, left_s, shard=shard, force=force)
 
-    async def _hand_copies_over(self, name: str, deadline_s: float, *, force: bool) -> None:
+    async def _move_replicas_away(self, name: str, deadline_s: float, *, force: bool) -> None:
         """Move the replicas of partial shards from the host ``name`` to other hosts.
 
         Raises:
             MembershipError: If a shard would lose its only replica or its quorum, unless ``force`` is true.
         """
         loop = asyncio.get_running_loop()
-        led_by_s = min(deadline_s, loop.time() + LEAD_S)
+        led_by_s = min(deadline_s, loop.time() + TRANSFER_TIMEOUT_S)
         while True:
-            await self._look_for_copies()
+            await self._observe_partial_shards()
             desired, observed = self._desired_state(), self._observe()
             leaderless = [
                 shard
-                for shard, (place, _) in self._places.items()
-                if name in place.voters and shard not in self._copies.led
+                for shard, (placement, _) in self._placements.items()
+                if name in placement.voters and shard not in self._partial_shards.led
             ]
             if leaderless and not force and loop.time() > led_by_s:
                 raise MembershipError(
@@ -320,88 +320,91 @@ class Reconciler:
             if step is None:
                 holding = [
                     shard
-                    for shard, led in self._copies.led.items()
+                    for shard, led in self._partial_shards.led.items()
                     if any(each.name == name for each in led.membership.members)
                 ]
                 if not holding:
                     return
                 step = RemoveReplica(holding[0], name)
             try:
-                await self._take(step)
+                await self._execute(step)
             except RaftError as error:
                 if force:
                     return
                 if isinstance(step, RemoveReplica) or loop.time() > deadline_s:
-                    what = _name(desired, step.shard)
+                    shard_name = _name(desired, step.shard)
                     raise MembershipError(
-                        f"cannot move the replica of {what} from {name} to another peer: {error}"
+                        f"cannot move the replica of {shard_name} from {name} to another peer: {error}"
                     ) from error
                 self._failed[step] = time.monotonic(), str(error)
 
-    def places(self) -> Mapping[ShardId, ShardPlace]:
+    def places(self) -> Mapping[ShardId, ShardPlacement]:
         """Return the placement of the shards that only some hosts have, as last observed by this host.
 
         The result is empty unless this host is, or very recently was, the leader of the first shard.
         """
         now_s = time.monotonic()
         return {
-            shard: place if now_s - seen_s < _LEADERLESS_S else replace(place, leader="")
-            for shard, (place, seen_s) in self._places.items()
+            shard: placement if now_s - seen_s < _LEADERLESS_S else replace(placement, leader="")
+            for shard, (placement, seen_s) in self._placements.items()
         }
 
-    async def _look(self) -> bool:
+    async def _reconcile_once(self) -> bool:
         """Observe the cluster and execute the next step. Return True if there was nothing to do."""
         lost = {}
         for created in self._host.created_shards():
             shard = created.shard
-            if shard not in self._everywhere:
+            if shard not in self._global_shards:
                 continue
-            if self._leads(shard):
-                lost[shard] = await self._lost(
+            if self._is_leader(shard):
+                lost[shard] = await self._find_lost_replicas(
                     created, self._membership(FIRST_SHARD), self._membership(shard)
                 )
             elif shard not in self._host.damage():
-                await self._ask_for_leadership(shard)
-        await self._look_for_copies()
+                await self._request_leadership(shard)
+        await self._observe_partial_shards()
         observed = self._observe()
         step = next_step(self._desired_state(), replace(observed, lost={**observed.lost, **lost}), _now())
         if step is None:
             return True
         # Log a step that keeps failing only once at the info level.
-        tell = log.debug if step in self._failed else log.info
-        tell("placement_step_started", step=repr(step))
+        emit = log.debug if step in self._failed else log.info
+        emit("placement_step_started", step=repr(step))
         try:
-            await self._take(step)
+            await self._execute(step)
         except RaftError as error:
             self._failed[step] = time.monotonic(), str(error)
-            tell("placement_step_failed", step=repr(step), reason=str(error))
+            emit("placement_step_failed", step=repr(step), reason=str(error))
         return False
 
     def _desired_state(self) -> DesiredState:
         desired = self._records.desired_state()
-        return replace(desired, shards={**self._everywhere, **desired.shards})
+        return replace(desired, shards={**self._global_shards, **desired.shards})
 
-    async def _look_for_copies(self) -> None:
+    async def _observe_partial_shards(self) -> None:
         """Query all reachable hosts for their replicas of partial shards, if there are any such shards."""
-        partial = [each for each in self._host.created_shards() if each.shard not in self._everywhere]
+        partial = [each for each in self._host.created_shards() if each.shard not in self._global_shards]
         if not partial:
-            self._copies, self._places = Copies(), {}
+            self._partial_shards, self._placements = PartialShards(), {}
             return
         first, desired = self._membership(FIRST_SHARD), self._records.desired_state()
-        present = [member for member in first.members if self._host.hears(member.id)]
-        answers = await self._others.replicas([created.shard for created in partial], present)
+        present = [member for member in first.members if self._host.is_reachable(member.id)]
+        reports = await self._others.replicas([created.shard for created in partial], present)
         deleted = {shard for shard, wanted in desired.shards.items() if wanted.is_deleted}
-        self._copies = copies = gathered(answers, partial, deleted, first)
+        self._partial_shards = copies = merge_reports(reports, partial, deleted, first)
         now_s = time.monotonic()
         for created in partial:
             shard = created.shard
             if shard in deleted:
-                self._places.pop(shard, None)
+                self._placements.pop(shard, None)
             elif (led := copies.led.get(shard)) is not None:
-                self._places[shard] = place_of(led.membership, copies.leaders[shard]), now_s
-            elif shard not in self._places:
+                self._placements[shard] = placement_of(led.membership, copies.leaders[shard]), now_s
+            elif shard not in self._placements:
                 # Prefer the recorded placement, because the initial members may have left long ago.
-                self._places[shard] = self._records.places().get(shard, place_of(created.membership)), now_s
+                self._placements[shard] = (
+                    self._records.places().get(shard, placement_of(created.membership)),
+                    now_s,
+                )
 
     def _observe(self) -> ObservedState:
         """Return the current placement as input for the planner.
@@ -414,16 +417,20 @@ class Reconciler:
             raise NotLeader
         first, now_s = status.membership, time.monotonic()
         created = {each.shard for each in host.created_shards()}
-        others = [shard for shard in self._everywhere if shard in created and self._leads(shard)]
-        copies = self._copies
-        self._failed = {step: each for step, each in self._failed.items() if now_s - each[0] < _TOLD_S}
+        others = [shard for shard in self._global_shards if shard in created and self._is_leader(shard)]
+        copies = self._partial_shards
+        self._failed = {
+            step: each for step, each in self._failed.items() if now_s - each[0] < _FAILURE_REPORT_S
+        }
         return ObservedState(
             first=first,
             leader=host.config.name,
-            present={member.name for member in first.members if host.hears(member.id)},
-            heard_us={member.name: at_us - host.member_silence_us(member.id) for member in first.members},
+            present={member.name for member in first.members if host.is_reachable(member.id)},
+            last_contact_us={
+                member.name: at_us - host.member_contact_age_us(member.id) for member in first.members
+            },
             created=created,
-            may_create=self._leader.leads,
+            can_create=self._leader.leads,
             others={
                 **{shard: self._membership(shard) for shard in others},
                 **{shard: led.membership for shard, led in copies.led.items()},
@@ -438,7 +445,7 @@ class Reconciler:
             failed={step for step, (at_s, _) in self._failed.items() if now_s - at_s < _RETRY_S},
         )
 
-    async def _take(self, step: Step) -> None:
+    async def _execute(self, step: Step) -> None:
         """Execute a step on the shard's leader or, for `EndReplica`, on the host that has the replica.
 
         Raises:
@@ -456,39 +463,45 @@ class Reconciler:
 
             await self._host.create_shard(command)
             return
-        if step.shard == FIRST_SHARD or step.shard in self._everywhere:
-            await carry_out(self._host, step)
+        if step.shard == FIRST_SHARD or step.shard in self._global_shards:
+            await execute_step(self._host, step)
             return
-        name = step.name if isinstance(step, EndReplica) else self._copies.leaders[step.shard]
+        name = step.name if isinstance(step, EndReplica) else self._partial_shards.leaders[step.shard]
         at = next((each for each in self._membership(FIRST_SHARD).members if each.name == name), None)
         if at is None:
             raise MembershipError(f"{name} is no longer a member of the cluster")
-        led = self._copies.led.get(step.shard)
-        await self._others.take(step, at, 0 if led is None else led.index)
+        led = self._partial_shards.led.get(step.shard)
+        await self._others.execute(step, at, 0 if led is None else led.index)
 
-    async def _lost(self, created: CreatedShard, first: Membership, other: Membership) -> list[str]:
+    async def _find_lost_replicas(
+        self, created: CreatedShard, first: Membership, other: Membership
+    ) -> list[str]:
         """Return the names of the members whose hosts are reachable but have lost their replica of a shard.
 
         Initial members of the shard are excluded, because their hosts create the replica automatically.
         """
-        homes = {member.name: member.id for member in first.members}
+        parent_ids = {member.name: member.id for member in first.members}
         founders = {member.id for member in created.membership.members}
         lost = []
         for member in other.members:
-            home = homes.get(member.name)
-            if home is None or home in founders or self._host.hears(member.id, created.shard):
+            parent_id = parent_ids.get(member.name)
+            if (
+                parent_id is None
+                or parent_id in founders
+                or self._host.is_reachable(member.id, created.shard)
+            ):
                 continue
-            if not self._host.hears(home):
+            if not self._host.is_reachable(parent_id):
                 continue
             try:
-                found = await self._host.hello(member.address, _HELLO_S)
-            except (Unreachable, PeerRefused):
+                found = await self._host.hello(member.address, _HELLO_TIMEOUT_S)
+            except (Unreachable, PeerRejected):
                 continue
-            if found.replica == home and (created.shard, member.id) not in found.replicas:
+            if found.replica == parent_id and (created.shard, member.id) not in found.replicas:
                 lost.append(member.name)
         return lost
 
-    def _leads(self, shard: ShardId) -> bool:
+    def _is_leader(self, shard: ShardId) -> bool:
         status = self._host.status(shard)
         return status is not None and status.role is Role.LEADER
 
@@ -501,33 +514,35 @@ class Reconciler:
 
     # -- leadership
 
-    async def _lead(self, shard: ShardId, deadline_s: float) -> bool:
+    async def _acquire_leadership(self, shard: ShardId, deadline_s: float) -> bool:
         """Request the leadership of ``shard`` for this host, and return True if it was obtained in time."""
         loop = asyncio.get_running_loop()
-        deadline_s = min(deadline_s, loop.time() + LEAD_S)
-        while not self._leads(shard) and loop.time() < deadline_s:
-            await self._ask_for_leadership(shard)
+        deadline_s = min(deadline_s, loop.time() + TRANSFER_TIMEOUT_S)
+        while not self._is_leader(shard) and loop.time() < deadline_s:
+            await self._request_leadership(shard)
             await asyncio.sleep(_PAUSE_S)
-        return self._leads(shard)
+        return self._is_leader(shard)
 
-    async def _ask_for_leadership(self, shard: ShardId) -> None:
+    async def _request_leadership(self, shard: ShardId) -> None:
         """Request that the leader of ``shard``, if it has one, transfer leadership to this host."""
         status, leader = self._host.status(shard), self._host.leader(shard)
-        if (leader is None and status is not None) or self._leads(shard):
+        if (leader is None and status is not None) or self._is_leader(shard):
             return
         name = self._host.config.name
         # Without a replica, this host does not know the leader, so it tries all members.
-        asked = [leader] if leader else self._membership(FIRST_SHARD).members
-        for member in asked:
+        targets = [leader] if leader else self._membership(FIRST_SHARD).members
+        for member in targets:
             if member.name == name:
                 continue
             try:
-                await self._host.call(member.address, _LEAD, json.dumps([shard, name]).encode(), STEP_S)
+                await self._host.call(
+                    member.address, _LEAD_METHOD, json.dumps([shard, name]).encode(), STEP_TIMEOUT_S
+                )
                 return
-            except (Unreachable, PeerRefused, OutcomeUnknown) as error:
+            except (Unreachable, PeerRejected, OutcomeUnknown) as error:
                 log.debug("leadership_transfer_failed", shard=shard, asked=member.name, reason=str(error))
 
-    async def _asked_to_hand_over(self, request: bytes) -> bytes:
+    async def _on_leadership_request(self, request: bytes) -> bytes:
         """Handle a request to transfer a shard's leadership to a host that votes in the first shard.
 
         If necessary, that host is first added to the shard or promoted, because only this leader can do so.
@@ -536,27 +551,27 @@ class Reconciler:
         host, shard = self._host, ShardId(number)
         status, first = host.status(shard), host.status(FIRST_SHARD)
         if status is None or status.role is not Role.LEADER:
-            raise PeerRefused(f"{host.config.name} is not the leader of shard {shard}")
+            raise PeerRejected(f"{host.config.name} is not the leader of shard {shard}")
         member = (
             next((each for each in first.membership.members if each.name == name), None) if first else None
         )
         if first is None or member is None or member.id not in first.membership.voters:
-            raise PeerRefused(f"cannot transfer leadership to {name}: it is not a voter")
+            raise PeerRejected(f"cannot transfer leadership to {name}: it is not a voter")
         node = next((each.id for each in status.membership.members if each.name == name), None)
         is_voter = node in status.membership.voters
-        if node and is_voter and status.last_index - status.match.get(node, 0) > BEHIND_MAX:
+        if node and is_voter and status.last_index - status.match.get(node, 0) > MAX_LAG_ENTRIES:
             # A transfer blocks writes, so do not start one that the target cannot complete.
-            raise PeerRefused(
+            raise PeerRejected(
                 f"cannot transfer leadership to {name}: its replica of shard {shard} lags too far behind"
             )
         try:
             if node is None:
-                await host.add_member(name, member.address, STEP_S, shard=shard)
+                await host.add_member(name, member.address, STEP_TIMEOUT_S, shard=shard)
             elif not is_voter:
-                await host.promote_member(name, STEP_S, shard=shard)
-            await host.transfer_leadership(name, LEAD_S, shard)
+                await host.promote_member(name, STEP_TIMEOUT_S, shard=shard)
+            await host.transfer_leadership(name, TRANSFER_TIMEOUT_S, shard)
         except RaftError as error:
-            raise PeerRefused(str(error)) from error
+            raise PeerRejected(str(error)) from error
         return b""
 
 

@@ -8,7 +8,7 @@ These are the keys and their values. Structured values are JSON::
     placement     the number of voters, and the delay before an unreachable voter is replaced
     shard/NAME    the ID and the desired placement of a shard that only some hosts have
     id/ID         the shard's name; the shard is deleted if no `shard/NAME` has this ID
-    place/ID      a `ShardPlace`, the last known placement of the shard
+    place/ID      a `ShardPlacement`, the last known placement of the shard
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ import structlog
 
 from raftcore import FIRST_SHARD, Host, NotAccepted, NotLeader, ReadFailed, Role, ShardId
 from raftcore.cluster.bus import Bus
-from raftcore.cluster.copies import ShardPlace, place_of
+from raftcore.cluster.copies import ShardPlacement, placement_of
 from raftcore.cluster.placement import (
     READER,
     REPLACE_AFTER_US,
     DesiredHost,
     DesiredShard,
     DesiredState,
-    enough_vote,
+    has_enough_voters,
 )
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.machine import KvMachine
@@ -42,12 +42,12 @@ _DRAIN: Final = b"drain/"
 _PLACEMENT: Final = b"placement"
 _SHARD: Final = b"shard/"
 _ID: Final = b"id/"
-_PLACE: Final = b"place/"
+_SHARD_PLACEMENT: Final = b"place/"
 _SETS: Final = ("tags", "voters", "readers", "avoided")
 """The fields of `DesiredShard` that are sets. They are stored as sorted lists."""
 _POLL_S: Final = 1.0
-_WRITE_S: Final = 5.0
-_ROWS_MAX: Final = 10_000
+_WRITE_TIMEOUT_S: Final = 5.0
+_MAX_ROWS: Final = 10_000
 
 
 @dataclass(slots=True, frozen=True)
@@ -124,35 +124,38 @@ class Registry:
         """Return True if a shard with this name existed and there is none now."""
         return self.shard(name) is None and name in self._deleted().values()
 
-    def places(self) -> dict[ShardId, ShardPlace]:
+    def places(self) -> dict[ShardId, ShardPlacement]:
         """Return the last recorded placement of each user-created shard."""
-        return {ShardId(int(name)): _place(json.loads(value)) for name, value in self._rows(_PLACE)}
+        return {
+            ShardId(int(name)): _decode_placement(json.loads(value))
+            for name, value in self._rows(_SHARD_PLACEMENT)
+        }
 
     def holders(self, shard: ShardId) -> list[str]:
         """Return the names of the hosts last known to have a replica of ``shard``, with the leader first.
 
         If no placement has been recorded yet, return the shard's initial members.
         """
-        place = self.places().get(shard)
-        if place is None:
+        placement = self.places().get(shard)
+        if placement is None:
             try:
                 created = self._host.created_shards()
             except NotLeader:
                 return []
-            begun = (place_of(each.membership) for each in created if each.shard == shard)
-            place = next(begun, ShardPlace())
-        names = (place.leader, *place.voters, *place.listeners)
+            initial = (placement_of(each.membership) for each in created if each.shard == shard)
+            placement = next(initial, ShardPlacement())
+        names = (placement.leader, *placement.voters, *placement.listeners)
         return list(dict.fromkeys(name for name in names if name))
 
     def _deleted(self) -> dict[ShardId, str]:
-        there = self.shards()
+        existing = self.shards()
         ids = {ShardId(int(number)): value.decode() for number, value in self._rows(_ID)}
-        return {shard: name for shard, name in ids.items() if shard not in there}
+        return {shard: name for shard, name in ids.items() if shard not in existing}
 
     def has_enough_voters(self) -> bool:
         """Return True if the cluster has enough voters, so that a new host should join as a learner."""
         first = self._host.status(FIRST_SHARD)
-        return first is not None and enough_vote(self.desired_state(), first.membership)
+        return first is not None and has_enough_voters(self.desired_state(), first.membership)
 
     # -- writes through the leader
 
@@ -196,12 +199,12 @@ class Registry:
             OutcomeUnknown: If the shard may have been registered.
         """
         if shard is None:
-            taken = {created.shard for created in self._host.created_shards()} | {FIRST_SHARD}
-            shard = ShardId(max(taken | {ShardId(int(number)) for number, _ in self._rows(_ID)}) + 1)
+            used_ids = {created.shard for created in self._host.created_shards()} | {FIRST_SHARD}
+            shard = ShardId(max(used_ids | {ShardId(int(number)) for number, _ in self._rows(_ID)}) + 1)
         keys = [_SHARD + wanted.name.encode(), _ID + b"%d" % shard]
         written = await self._write(
             [
-                pb.Operation(set=pb.Set(key=keys[0], value=_encoded(shard, wanted))),
+                pb.Operation(set=pb.Set(key=keys[0], value=_encode_shard(shard, wanted))),
                 pb.Operation(set=pb.Set(key=keys[1], value=wanted.name.encode())),
             ],
             timeout_s,
@@ -215,19 +218,19 @@ class Registry:
         return shard
 
     async def place_shard(
-        self, shard: ShardId, former: DesiredShard, wanted: DesiredShard, timeout_s: float
+        self, shard: ShardId, previous: DesiredShard, wanted: DesiredShard, timeout_s: float
     ) -> None:
-        """Change the desired placement of a shard from ``former`` to ``wanted`` (compare-and-swap).
+        """Change the desired placement of a shard from ``previous`` to ``wanted`` (compare-and-swap).
 
         Raises:
-            NotAccepted: If the stored placement is no longer ``former``, or the write was not accepted.
+            NotAccepted: If the stored placement is no longer ``previous``, or the write was not accepted.
             OutcomeUnknown: If the change may have taken effect.
         """
         key = _SHARD + wanted.name.encode()
         written = await self._write(
-            [pb.Operation(set=pb.Set(key=key, value=_encoded(shard, wanted)))],
+            [pb.Operation(set=pb.Set(key=key, value=_encode_shard(shard, wanted)))],
             timeout_s,
-            [pb.Condition(key=key, expected_value=_encoded(shard, former))],
+            [pb.Condition(key=key, expected_value=_encode_shard(shard, previous))],
         )
         if not written:
             raise NotAccepted(
@@ -236,21 +239,21 @@ class Registry:
 
     async def delete_shard(self, shard: ShardId, name: str, timeout_s: float) -> None:
         """Mark a shard as deleted. The reconciler then deletes its replicas and all of their data."""
-        await self._write(_deletions([_SHARD + name.encode(), _PLACE + b"%d" % shard]), timeout_s)
+        await self._write(_deletions([_SHARD + name.encode(), _SHARD_PLACEMENT + b"%d" % shard]), timeout_s)
 
     async def run(
-        self, own: Callable[[], HostRecord], places: Callable[[], Mapping[ShardId, ShardPlace]]
+        self, own: Callable[[], HostRecord], places: Callable[[], Mapping[ShardId, ShardPlacement]]
     ) -> None:
-        """Call `keep` with the current results of ``own`` and ``places`` once a second, until canceled."""
+        """Call `update_records` with the results of ``own`` and ``places`` once a second, until canceled."""
         while True:
             try:
-                await self.keep(own(), places())
+                await self.update_records(own(), places())
             except Exception as error:
                 # Errors are expected when the leader changes, and must not stop the loop.
                 log.debug("registry_write_failed", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(_POLL_S)
 
-    async def keep(self, own: HostRecord, places: Mapping[ShardId, ShardPlace]) -> None:
+    async def update_records(self, own: HostRecord, places: Mapping[ShardId, ShardPlacement]) -> None:
         """Update this host's record in the registry if it differs from ``own``.
 
         If this host is the leader, also delete the records of hosts that are no longer members, and store
@@ -262,19 +265,21 @@ class Registry:
         members, name = {member.name for member in first.membership.members}, self._host.config.name
         if name in members and self.hosts().get(name) != own:
             value = json.dumps(asdict(own)).encode()
-            await self._write([pb.Operation(set=pb.Set(key=_HOST + name.encode(), value=value))], _WRITE_S)
+            await self._write(
+                [pb.Operation(set=pb.Set(key=_HOST + name.encode(), value=value))], _WRITE_TIMEOUT_S
+            )
         if not first.role is status.role is Role.LEADER:
             return
-        if gone := self._strangers(members):
-            await self._write(_deletions(gone), _WRITE_S)
-        known, there = self.places(), self.shards()
-        for shard, place in places.items():
-            if shard in there and known.get(shard) != place:
-                value = json.dumps(asdict(place)).encode()
-                row = pb.Set(key=_PLACE + b"%d" % shard, value=value)
-                await self._write([pb.Operation(set=row)], _WRITE_S)
+        if stale_keys := self._non_member_keys(members):
+            await self._write(_deletions(stale_keys), _WRITE_TIMEOUT_S)
+        known, existing = self.places(), self.shards()
+        for shard, placement in places.items():
+            if shard in existing and known.get(shard) != placement:
+                value = json.dumps(asdict(placement)).encode()
+                row = pb.Set(key=_SHARD_PLACEMENT + b"%d" % shard, value=value)
+                await self._write([pb.Operation(set=row)], _WRITE_TIMEOUT_S)
 
-    def _strangers(self, members: Collection[str]) -> list[bytes]:
+    def _non_member_keys(self, members: Collection[str]) -> list[bytes]:
         """Return the keys of the host records and drain marks of hosts that are not in ``members``."""
         return [
             prefix + name.encode()
@@ -288,8 +293,8 @@ class Registry:
     ) -> bool:
         """Apply ``operations`` atomically if all ``conditions`` hold. Return whether they held."""
         command = pb.Command(batch=pb.Batch(operations=operations, conditions=conditions))
-        answer = await self._bus.propose(self._shard, command.SerializeToString(), timeout_s)
-        return pb.WriteResult.FromString(answer).done
+        response = await self._bus.propose(self._shard, command.SerializeToString(), timeout_s)
+        return pb.WriteResult.FromString(response).done
 
     def _rows(self, prefix: bytes) -> Iterator[tuple[str, bytes]]:
         """Yield each key that starts with ``prefix``, without that prefix, together with its value."""
@@ -319,26 +324,30 @@ def shards_in(machine: KvMachine) -> dict[ShardId, DesiredShard]:
 
 
 def _rows(machine: KvMachine, prefix: bytes) -> Iterator[tuple[str, bytes]]:
-    for item in machine.scan(prefix, _ROWS_MAX).items:
+    for item in machine.scan(prefix, _MAX_ROWS).items:
         yield item.key.removeprefix(prefix).decode(), item.value
 
 
-def forgetting_hosts(machine: KvMachine) -> bytes:
+def build_delete_hosts_command(machine: KvMachine) -> bytes:
     """Return a command that deletes all host records, drain marks and recorded placements.
 
     It prepares the registry state ``machine`` for use by a new cluster, which has different hosts.
     """
-    keys = [item.key for prefix in (_HOST, _DRAIN, _PLACE) for item in machine.scan(prefix, _ROWS_MAX).items]
+    keys = [
+        item.key
+        for prefix in (_HOST, _DRAIN, _SHARD_PLACEMENT)
+        for item in machine.scan(prefix, _MAX_ROWS).items
+    ]
     return pb.Command(batch=pb.Batch(operations=_deletions(keys))).SerializeToString()
 
 
-def _encoded(shard: ShardId, wanted: DesiredShard) -> bytes:
+def _encode_shard(shard: ShardId, wanted: DesiredShard) -> bytes:
     sets = {name: sorted(getattr(wanted, name)) for name in _SETS}
     return json.dumps({"id": shard, "copies": wanted.copies, "spread": wanted.spread, **sets}).encode()
 
 
-def _place(known: Mapping[str, Any]) -> ShardPlace:
-    return ShardPlace(known["leader"], tuple(known["voters"]), tuple(known["listeners"]))
+def _decode_placement(known: Mapping[str, Any]) -> ShardPlacement:
+    return ShardPlacement(known["leader"], tuple(known["voters"]), tuple(known["listeners"]))
 
 
 def _deletions(keys: Iterable[bytes]) -> list[pb.Operation]:

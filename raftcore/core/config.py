@@ -15,15 +15,15 @@ class CoreConfig:
         shard: The id of the shard that the replica belongs to.
         election_timeout_us: The minimum time without contact with a leader before an election starts.
         heartbeat_interval_us: The time between the leader's heartbeats.
-        inflight_messages_max: The maximum number of unacknowledged `Append` messages per follower.
-        inflight_bytes_max: The unacknowledged bytes per follower at which the leader stops sending entries.
-        append_bytes_max: The soft size limit of one `Append` message.
-        entry_bytes_max: The maximum size of the data of a proposed entry.
-        uncommitted_bytes_max: The limit on uncommitted bytes, above which proposals raise `Busy`.
-        tail_bytes_max: The size of the in-memory cache of the newest entries.
-        committed_bytes_max: The soft size limit of one batch of committed entries to apply.
-        pending_reads_max: The maximum number of linearizable reads that may wait for confirmation.
-        promote_lag_max: The maximum replication lag, in entries, of a learner that is promoted.
+        max_inflight_messages: The maximum number of unacknowledged `Append` messages per follower.
+        max_inflight_bytes: The unacknowledged bytes per follower at which the leader stops sending entries.
+        max_append_bytes: The soft size limit of one `Append` message.
+        max_entry_bytes: The maximum size of the data of a proposed entry.
+        max_uncommitted_bytes: The limit on uncommitted bytes, above which proposals raise `Busy`.
+        max_tail_bytes: The size of the in-memory cache of the newest entries.
+        max_committed_bytes: The soft size limit of one batch of committed entries to apply.
+        max_pending_reads: The maximum number of linearizable reads that may wait for confirmation.
+        max_promote_lag: The maximum replication lag, in entries, of a learner that is promoted.
 
     Raises:
         ValueError: If a field is not positive, or if the heartbeat interval exceeds half of the election
@@ -34,18 +34,18 @@ class CoreConfig:
     election_timeout_us: int = 600_000
     """The minimum election timeout. Each actual timeout is random in [minimum, 2 * minimum). Thesis §9.3."""
     heartbeat_interval_us: int = 100_000
-    inflight_messages_max: int = 64
-    inflight_bytes_max: int = 8 << 20
-    append_bytes_max: int = 1 << 20
+    max_inflight_messages: int = 64
+    max_inflight_bytes: int = 8 << 20
+    max_append_bytes: int = 1 << 20
     """The soft size limit of one `Append` message. A single entry may exceed it."""
-    entry_bytes_max: int = 16 << 20
-    uncommitted_bytes_max: int = 64 << 20
-    tail_bytes_max: int = 64 << 20
+    max_entry_bytes: int = 16 << 20
+    max_uncommitted_bytes: int = 64 << 20
+    max_tail_bytes: int = 64 << 20
     """The maximum size of the newest log entries that are cached in memory, in bytes."""
-    committed_bytes_max: int = 8 << 20
+    max_committed_bytes: int = 8 << 20
     """The maximum size of one batch of committed entries to apply, in bytes. One entry may exceed it."""
-    pending_reads_max: int = 10_000
-    promote_lag_max: int = 1_000
+    max_pending_reads: int = 10_000
+    max_promote_lag: int = 1_000
     """The maximum number of entries by which a learner may lag and still be promoted to voter."""
 
     def __post_init__(self) -> None:

@@ -12,7 +12,7 @@
 
 from __future__ import annotations
 
-from raftcore.core.membership import VoteResult, everybody, is_voter, vote_result
+from raftcore.core.membership import VoteResult, all_members, is_voter, vote_result
 from raftcore.core.messages import (
     Message,
     NotMember,
@@ -36,7 +36,7 @@ class Candidate:
         self._raft = raft
         self._votes: dict[NodeId, bool] = {}
 
-    def ask_for_pre_votes(self) -> Role | None:
+    def request_pre_votes(self) -> Role | None:
         """Send pre-vote requests, and return the next role if the replica's own vote decides. Thesis §9.6."""
         raft = self._raft
         self._votes[raft.node] = True
@@ -46,7 +46,7 @@ class Candidate:
             )
         return self._count_votes()
 
-    def ask_for_votes(self, *, transfer: bool) -> None:
+    def request_votes(self, *, transfer: bool) -> None:
         """Queue vote requests, to be sent once the new term and this replica's own vote are durable.
 
         ``transfer`` is true if the election is part of a leadership transfer. Thesis §3.4, §3.8.
@@ -86,7 +86,7 @@ class Candidate:
                 self._votes.setdefault(message.src, message.granted)
                 return self._count_votes()
             case ReadRequest():
-                raft.refuse_read(message)
+                raft.reject_read(message)
                 return None
             case _:
                 return step_in_any_role(raft, message)
@@ -97,7 +97,7 @@ class Candidate:
     def expire(self) -> Role | None:
         return on_election_timeout(self._raft)
 
-    def finish_turn(self) -> Role | None:
+    def finish_iteration(self) -> Role | None:
         return None
 
     def _count_votes(self) -> Role | None:
@@ -124,10 +124,10 @@ def on_election_timeout(raft: RaftState) -> Role | None:
     """Return the role to take if the election timeout has elapsed, or None if it has not. Thesis §3.4."""
     if raft.now < raft.election_deadline:
         return None
-    return Role.PRE_CANDIDATE if may_campaign(raft) else Role.FOLLOWER
+    return Role.PRE_CANDIDATE if can_campaign(raft) else Role.FOLLOWER
 
 
-def may_campaign(raft: RaftState) -> bool:
+def can_campaign(raft: RaftState) -> bool:
     """Return True if this replica may start an election.
 
     It must be a voter, or have been one before a membership change that is not yet known to be committed.
@@ -149,9 +149,9 @@ def step_in_any_role(raft: RaftState, message: Message) -> Role | None:
     """
     match message:
         case PreVote():
-            _answer_pre_vote(raft, message)
+            _on_pre_vote(raft, message)
         case Vote():
-            _answer_vote(raft, message)
+            _on_vote(raft, message)
         case NotMember() if message.config_index > raft.configs.index:
             # A newer membership that excludes this replica was committed. Ids are never reused, so the
             # removal is permanent. Thesis §4.2.3.
@@ -162,37 +162,39 @@ def step_in_any_role(raft: RaftState, message: Message) -> Role | None:
     return None
 
 
-def may_raise_term(raft: RaftState, message: Vote) -> bool:
+def can_raise_term(raft: RaftState, message: Vote) -> bool:
     """Return True if a vote request may raise this replica's term.
 
     A request that the replica ignores must leave the term unchanged. Thesis §4.2.3.
     """
-    return not _is_stranger(raft, message) and (message.transfer or not _hears_leader(raft, message))
+    return not _is_removed_sender(raft, message) and (
+        message.transfer or not _has_active_leader(raft, message)
+    )
 
 
-def _answer_pre_vote(raft: RaftState, message: PreVote) -> None:
+def _on_pre_vote(raft: RaftState, message: PreVote) -> None:
     """Respond to a pre-vote request as if it were a real one, but change no state. Thesis §9.6."""
-    if _is_stranger(raft, message):
+    if _is_removed_sender(raft, message):
         raft.reply(NotMember(*raft.route_to(message.src), raft.configs.index))
-    elif not _hears_leader(raft, message):
-        granted = message.term > raft.term and _may_endorse(raft, message)
+    elif not _has_active_leader(raft, message):
+        granted = message.term > raft.term and _can_grant_vote(raft, message)
         term = message.term if granted else raft.term
         raft.reply(PreVoteReply(raft.shard, raft.node, message.src, term, granted))
 
 
-def _answer_vote(raft: RaftState, message: Vote) -> None:
+def _on_vote(raft: RaftState, message: Vote) -> None:
     """Respond to a vote request.
 
     The replica grants at most one vote per term, and only to a candidate whose log has every entry that may
     be committed. Thesis §3.4, §3.6.1.
     """
-    if _is_stranger(raft, message):
+    if _is_removed_sender(raft, message):
         raft.reply(NotMember(*raft.route_to(message.src), raft.configs.index))
         return
     if message.term > raft.term:
-        return  # `may_raise_term` decided to ignore this request.
+        return  # `can_raise_term` decided to ignore this request.
     can_vote = raft.vote == message.src or (raft.vote == NO_NODE and raft.leader == NO_NODE)
-    granted = message.term == raft.term and can_vote and _may_endorse(raft, message)
+    granted = message.term == raft.term and can_vote and _can_grant_vote(raft, message)
     reply = VoteReply(*raft.route_to(message.src), granted)
     if granted:
         raft.vote = message.src
@@ -202,12 +204,12 @@ def _answer_vote(raft: RaftState, message: Vote) -> None:
         raft.reply(reply)
 
 
-def _may_endorse(raft: RaftState, message: PreVote | Vote) -> bool:
+def _can_grant_vote(raft: RaftState, message: PreVote | Vote) -> bool:
     """Return True if the candidate's log is known to have every entry acknowledged here. Thesis §3.6.1."""
     return not raft.is_repairing and raft.log.is_up_to_date(message.last_index, message.last_term)
 
 
-def _hears_leader(raft: RaftState, message: PreVote | Vote) -> bool:
+def _has_active_leader(raft: RaftState, message: PreVote | Vote) -> bool:
     """Return True if this replica is the leader or had contact with one within the minimum election timeout.
 
     Such a replica ignores vote requests (thesis §4.2.3). A request from the known leader itself is exempt,
@@ -221,14 +223,14 @@ def _hears_leader(raft: RaftState, message: PreVote | Vote) -> bool:
     )
 
 
-def _is_stranger(raft: RaftState, message: PreVote | Vote) -> bool:
+def _is_removed_sender(raft: RaftState, message: PreVote | Vote) -> bool:
     """Return True if the sender was removed from the cluster and its log does not contain the removal.
 
     This is false for a candidate whose log reaches the index of this replica's committed membership, because
     a later change may have added it. Thesis §4.2.3.
     """
     return (
-        message.src not in everybody(raft.membership)
+        message.src not in all_members(raft.membership)
         and raft.configs.index <= raft.commit
         and message.last_index < raft.configs.index
     )

@@ -12,7 +12,7 @@
     ├── ReadFailed             nothing was read
     ├── MembershipError        the membership is unchanged
     │   ├── ChangePending      another change is not yet committed
-    │   ├── ConfigMoved        the change was based on an outdated membership
+    │   ├── StaleMembership        the change was based on an outdated membership
     │   ├── NotCaughtUp        the learner lags too far to become a voter
     │   ├── UnknownMember      there is no such replica
     │   └── WouldRemoveLastVoter
@@ -22,10 +22,10 @@
     │   │   └── StateDamaged   retry when the state has been restored from another replica
     │   ├── StoreClosed        the store was closed or replaced; restart the read
     │   ├── StoreInUse         another process has the store open
-    │   ├── OtherFormat        the data is intact, but requires the version that wrote it
+    │   ├── UnsupportedFormat        the data is intact, but requires the version that wrote it
     │   ├── Corrupt            a checksum does not match
     │   └── DataLost           stored entries or state are missing
-    │       ├── OnlyCopyDamaged  no other voter can repair the loss
+    │       ├── OnlyReplicaDamaged  no other voter can repair the loss
     │       └── Diverged         committed entries conflict with the leader's
     └── RemoteError            a peer sent an invalid message, which was dropped
         ├── WrongCluster
@@ -47,19 +47,19 @@ class InvariantViolation(AssertionError):
     """
 
 
-def require(condition: object, what: str, **facts: object) -> None:
+def require(condition: object, description: str, **facts: object) -> None:
     """Check an invariant. Unlike ``assert``, the check also runs under ``python -O``.
 
     Args:
         condition: The value that must be true.
-        what: A description of the invariant, for the error message.
+        description: A description of the invariant, for the error message.
         **facts: Values to append to the error message as ``name=value``.
 
     Raises:
         InvariantViolation: If ``condition`` is false.
     """
     if not condition:
-        raise InvariantViolation(what + "".join(f" {name}={value!r}" for name, value in facts.items()))
+        raise InvariantViolation(description + "".join(f" {name}={value!r}" for name, value in facts.items()))
 
 
 class RaftError(Exception):
@@ -110,7 +110,7 @@ class ChangePending(MembershipError):
     """An earlier membership change, or the leader's first entry of its term, is not yet committed."""
 
 
-class ConfigMoved(MembershipError):
+class StaleMembership(MembershipError):
     """The membership change was based on a membership that is no longer current."""
 
 
@@ -153,7 +153,7 @@ class StoreInUse(StorageError):
     """Another process has the store open."""
 
 
-class OtherFormat(StorageError):
+class UnsupportedFormat(StorageError):
     """The stored data is intact, but has the format of another version. Use that version to read it."""
 
 
@@ -165,7 +165,7 @@ class DataLost(StorageError):
     """Stored data is missing: part of a log, or the state machine data that matches the log."""
 
 
-class OnlyCopyDamaged(DataLost):
+class OnlyReplicaDamaged(DataLost):
     """The only voter of a shard has lost synced entries, so no leader can repair its log."""
 
 

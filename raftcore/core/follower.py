@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftcore.core.election import may_campaign, on_election_timeout, step_in_any_role
+from raftcore.core.election import can_campaign, on_election_timeout, step_in_any_role
 from raftcore.core.errors import Diverged
 from raftcore.core.membership import decode_membership
 from raftcore.core.messages import (
@@ -48,11 +48,11 @@ class Follower:
             case ReadReply():
                 self._on_read_reply(message)
             case ReadRequest():
-                self._raft.refuse_read(message)
+                self._raft.reject_read(message)
             case TimeoutNow():
                 # Skip the pre-vote in a leadership transfer. The other replicas are still in contact with the
                 # leader and would ignore it. Thesis §3.10.
-                return Role.CANDIDATE if may_campaign(self._raft) else None
+                return Role.CANDIDATE if can_campaign(self._raft) else None
             case _:
                 return step_in_any_role(self._raft, message)
         return None
@@ -63,7 +63,7 @@ class Follower:
     def expire(self) -> Role | None:
         return on_election_timeout(self._raft)
 
-    def finish_turn(self) -> Role | None:
+    def finish_iteration(self) -> Role | None:
         """Send the pending acknowledgement, and request a read index for new reads. Always return None.
 
         The acknowledgement is deferred until the entries that it covers are durable. Thesis §3.8, §6.4.
@@ -76,7 +76,7 @@ class Follower:
             else:
                 raft.out.messages_after_persist.append(acknowledgement)
         if raft.leader:
-            request = raft.forwarded_reads.ask(Instant(raft.now + raft.config.election_timeout_us))
+            request = raft.forwarded_reads.start_request(Instant(raft.now + raft.config.election_timeout_us))
             if request is not None:
                 raft.reply(ReadRequest(*raft.route_to(raft.leader), request))
         return None
@@ -187,7 +187,7 @@ class Follower:
             raft.advance_commit(message.commit)
         raft.reply(HeartbeatReply(*raft.route_to(message.src), message.read_position))
 
-    def answer_while_installing(self, message: Message) -> HeartbeatReply | None:
+    def reply_while_installing(self, message: Message) -> HeartbeatReply | None:
         """Return the reply to a heartbeat that arrives while a snapshot is being installed.
 
         The reply depends only on the durable term. It shows that this replica is alive and confirms reads,
@@ -205,7 +205,7 @@ class Follower:
             or raft.writes.durable_vote != (raft.term, raft.vote)
         ):
             return None
-        raft.hear_leader()
+        raft.record_leader_contact()
         return HeartbeatReply(*raft.route_to(message.src), message.read_position)
 
     def _on_read_reply(self, message: ReadReply) -> None:
@@ -213,7 +213,7 @@ class Follower:
         raft = self._raft
         if message.src != raft.leader:
             return
-        ids = raft.forwarded_reads.answered(message.id)
+        ids = raft.forwarded_reads.complete_request(message.id)
         if message.index:
             raft.out.reads += [ReadConfirmed(id, message.index) for id in ids]
         else:

@@ -11,15 +11,15 @@ from raftcore.core.election import step_in_any_role
 from raftcore.core.errors import (
     Busy,
     ChangePending,
-    ConfigMoved,
     MembershipError,
     NotCaughtUp,
     PayloadTooLarge,
+    StaleMembership,
     TransferInProgress,
     UnknownMember,
     require,
 )
-from raftcore.core.membership import Changer, committed_index, encode_membership, everybody, is_voter
+from raftcore.core.membership import Changer, all_members, committed_index, encode_membership, is_voter
 from raftcore.core.messages import (
     Append,
     AppendReply,
@@ -33,7 +33,7 @@ from raftcore.core.messages import (
 )
 from raftcore.core.progress import Inflights, Progress, ProgressState
 from raftcore.core.reads import LOCAL, PendingRead, ReadQueue
-from raftcore.core.ready import LoadEntries, ReadConfirmed, SnapshotWanted
+from raftcore.core.ready import CreateSnapshot, LoadEntries, ReadConfirmed
 from raftcore.core.state import RaftState
 from raftcore.core.types import (
     NO_NODE,
@@ -54,7 +54,7 @@ _PROBE, _REPLICATE, _SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, Pr
 
 _COMMANDS = EntryKind.COMMANDS
 
-_ID_GAP_MAX = 1_000
+_MAX_ID_GAP = 1_000
 """The maximum number of no-op entries appended to move the log's end past all bootstrap replica ids.
 """
 
@@ -67,9 +67,9 @@ class Leader:
 
         Thesis §3.6.2.
         """
-        self.reads = ReadQueue(raft.config.pending_reads_max)
+        self.reads = ReadQueue(raft.config.max_pending_reads)
         self._raft = raft
-        self._first_own = Index(raft.log.last + 1)
+        self._term_start_index = Index(raft.log.last + 1)
         self._heartbeat_deadline = Instant(raft.now + raft.config.heartbeat_interval_us)
         self._transfer_target = NO_NODE
         self._transfer_deadline = Instant(0)
@@ -80,7 +80,7 @@ class Leader:
     def resign(self) -> None:
         """Fail all unconfirmed reads, because this replica is no longer the leader. Thesis §6.4."""
         for read in self.reads.fail():
-            self._answer_read(read, Index(0))
+            self._send_read_index(read, Index(0))
 
     def step(self, message: Message) -> Role | None:
         """Handle a message, and return the next role or None to remain the leader."""
@@ -90,7 +90,7 @@ class Leader:
             case HeartbeatReply():
                 self._on_heartbeat_reply(message)
             case ReadRequest() if self.reads.is_full:
-                self._raft.refuse_read(message)
+                self._raft.reject_read(message)
             case ReadRequest():
                 self.read(PendingRead(message.src, message.id))
             case _:
@@ -122,7 +122,7 @@ class Leader:
             return Role.FOLLOWER
         self._heartbeat_deadline = Instant(now + raft.config.heartbeat_interval_us)
         self._send_heartbeats()
-        self._hand_over_when_ready()
+        self._send_timeout_now_if_ready()
         return None
 
     def advance_heartbeat(self, now: Instant) -> None:
@@ -133,7 +133,7 @@ class Leader:
         if self._heartbeat_deadline - now <= self._raft.config.heartbeat_interval_us // 2:
             self._heartbeat_deadline = min(self._heartbeat_deadline, now)
 
-    def finish_turn(self) -> Role | None:
+    def finish_iteration(self) -> Role | None:
         """Send the messages that accumulated during this iteration of the host's loop.
 
         Entries are batched into as few `Append` messages as possible, and each peer receives at most one
@@ -148,7 +148,7 @@ class Leader:
                 if self._has_committed():
                     self._leave_joint()
             elif raft.node not in raft.membership.voters:
-                self._hand_over_when_removed()
+                self._transfer_after_removal()
                 return Role.FOLLOWER
         if self.reads.close():
             self._send_heartbeats()
@@ -166,19 +166,19 @@ class Leader:
         raft = self._raft
         if self._transfer_target:
             raise TransferInProgress(f"leadership is being transferred to replica {self._transfer_target}")
-        if len(data) > raft.config.entry_bytes_max:
+        if len(data) > raft.config.max_entry_bytes:
             raise PayloadTooLarge(
-                f"the entry has {len(data)} bytes, which exceeds the limit of {raft.config.entry_bytes_max}"
+                f"the entry has {len(data)} bytes, which exceeds the limit of {raft.config.max_entry_bytes}"
             )
         uncommitted = self._uncommitted_bytes()
-        if uncommitted and uncommitted + len(data) > raft.config.uncommitted_bytes_max:
+        if uncommitted and uncommitted + len(data) > raft.config.max_uncommitted_bytes:
             raise Busy(f"too much uncommitted data ({uncommitted} bytes); retry after a delay")
         return raft.append_own(_COMMANDS, data)
 
     def _uncommitted_bytes(self) -> int:
         """Return the size in bytes of the uncommitted entries that follow this term's initial no-op entry."""
         log = self._raft.log
-        return log.size(Index(max(log.commit, self._first_own) + 1), Index(log.last + 1))
+        return log.size(Index(max(log.commit, self._term_start_index) + 1), Index(log.last + 1))
 
     # Replication
 
@@ -217,13 +217,13 @@ class Leader:
         if lo == hi:
             self._send(peer, progress, [])
             return True
-        bytes_max = raft.config.append_bytes_max
+        max_bytes = raft.config.max_append_bytes
         if lo < log.tail_first:
             self._next_load += 1
             progress.loading = self._next_load
-            raft.out.loads.append(LoadEntries(progress.loading, peer, lo, min(hi, log.tail_first), bytes_max))
+            raft.out.loads.append(LoadEntries(progress.loading, peer, lo, min(hi, log.tail_first), max_bytes))
             return False
-        entries = log.slice(lo, log.reach(lo, hi, bytes_max))
+        entries = log.slice(lo, log.reach(lo, hi, max_bytes))
         self._send(peer, progress, entries or [])
         return True
 
@@ -265,12 +265,12 @@ class Leader:
 
     def _on_append_reply(self, reply: AppendReply) -> None:
         """Advance ``match`` on an acknowledgement, and move ``next`` back on a rejection. Thesis §3.5."""
-        progress = self._note_contact(reply.src, reply.read_position)
+        progress = self._record_contact(reply.src, reply.read_position)
         if progress is None:
             return
         log = self._raft.log
         if reply.rejected and 0 < reply.match <= progress.match:
-            progress.forget_match(Index(log.last + 1))
+            progress.reset_match(Index(log.last + 1))
             return
         if reply.rejected:
             resume_from = reply.hint_index
@@ -281,9 +281,9 @@ class Leader:
         match = reply.match
         if match > log.last:
             # The follower has committed entries that this log lacks. The next probe makes it halt.
-            progress.forget_match(Index(log.last + 1))
+            progress.reset_match(Index(log.last + 1))
             return
-        is_news = progress.accepted(match)
+        has_advanced = progress.accepted(match)
         if progress.state is _REPLICATE:
             progress.inflights.free_to(match)
         elif progress.state is _PROBE:
@@ -294,16 +294,16 @@ class Leader:
         ):
             # The peer has caught up. Do not wait for `snapshot_sent`, which may be lost (etcd-io/raft #110).
             progress.become_replicate()
-        if is_news:
+        if has_advanced:
             self.advance_commit()
-            self._hand_over_when_ready()
+            self._send_timeout_now_if_ready()
 
     def _on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
         """Record that a peer is reachable, and retry any probe, append or snapshot offer that may be lost.
 
         Thesis §3.5.
         """
-        progress = self._note_contact(reply.src, reply.read_position)
+        progress = self._record_contact(reply.src, reply.read_position)
         if progress is None:
             return
         raft = self._raft
@@ -329,7 +329,7 @@ class Leader:
         if progress is not None and progress.state is _REPLICATE:
             progress.become_probe()
 
-    def _note_contact(self, peer: NodeId, read_position: int) -> Progress | None:
+    def _record_contact(self, peer: NodeId, read_position: int) -> Progress | None:
         """Record a response from a peer and the read position that it echoed.
 
         Returns:
@@ -366,14 +366,14 @@ class Leader:
         reached = Index(committed_index(raft.membership, matches))
         if reached <= log.commit or log.term(reached) != raft.term:
             return
-        was_first = log.commit < self._first_own
+        was_first = log.commit < self._term_start_index
         raft.advance_commit(reached)
         if was_first:
             self.reads.unpark(reached)
 
     def _has_committed(self) -> bool:
         """Return True if an entry of this term is committed, so the commit index is current. Thesis §6.4."""
-        return self._raft.log.commit >= self._first_own
+        return self._raft.log.commit >= self._term_start_index
 
     # Leadership transfer
 
@@ -393,9 +393,9 @@ class Leader:
             return
         self._transfer_target = target
         self._transfer_deadline = Instant(raft.now + raft.config.election_timeout_us)
-        self._hand_over_when_ready()
+        self._send_timeout_now_if_ready()
 
-    def _hand_over_when_ready(self) -> None:
+    def _send_timeout_now_if_ready(self) -> None:
         """Send `TimeoutNow` to the target of a leadership transfer if it has the whole log.
 
         This is repeated with every heartbeat. Thesis §3.10.
@@ -426,7 +426,7 @@ class Leader:
                 "committed"
             )
         if based_on != raft.configs.index:
-            raise ConfigMoved(
+            raise StaleMembership(
                 f"the change is based on the membership at index {based_on}, but the current one is at "
                 f"index {raft.configs.index}"
             )
@@ -447,7 +447,7 @@ class Leader:
         if progress is None or id not in raft.membership.learners:
             raise UnknownMember(f"replica {id} is not a learner")
         lag = raft.log.last - progress.match
-        if progress.state is not _REPLICATE or lag > raft.config.promote_lag_max:
+        if progress.state is not _REPLICATE or lag > raft.config.max_promote_lag:
             raise NotCaughtUp(f"cannot promote learner {id}: it is {lag} entries behind")
         silent_us = raft.now - progress.contact
         if silent_us >= raft.config.election_timeout_us:
@@ -460,11 +460,11 @@ class Leader:
         the first indexes. Padding the log prevents duplicate ids. Thesis §4.1.
 
         Raises:
-            MembershipError: If more than `_ID_GAP_MAX` entries would be needed.
+            MembershipError: If more than `_MAX_ID_GAP` entries would be needed.
         """
         raft = self._raft
-        greatest = max(everybody(raft.membership))
-        if greatest - raft.log.last > _ID_GAP_MAX:
+        greatest = max(all_members(raft.membership))
+        if greatest - raft.log.last > _MAX_ID_GAP:
             raise MembershipError(
                 f"replica ID {greatest} is too far beyond the last log index, {raft.log.last}"
             )
@@ -488,13 +488,13 @@ class Leader:
 
     def _track_members(self) -> None:
         raft = self._raft
-        members = everybody(raft.membership) - {raft.node}
+        members = all_members(raft.membership) - {raft.node}
         for peer in raft.progress.keys() - members:
             del raft.progress[peer]
         for peer in sorted(members - raft.progress.keys()):
             raft.progress[peer] = Progress(
                 next=Index(raft.log.last + 1),
-                inflights=Inflights(raft.config.inflight_messages_max, raft.config.inflight_bytes_max),
+                inflights=Inflights(raft.config.max_inflight_messages, raft.config.max_inflight_bytes),
                 contact=raft.now,
             )
 
@@ -506,7 +506,7 @@ class Leader:
         raft = self._raft
         self._append_membership(Changer(raft.membership, Index(raft.log.last + 1)).leave_joint())
 
-    def _hand_over_when_removed(self) -> None:
+    def _transfer_after_removal(self) -> None:
         """Hand leadership to the most up-to-date voter after this leader's removal is committed.
 
         The leader did not count toward the quorum that committed the removal. Thesis §4.2.2.
@@ -530,7 +530,7 @@ class Leader:
             progress.paused = True
             return
         progress.become_snapshot()
-        raft.snapshot_requests.append(SnapshotWanted(peer))
+        raft.snapshot_requests.append(CreateSnapshot(peer))
 
     def snapshot_ready(self, peer: NodeId, meta: SnapshotMeta | None) -> None:
         """Offer a requested snapshot to a peer, or resume probing if ``meta`` is None or is too old."""
@@ -587,9 +587,9 @@ class Leader:
         if not len(self.reads):
             return
         for read, index in self.reads.confirm(self._confirmed_position()):
-            self._answer_read(read, index)
+            self._send_read_index(read, index)
 
-    def _answer_read(self, read: PendingRead, index: Index) -> None:
+    def _send_read_index(self, read: PendingRead, index: Index) -> None:
         """Report a read index to the replica that requested it.
 
         An ``index`` of 0 means that the read failed.

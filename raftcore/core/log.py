@@ -2,9 +2,9 @@
 
 The log's indexes always satisfy::
 
-    first-1 <= applied <= handed_out <= commit <= last         durable <= last
+    first-1 <= applied <= applying <= commit <= last         durable <= last
 
-``handed_out`` is the last index that was passed to the host to be applied. The newest entries (the tail) are
+``applying`` is the last index that was passed to the host to be applied. The newest entries (the tail) are
 cached in memory, up to a size limit. The terms of the whole log are stored as runs of (first index, term), so
 `RaftLog.term` never reads from disk.
 """
@@ -24,20 +24,20 @@ from raftcore.core.types import NO_LOG, Entry, HardState, Index, LogEnd, NodeId,
 ENTRY_OVERHEAD_BYTES = 32
 """The bytes added to each entry's data size when accounting for memory and message sizes."""
 
-_PIECES_MAX = 2
+_MAX_APPLY_BATCHES = 2
 """The maximum number of full batches of committed entries that may be waiting to be applied."""
 
-_UNCACHED_ENTRIES_MAX = 256
+_MAX_UNCACHED_ENTRIES = 256
 """The maximum number of entries in a batch to apply if they are not cached, so their sizes are unknown."""
 
 
 class RaftLog:
     """A replica's view of its log: the index bounds, the terms and a cache of the newest entries.
 
-    Change ``commit``, ``durable`` and ``handed_out`` only through the methods of this class.
+    Change ``commit``, ``durable`` and ``applying`` only through the methods of this class.
     """
 
-    def __init__(self, recovered: Recovered, tail_bytes_max: int) -> None:
+    def __init__(self, recovered: Recovered, max_tail_bytes: int) -> None:
         """Initialize the log from the state that was recovered from storage.
 
         Raises:
@@ -47,10 +47,10 @@ class RaftLog:
         first, last = recovered.first_index, recovered.last_index
         # During a repair, the log may still lack entries that the state machine has already applied.
         applied = recovered.applied if recovered.repair_target == NO_LOG else min(recovered.applied, last)
-        for what, index in (("applied", applied), ("committed", recovered.hard_state.commit)):
+        for description, index in (("applied", applied), ("committed", recovered.hard_state.commit)):
             if index > last:
                 raise DataLost(
-                    f"entries are missing: the log ends at index {last}, but entry {index} was {what}"
+                    f"entries are missing: the log ends at index {last}, but entry {index} was {description}"
                 )
         if recovered.applied < first - 1:
             raise DataLost(
@@ -61,20 +61,20 @@ class RaftLog:
         self.last = last
         self.commit = Index(max(recovered.hard_state.commit, applied))
         self.applied = applied
-        self.handed_out = applied
+        self.applying = applied
         self.durable = last
         self._previous_term = recovered.previous_term
         self._run_starts = [start for start, _ in recovered.term_runs]
         self._run_terms = [term for _, term in recovered.term_runs]
-        self._tail_bytes_max = tail_bytes_max
+        self._max_tail_bytes = max_tail_bytes
         self._tail: list[Entry] = []
         self._tail_first = Index(last - len(recovered.tail) + 1)
         # _ends[k] is the cumulative size of all entries ever cached, up to and including _tail[k]. The size
         # of a range is therefore a single subtraction.
         self._ends: list[int] = []
         self._dropped_bytes = 0
-        self._handed: deque[tuple[Index, int]] = deque()
-        self._handed_bytes = 0
+        self._applying_batches: deque[tuple[Index, int]] = deque()
+        self._applying_bytes = 0
         self._cache(recovered.tail)
         if recovered.tail:
             require(
@@ -205,14 +205,14 @@ class RaftLog:
             return None
         return self._tail[offset : hi - self._tail_first]
 
-    def reach(self, lo: Index, hi: Index, bytes_max: int) -> Index:
-        """Return the exclusive end index of the longest prefix of ``[lo, hi)`` that fits in ``bytes_max``.
+    def reach(self, lo: Index, hi: Index, max_bytes: int) -> Index:
+        """Return the exclusive end index of the longest prefix of ``[lo, hi)`` that fits in ``max_bytes``.
 
         The prefix has at least one entry. The entry at ``lo`` must be cached in memory.
         """
         offset = lo - self._tail_first
         before = self._ends[offset - 1] if offset else self._dropped_bytes
-        end = self._tail_first + bisect_right(self._ends, before + bytes_max, offset)
+        end = self._tail_first + bisect_right(self._ends, before + max_bytes, offset)
         return Index(min(hi, max(end, lo + 1)))
 
     def size(self, lo: Index, hi: Index) -> int:
@@ -241,32 +241,32 @@ class RaftLog:
         self.durable = max(self.durable, index)
         self._evict()
 
-    def hand_out(self, bytes_max: int) -> Range | None:
-        """Return the index range of the next batch of entries to apply, and advance ``handed_out`` past it.
+    def next_apply_range(self, max_bytes: int) -> Range | None:
+        """Return the index range of the next batch of entries to apply, and advance ``applying`` past it.
 
         The batch has only entries that are both committed and durable on this replica. Thesis §3.5, §10.2.1.
 
         Args:
-            bytes_max: The soft size limit of the batch.
+            max_bytes: The soft size limit of the batch.
 
         Returns:
             The range, or None if there are no such entries or too many earlier batches are still unapplied.
         """
-        if self._handed_bytes >= bytes_max * _PIECES_MAX:
+        if self._applying_bytes >= max_bytes * _MAX_APPLY_BATCHES:
             return None
-        lo = Index(self.handed_out + 1)
+        lo = Index(self.applying + 1)
         hi = Index(min(self.commit, self.durable) + 1)
         if lo >= hi:
             return None
         if lo >= self._tail_first:
-            hi = self.reach(lo, hi, bytes_max)
+            hi = self.reach(lo, hi, max_bytes)
             size = self.size(lo, hi)
         else:
-            hi = min(hi, self._tail_first, Index(lo + _UNCACHED_ENTRIES_MAX))
-            size = bytes_max
-        self.handed_out = Index(hi - 1)
-        self._handed.append((self.handed_out, size))
-        self._handed_bytes += size
+            hi = min(hi, self._tail_first, Index(lo + _MAX_UNCACHED_ENTRIES))
+            size = max_bytes
+        self.applying = Index(hi - 1)
+        self._applying_batches.append((self.applying, size))
+        self._applying_bytes += size
         return Range(lo, hi)
 
     def advance_applied(self, index: Index) -> None:
@@ -274,16 +274,16 @@ class RaftLog:
         if index <= self.applied:
             return
         require(
-            index <= self.handed_out,
+            index <= self.applying,
             "only dispatched entries can be applied",
             applied=self.applied,
             to=index,
-            handed_out=self.handed_out,
+            applying=self.applying,
         )
         self.applied = index
-        handed = self._handed
+        handed = self._applying_batches
         while handed and handed[0][0] <= index:
-            self._handed_bytes -= handed.popleft()[1]
+            self._applying_bytes -= handed.popleft()[1]
 
     def compact(self, first: Index) -> None:
         """Discard the entries below ``first``, retaining only the term of entry ``first - 1``. Thesis §5."""
@@ -315,9 +315,9 @@ class RaftLog:
         self._tail, self._ends = [], []
         self._tail_first = self.first
         self.commit = self.durable = index
-        self.applied = self.handed_out = index
-        self._handed.clear()
-        self._handed_bytes = 0
+        self.applied = self.applying = index
+        self._applying_batches.clear()
+        self._applying_bytes = 0
 
     def fast_forward_applied(self, index: Index) -> None:
         """Mark the entries up to ``index`` as committed and applied, because a snapshot includes them.
@@ -326,9 +326,9 @@ class RaftLog:
         """
         self.commit = max(self.commit, index)
         self.applied = max(self.applied, index)
-        self.handed_out = max(self.handed_out, index)
-        self._handed.clear()
-        self._handed_bytes = 0
+        self.applying = max(self.applying, index)
+        self._applying_batches.clear()
+        self._applying_bytes = 0
 
     def _bytes_before(self, index: Index) -> int:
         offset = index - self._tail_first
@@ -351,9 +351,9 @@ class RaftLog:
         if not self._ends:
             return
         end = self._ends[-1]
-        if end - self._dropped_bytes <= self._tail_bytes_max:
+        if end - self._dropped_bytes <= self._max_tail_bytes:
             return
-        keep_bytes = self._tail_bytes_max - self._tail_bytes_max // 8
+        keep_bytes = self._max_tail_bytes - self._max_tail_bytes // 8
         count = min(bisect_left(self._ends, end - keep_bytes) + 1, len(self._tail) - 1)
         settled = min(self.durable, self.commit) + 1 - self._tail_first
         if (count := min(count, settled)) > 0:
@@ -369,7 +369,7 @@ class RaftLog:
 
 
 @dataclass(slots=True)
-class _Issued:
+class _PendingWrite:
     """A log write that is not yet durable.
 
     ``last`` is lowered if its entries are truncated in the meantime.
@@ -402,7 +402,7 @@ class WriteQueue:
         self._next_token = Token(1)
         self._next_index = Index(log.last + 1)
         self._truncate_from = Index(0)
-        self._issued: deque[_Issued] = deque()
+        self._issued: deque[_PendingWrite] = deque()
 
     @property
     def durable_vote(self) -> tuple[Term, NodeId]:
@@ -458,7 +458,7 @@ class WriteQueue:
             configs=configs.since(self._next_index),
             must_sync=must_sync,
         )
-        self._issued.append(_Issued(write.token, log.last if has_entries else Index(0), term, vote))
+        self._issued.append(_PendingWrite(write.token, log.last if has_entries else Index(0), term, vote))
         self._next_token = Token(self._next_token + 1)
         self._next_index = Index(log.last + 1)
         self._truncate_from = Index(0)

@@ -27,10 +27,10 @@ from raftcore.core.types import (
     Remove,
 )
 
-NOBODY = Membership(voters=frozenset())
+EMPTY_MEMBERSHIP = Membership(voters=frozenset())
 """The empty membership, used by a replica that has not yet received one."""
 
-EVERYTHING = sys.maxsize
+UNBOUNDED = sys.maxsize
 """The quorum value of an empty voter set. It is the maximum, so it never limits the other majority."""
 
 _VERSION = 1
@@ -38,7 +38,7 @@ _HEAD = struct.Struct("<BHHHHH")
 _MEMBER = struct.Struct("<QHH")
 
 
-def everybody(membership: Membership) -> frozenset[NodeId]:
+def all_members(membership: Membership) -> frozenset[NodeId]:
     """Return the ids of all members, both voters and learners."""
     return membership.voters | membership.outgoing | membership.learners | membership.learners_next
 
@@ -60,7 +60,7 @@ def majority_reached(voters: frozenset[NodeId], reached: Mapping[NodeId, int]) -
     A voter that is missing from ``reached`` counts as 0. Thesis §3.6.2.
     """
     if not voters:
-        return EVERYTHING
+        return UNBOUNDED
     ordered = sorted([reached.get(voter, 0) for voter in voters])
     return ordered[(len(ordered) - 1) // 2]
 
@@ -82,11 +82,11 @@ def majority_voted(voters: frozenset[NodeId], votes: Mapping[NodeId, bool]) -> V
     A voter that is missing from ``votes`` has not voted yet. Thesis §3.4.
     """
     granted = sum(votes.get(voter, False) for voter in voters)
-    refused = sum(voter in votes for voter in voters) - granted
+    rejected = sum(voter in votes for voter in voters) - granted
     quorum = len(voters) // 2 + 1
     if granted >= quorum or not voters:
         return VoteResult.WON
-    if refused > len(voters) - quorum:
+    if rejected > len(voters) - quorum:
         return VoteResult.LOST
     return VoteResult.PENDING
 
@@ -124,7 +124,7 @@ def check_membership(membership: Membership) -> None:
     )
     directory = [member.id for member in membership.members]
     require(
-        directory == sorted(everybody(membership)),
+        directory == sorted(all_members(membership)),
         "members must list each replica once, sorted by ID",
         membership=membership,
     )
@@ -153,7 +153,7 @@ class Changer:
             UnknownMember: If the change does not name a replica that it can apply to.
             WouldRemoveLastVoter: If no voter would remain.
         """
-        self._require_settled()
+        self._require_not_joint()
         changed = self._directory_of(self._apply(self._current, change))
         require(
             len(changed.voters ^ self._current.voters) <= 1,
@@ -180,7 +180,7 @@ class Changer:
         check_membership(left)
         return left
 
-    def _require_settled(self) -> None:
+    def _require_not_joint(self) -> None:
         """Raise `ChangePending` if the current membership is a joint configuration. Thesis §4.3."""
         if self._current.outgoing:
             raise ChangePending("cannot change the membership while a joint configuration is in effect")
@@ -227,7 +227,7 @@ class Changer:
 
     def _directory_of(self, changed: Membership) -> Membership:
         """Return ``changed`` with ``members`` listing exactly the replicas in its four id sets."""
-        ids = everybody(changed)
+        ids = all_members(changed)
         known = {member.id: member for member in (*self._current.members, *changed.members)}
         return Membership(
             voters=changed.voters,
@@ -255,15 +255,15 @@ class ConfigHistory:
         self._configs = list(configs)
         indexes = [index for index, _ in configs]
         require(indexes == sorted(set(indexes)), "memberships must be in log order", indexes=indexes)
-        self._remember_newest()
+        self._update_current()
 
-    def _remember_newest(self) -> None:
-        self.index, self.current = self._configs[-1] if self._configs else (Index(0), NOBODY)
+    def _update_current(self) -> None:
+        self.index, self.current = self._configs[-1] if self._configs else (Index(0), EMPTY_MEMBERSHIP)
 
     def append(self, index: Index, membership: Membership) -> None:
         require(index > self.index, "memberships must be in log order", index=index, newest=self.index)
         self._configs.append((index, membership))
-        self._remember_newest()
+        self._update_current()
 
     def truncate(self, truncate_from: Index) -> bool:
         """Delete the memberships at or above ``truncate_from``, and return True if any existed.
@@ -273,7 +273,7 @@ class ConfigHistory:
         count = len(self._configs)
         while self._configs and self._configs[-1][0] >= truncate_from:
             self._configs.pop()
-        self._remember_newest()
+        self._update_current()
         return len(self._configs) < count
 
     def compact(self, first_index: Index) -> None:
@@ -284,14 +284,14 @@ class ConfigHistory:
     def reset(self, index: Index, membership: Membership) -> None:
         """Replace the history with the membership of a snapshot, introduced at log index ``index``."""
         self._configs = [(index, membership)] if index else []
-        self._remember_newest()
+        self._update_current()
 
     def at(self, index: Index) -> Membership:
-        """Return the membership in effect at log index ``index``, or `NOBODY` if unknown. Thesis §4.2.2."""
+        """Return the membership in effect at ``index``, or `EMPTY_MEMBERSHIP` if unknown. Thesis §4.2.2."""
         for config_index, membership in reversed(self._configs):
             if config_index <= index:
                 return membership
-        return NOBODY
+        return EMPTY_MEMBERSHIP
 
     def since(self, index: Index) -> list[tuple[Index, Membership]]:
         """Return the (index, membership) pairs at or above log index ``index``, oldest first."""

@@ -35,11 +35,11 @@ _PROBE, _REPLICATE, _SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, Pr
 class Inflights:
     """The flow-control window of unacknowledged `Append` messages to one peer, limited by count and bytes."""
 
-    __slots__ = ("_bytes", "_bytes_max", "_count_max", "_sent")
+    __slots__ = ("_bytes", "_max_bytes", "_max_count", "_sent")
 
-    def __init__(self, count_max: int, bytes_max: int) -> None:
-        self._count_max = count_max
-        self._bytes_max = bytes_max
+    def __init__(self, max_count: int, max_bytes: int) -> None:
+        self._max_count = max_count
+        self._max_bytes = max_bytes
         self._sent: deque[tuple[Index, int]] = deque()
         self._bytes = 0
 
@@ -48,7 +48,7 @@ class Inflights:
 
     @property
     def is_full(self) -> bool:
-        return len(self._sent) >= self._count_max or self._bytes >= self._bytes_max
+        return len(self._sent) >= self._max_count or self._bytes >= self._max_bytes
 
     def add(self, last: Index, size: int) -> None:
         """Record a sent `Append` that has ``size`` bytes of data and ends at log index ``last``."""
@@ -72,7 +72,7 @@ class Progress:
     """The leader's replication state for one peer.
 
     ``match`` is the last index known to be replicated on the peer, and ``next`` is the next index to send.
-    ``match < next`` always holds, and only `forget_match` lowers ``match``.
+    ``match < next`` always holds, and only `reset_match` lowers ``match``.
     """
 
     next: Index
@@ -118,7 +118,7 @@ class Progress:
         self.become_probe()
         self.paused = True
 
-    def forget_match(self, next: Index) -> None:
+    def reset_match(self, next: Index) -> None:
         """Withdraw the peer's acknowledgements, and probe from ``next`` after its next heartbeat reply.
 
         A snapshot that is in progress continues.

@@ -21,7 +21,7 @@ Design rules:
    current one.
 2. Only `RaftCore` changes the role, term and leader. It checks a message's term before any role sees the
    message.
-3. ``finish_turn`` sends the messages that are batched per turn: appends, acknowledgements and read requests.
+3. ``finish_iteration`` sends the batched messages: appends, acknowledgements and read requests.
 4. A message is sent only after the term, vote and entries that it confirms are durable. See `RaftState.reply`
    and ``Ready.messages_after_persist``.
 """
@@ -32,7 +32,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftcore.core.config import CoreConfig
-from raftcore.core.election import Candidate, may_raise_term
+from raftcore.core.election import Candidate, can_raise_term
 from raftcore.core.errors import Busy, NotLeader, WrongReplica, require
 from raftcore.core.follower import Follower
 from raftcore.core.leader import Leader
@@ -91,7 +91,7 @@ class RaftCore:
         self._role: Follower | Candidate | Leader = Follower(self.state)
         self._has_started = False
         self._next_read = 0
-        self._told_role = (self.state.role, self.state.term, self.state.leader)
+        self._reported_role = (self.state.role, self.state.term, self.state.leader)
 
     # Time
 
@@ -101,7 +101,7 @@ class RaftCore:
         if not self._has_started:
             self._has_started = True
             state.now = state.started_at = now
-            state.draw_election_timer()
+            state.randomize_election_timeout()
         elif now > state.now:
             state.now = now
 
@@ -141,13 +141,13 @@ class RaftCore:
                 f"replica {state.node} of shard {state.shard} received a message for replica {message.dst} "
                 f"of shard {message.shard}"
             )
-        if message.term != state.term and not self._settle_term(message):
+        if message.term != state.term and not self._handle_term_mismatch(message):
             return
         if isinstance(message, _FROM_LEADER):
-            self._hear_leader(message.src)
+            self._on_leader_message(message.src)
         self._become(self._role.step(message))
 
-    def _settle_term(self, message: Message) -> bool:
+    def _handle_term_mismatch(self, message: Message) -> bool:
         """Handle a message whose term is not the current term, and return False if it must be dropped.
 
         A higher term makes this replica a follower, and a message with a lower term is rejected (thesis
@@ -159,24 +159,24 @@ class RaftCore:
             case PreVote() | NotMember():
                 return True
             case Vote():
-                if message.term > state.term and may_raise_term(state, message):
-                    self._follow(message.term, NO_NODE)
+                if message.term > state.term and can_raise_term(state, message):
+                    self._become_follower(message.term, NO_NODE)
                 return True
             case _ if message.term > state.term:
                 if not (isinstance(message, PreVoteReply) and message.granted):
-                    self._follow(message.term, NO_NODE)
+                    self._become_follower(message.term, NO_NODE)
                 return True
             # Reply with the current term, so that a deposed leader or a follower waiting for a read does not
             # remain stuck in an old term. Thesis §3.3.
             case Append() | Heartbeat() | Snapshot():
                 state.reply(HeartbeatReply(*state.route_to(message.src), 0))
             case ReadRequest():
-                state.refuse_read(message)
+                state.reject_read(message)
             case _:
                 pass
         return False
 
-    def _hear_leader(self, src: NodeId) -> None:
+    def _on_leader_message(self, src: NodeId) -> None:
         """Record ``src`` as the leader of the current term, and restart the election timer. Thesis §3.4.
 
         Raises:
@@ -191,15 +191,15 @@ class RaftCore:
             other=src,
         )
         if state.role is not Role.FOLLOWER or state.leader != src:
-            self._follow(state.term, src)
-        state.hear_leader()
+            self._become_follower(state.term, src)
+        state.record_leader_contact()
 
-    def answer_while_installing(self, message: Message) -> HeartbeatReply | None:
+    def reply_while_installing(self, message: Message) -> HeartbeatReply | None:
         """Return the reply to a heartbeat while a snapshot is being installed and `step` cannot be called.
 
         Return None if the message cannot be handled until the installation is complete.
         """
-        return self._role.answer_while_installing(message) if isinstance(self._role, Follower) else None
+        return self._role.reply_while_installing(message) if isinstance(self._role, Follower) else None
 
     # Roles
 
@@ -207,29 +207,29 @@ class RaftCore:
         """Switch to ``role``, and then to any role that follows immediately. Do nothing if it is None."""
         state = self.state
         while role is not None:
-            former = state.role
+            previous = state.role
             if role is Role.LEADER:
-                self._lead()
+                self._become_leader()
                 return
-            self._follow(Term(state.term + (role is Role.CANDIDATE)), NO_NODE)
+            self._become_follower(Term(state.term + (role is Role.CANDIDATE)), NO_NODE)
             if role is Role.FOLLOWER:
                 return
             state.role = role
             self._role = candidate = Candidate(state)
             if role is Role.PRE_CANDIDATE:
-                role = candidate.ask_for_pre_votes()
+                role = candidate.request_pre_votes()
             else:
                 state.vote = state.node
                 # A follower skips the pre-vote only in a leadership transfer. Thesis §3.10.
-                candidate.ask_for_votes(transfer=former is Role.FOLLOWER)
+                candidate.request_votes(transfer=previous is Role.FOLLOWER)
                 return
 
-    def _follow(self, term: Term, leader: NodeId) -> None:
+    def _become_follower(self, term: Term, leader: NodeId) -> None:
         """Become a follower of ``leader`` in ``term``, and fail reads that waited for the previous leader.
 
         Thesis §3.3.
         """
-        state, former = self.state, self._role
+        state, previous = self.state, self._role
         require(term >= state.term, "the term must not decrease", term=state.term, to=term)
         if term > state.term:
             state.term = term
@@ -239,12 +239,12 @@ class RaftCore:
         state.role = Role.FOLLOWER
         state.leader = leader
         state.progress = {}
-        state.draw_election_timer()
+        state.randomize_election_timeout()
         self._role = Follower(state)
-        if isinstance(former, Leader):
-            former.resign()
+        if isinstance(previous, Leader):
+            previous.resign()
 
-    def _lead(self) -> None:
+    def _become_leader(self) -> None:
         state = self.state
         require(
             state.role is Role.CANDIDATE and state.writes.durable_vote == (state.term, state.node),
@@ -265,10 +265,10 @@ class RaftCore:
         Raises:
             NotLeader: If this replica is not the leader.
             TransferInProgress: If leadership is being transferred.
-            PayloadTooLarge: If ``data`` exceeds ``entry_bytes_max``.
-            Busy: If the uncommitted entries would exceed ``uncommitted_bytes_max``.
+            PayloadTooLarge: If ``data`` exceeds ``max_entry_bytes``.
+            Busy: If the uncommitted entries would exceed ``max_uncommitted_bytes``.
         """
-        return self._leading().propose(data)
+        return self._require_leader().propose(data)
 
     def change_membership(self, change: ConfigChange, based_on: Index) -> EntryId:
         """Append a membership change, which takes effect immediately, and return the id of its entry.
@@ -281,12 +281,12 @@ class RaftCore:
             NotLeader: If this replica is not the leader.
             TransferInProgress: If leadership is being transferred.
             ChangePending: If another change, or the first entry of this term, is not yet committed.
-            ConfigMoved: If ``based_on`` is not the index of the current membership.
+            StaleMembership: If ``based_on`` is not the index of the current membership.
             NotCaughtUp: If the learner to promote lags too far or is unreachable.
             UnknownMember: If the change does not name a replica that it can apply to.
             WouldRemoveLastVoter: If no voter would remain.
         """
-        return self._leading().change_membership(change, based_on)
+        return self._require_leader().change_membership(change, based_on)
 
     def transfer_leadership(self, target: NodeId) -> None:
         """Transfer leadership to ``target`` as soon as it has the whole log.
@@ -298,7 +298,7 @@ class RaftCore:
             NotLeader: If this replica is not the leader.
             UnknownMember: If ``target`` is not a voter.
         """
-        self._leading().transfer(target)
+        self._require_leader().transfer(target)
 
     def read(self) -> int:
         """Start a linearizable read, and return its id.
@@ -321,7 +321,7 @@ class RaftCore:
             forwarded.add(self._next_read)
         return self._next_read
 
-    def _leading(self) -> Leader:
+    def _require_leader(self) -> Leader:
         if not isinstance(self._role, Leader):
             raise NotLeader(self.state.leader)
         return self._role
@@ -358,7 +358,7 @@ class RaftCore:
         self.state.compact(first)
 
     def snapshot_ready(self, peer: NodeId, meta: SnapshotMeta | None) -> None:
-        """Deliver the result of a `SnapshotWanted` request.
+        """Deliver the result of a `CreateSnapshot` request.
 
         ``meta`` is None if no snapshot is available now.
         """
@@ -385,19 +385,19 @@ class RaftCore:
 
     def ready(self) -> Ready | None:
         """Return the actions that the host must perform since the last call, or None if there are none."""
-        self._become(self._role.finish_turn())
+        self._become(self._role.finish_iteration())
         state, out = self.state, self.state.out
         if state.is_repairing:
             state.finish_repair_if_complete()
         out.write = state.writes.take(
             state.term, state.vote, state.configs, commit_may_wait=bool(out.messages_after_persist)
         )
-        out.committed = state.log.hand_out(state.config.committed_bytes_max)
+        out.committed = state.log.next_apply_range(state.config.max_committed_bytes)
         if state.snapshot_requests:
             out.snapshot = state.snapshot_requests.popleft()
         role = (state.role, state.term, state.leader)
-        if role != self._told_role:
-            self._told_role = role
+        if role != self._reported_role:
+            self._reported_role = role
             out.role = RoleChange(*role)
         if not (
             out.messages

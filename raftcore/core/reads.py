@@ -36,9 +36,9 @@ class _Batch:
 class ReadQueue:
     """The leader's queue of linearizable reads that a quorum has not yet confirmed."""
 
-    def __init__(self, reads_max: int) -> None:
+    def __init__(self, max_reads: int) -> None:
         self.position = 0
-        self._reads_max = reads_max
+        self._max_reads = max_reads
         self._count = 0
         self._parked: list[PendingRead] = []
         self._batches: deque[_Batch] = deque()
@@ -49,7 +49,7 @@ class ReadQueue:
 
     @property
     def is_full(self) -> bool:
-        return self._count >= self._reads_max
+        return self._count >= self._max_reads
 
     def park(self, read: PendingRead) -> None:
         """Defer a read until the term's first entry is committed and its read index is known. Thesis §6.4."""
@@ -114,63 +114,63 @@ class ForwardedReads:
     Args:
         first_id: The base for request ids. Ids must not repeat after a restart, or a delayed reply to the
             previous process could confirm a new read.
-        reads_max: The number of pending reads at which `is_full` becomes true.
+        max_reads: The number of pending reads at which `is_full` becomes true.
     """
 
-    def __init__(self, first_id: int, reads_max: int) -> None:
+    def __init__(self, first_id: int, max_reads: int) -> None:
         self._next_request = first_id
-        self._reads_max = reads_max
+        self._max_reads = max_reads
         self._count = 0
-        self._asking: list[int] = []
-        self._asked: dict[int, tuple[Instant, list[int]]] = {}
+        self._unsent: list[int] = []
+        self._in_flight: dict[int, tuple[Instant, list[int]]] = {}
 
     def __len__(self) -> int:
         return self._count
 
     @property
     def is_full(self) -> bool:
-        return self._count >= self._reads_max
+        return self._count >= self._max_reads
 
     @property
     def deadline(self) -> Instant | None:
         """The time at which the oldest pending request times out, or None if there is none."""
-        for deadline, _ in self._asked.values():
+        for deadline, _ in self._in_flight.values():
             return deadline
         return None
 
     def add(self, id: int) -> None:
-        self._asking.append(id)
+        self._unsent.append(id)
         self._count += 1
 
-    def ask(self, deadline: Instant) -> int | None:
+    def start_request(self, deadline: Instant) -> int | None:
         """Group all new reads into one request that times out at ``deadline``.
 
         Returns:
             The id of the request to send to the leader, or None if there are no new reads.
         """
-        if not self._asking:
+        if not self._unsent:
             return None
         self._next_request += 1
-        self._asked[self._next_request] = (deadline, self._asking)
-        self._asking = []
+        self._in_flight[self._next_request] = (deadline, self._unsent)
+        self._unsent = []
         return self._next_request
 
-    def answered(self, request: int) -> list[int]:
+    def complete_request(self, request: int) -> list[int]:
         """Remove and return the ids of the reads that belong to ``request``."""
-        _, ids = self._asked.pop(request, (None, []))
+        _, ids = self._in_flight.pop(request, (None, []))
         self._count -= len(ids)
         return ids
 
     def expire(self, now: Instant) -> list[int]:
         """Remove and return the ids of the reads that timed out because the request or its reply was lost."""
-        if not self._asked:
+        if not self._in_flight:
             return []
-        late = [request for request, (deadline, _) in self._asked.items() if deadline <= now]
-        return [id for request in late for id in self.answered(request)]
+        late = [request for request, (deadline, _) in self._in_flight.items() if deadline <= now]
+        return [id for request in late for id in self.complete_request(request)]
 
     def fail(self) -> list[int]:
         """Remove and return the ids of all reads, so that they can be failed when the leader changes."""
-        failed = [id for _, ids in self._asked.values() for id in ids] + self._asking
-        self._asked.clear()
-        self._asking, self._count = [], 0
+        failed = [id for _, ids in self._in_flight.values() for id in ids] + self._unsent
+        self._in_flight.clear()
+        self._unsent, self._count = [], 0
         return failed

@@ -53,11 +53,11 @@ class LoadEntries:
     peer: NodeId
     lo: Index
     hi: Index
-    bytes_max: int
+    max_bytes: int
 
 
 @dataclass(slots=True, frozen=True)
-class SnapshotWanted:
+class CreateSnapshot:
     """A request to create or reuse a snapshot for ``peer``, and then call ``RaftCore.snapshot_ready``."""
 
     peer: NodeId
@@ -108,7 +108,7 @@ class Ready:
     reads: list[ReadConfirmed] = field(default_factory=list)
     failed_reads: list[int] = field(default_factory=list)
     loads: list[LoadEntries] = field(default_factory=list)
-    snapshot: SnapshotWanted | InstallSnapshot | None = None
+    snapshot: CreateSnapshot | InstallSnapshot | None = None
     role: RoleChange | None = None
     membership: Membership | None = None
     """The new effective membership, or None if it has not changed."""

@@ -16,7 +16,7 @@ from raftcore.core.membership import ConfigHistory, committed_index
 from raftcore.core.messages import Message, ReadReply, ReadRequest
 from raftcore.core.progress import Progress
 from raftcore.core.reads import ForwardedReads
-from raftcore.core.ready import InstallSnapshot, Ready, SnapshotWanted
+from raftcore.core.ready import CreateSnapshot, InstallSnapshot, Ready
 from raftcore.core.types import (
     NO_LOG,
     NO_NODE,
@@ -53,7 +53,7 @@ class RaftState:
         self.shard = ShardId(config.shard)
         self.term = hard_state.term
         self.vote = hard_state.vote
-        self.log = RaftLog(recovered, config.tail_bytes_max)
+        self.log = RaftLog(recovered, config.max_tail_bytes)
         self.configs = ConfigHistory(recovered.configs)
         self.writes = WriteQueue(hard_state, self.log)
         require(
@@ -81,11 +81,11 @@ class RaftState:
 
         # Request ids start at a random value, so that a delayed reply from before a restart matches no
         # request.
-        self.forwarded_reads = ForwardedReads(rng.getrandbits(31) << 31, config.pending_reads_max)
+        self.forwarded_reads = ForwardedReads(rng.getrandbits(31) << 31, config.max_pending_reads)
         self.installing: SnapshotMeta | None = None
         """The snapshot that is waiting to replace the log and the state machine's data, or None."""
         self.installing_from = NO_NODE
-        self.snapshot_requests: deque[SnapshotWanted | InstallSnapshot] = deque()
+        self.snapshot_requests: deque[CreateSnapshot | InstallSnapshot] = deque()
         self.out = Ready()
         self._rng = rng
         self._election_wait_us = 0
@@ -141,19 +141,19 @@ class RaftState:
 
     # Time
 
-    def draw_election_timer(self) -> None:
+    def randomize_election_timeout(self) -> None:
         """Restart the election timer with a new random timeout, to avoid repeated split votes.
 
         Thesis §9.3.
         """
-        least = self.config.election_timeout_us
-        self._election_wait_us = least + self._rng.randrange(least)
+        min_us = self.config.election_timeout_us
+        self._election_wait_us = min_us + self._rng.randrange(min_us)
         self.restart_election_timer()
 
     def restart_election_timer(self) -> None:
         self.election_deadline = Instant(self.now + self._election_wait_us)
 
-    def hear_leader(self) -> None:
+    def record_leader_contact(self) -> None:
         """Record contact with the leader, and restart the election timer. Thesis §3.4."""
         self.leader_contact = self.now
         self.restart_election_timer()
@@ -171,7 +171,7 @@ class RaftState:
         else:
             self.out.messages_after_persist.append(message)
 
-    def refuse_read(self, message: ReadRequest) -> None:
+    def reject_read(self, message: ReadRequest) -> None:
         """Reject a read request, because this replica cannot confirm the commit index. Thesis §6.4."""
         self.reply(ReadReply(*self.route_to(message.src), message.id, Index(0)))
 

@@ -12,20 +12,20 @@ import structlog
 
 from raftcore.core.errors import MembershipError, NotLeader, RaftError
 from raftcore.core.types import Member
-from raftcore.host.context import BACK_WITHIN_US, HostContext
+from raftcore.host.context import NAME_RESERVATION_US, HostContext
 from raftcore.host.members import Members
-from raftcore.transport.base import HostInfo, JoinRequest, PeerRefused, Unreachable
+from raftcore.transport.base import HostInfo, JoinRequest, PeerRejected, Unreachable
 from raftcore.transport.grpc_transport import Reminders
 
 log = structlog.get_logger()
 
-_ANSWER_S = 5.0
+_RESPONSE_TIMEOUT_S = 5.0
 """How long a join request waits for its result, in seconds. Admission then continues in the background."""
-_PROBE_S = 2.0
-_STANDSTILL_S = 60.0
+_PROBE_TIMEOUT_S = 2.0
+_NO_PROGRESS_TIMEOUT_S = 60.0
 """The seconds without progress after which an admission is abandoned. The host may then retry."""
-_AT_ONCE_MAX = 16
-_NAMESAKES_MAX = 1_000
+_MAX_CONCURRENT_ADMISSIONS = 16
+_MAX_NAME_CONFLICTS = 1_000
 
 
 class HostAdmission:
@@ -36,37 +36,37 @@ class HostAdmission:
         self._members = members
         self._tasks: dict[str, asyncio.Task[None]] = {}
         """The admissions in progress, by the process ID in the request."""
-        self._namesakes: set[str] = set()
+        self._name_conflicts: set[str] = set()
         """The process IDs of hosts that requested the name of a member that was still responding."""
         self._reminders = Reminders()
 
     async def requested(self, request: JoinRequest) -> None:
         """Add the requesting host to the cluster as a voter or a learner.
 
-        This method waits at most `_ANSWER_S` seconds. The admission may still be in progress when it returns.
+        This method waits at most `_RESPONSE_TIMEOUT_S` seconds. The admission may continue after it returns.
 
         Raises:
-            PeerRefused: If the request is not authenticated, too many hosts are joining, or the admission
+            PeerRejected: If the request is not authenticated, too many hosts are joining, or the admission
                 fails. The message gives the reason.
         """
         proofs = [request.signed(secret).proof for secret in self._context.config.secrets()]
         if not any(hmac.compare_digest(proof, request.proof) for proof in proofs):
-            raise PeerRefused(f"cannot admit {request.name}: its cluster secret does not match")
+            raise PeerRejected(f"cannot admit {request.name}: its cluster secret does not match")
         task = self._tasks.get(request.process)
         if task is None:
-            if len(self._tasks) >= _AT_ONCE_MAX:
-                raise PeerRefused(
-                    f"too many peers are joining concurrently (limit: {_AT_ONCE_MAX}); retry later"
+            if len(self._tasks) >= _MAX_CONCURRENT_ADMISSIONS:
+                raise PeerRejected(
+                    f"too many peers are joining (limit: {_MAX_CONCURRENT_ADMISSIONS}); retry later"
                 )
             task = self._tasks[request.process] = asyncio.create_task(
                 self._admit(request), name=f"admit {request.name}"
             )
-            task.add_done_callback(self._ended)
-        await asyncio.wait([task], timeout=_ANSWER_S)
+            task.add_done_callback(self._on_task_done)
+        await asyncio.wait([task], timeout=_RESPONSE_TIMEOUT_S)
         if task.done() and not task.cancelled() and (error := task.exception()) is not None:
-            raise PeerRefused(str(error)) from error
+            raise PeerRejected(str(error)) from error
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
             # Retrieve the exception. The task may have no waiter left, and asyncio would log that.
             task.exception()
@@ -88,18 +88,18 @@ class HostAdmission:
         members, name = self._members, request.name
         try:
             former = self._member(name)
-            found = await self._check_reached(request)
+            found = await self._check_reachable(request)
             if former is not None and former.id != request.node:
-                await self._check_gone(former, request, found)
+                await self._check_stopped(former, request, found)
                 # The host has lost that replica's votes and log, so it must never vote with that ID again.
-                await members.remove(name, _STANDSTILL_S)
+                await members.remove(name, _NO_PROGRESS_TIMEOUT_S)
                 former = None
-            enough_vote = self._context.policy.has_enough_voters()
+            has_enough_voters = self._context.policy.has_enough_voters()
             if former is None:
-                await members.add(name, request.address, _STANDSTILL_S, voter=not enough_vote)
-            elif not enough_vote:
+                await members.add(name, request.address, _NO_PROGRESS_TIMEOUT_S, voter=not has_enough_voters)
+            elif not has_enough_voters:
                 # The leader that added it was deposed before it could promote it.
-                await members.promote(name, _STANDSTILL_S)
+                await members.promote(name, _NO_PROGRESS_TIMEOUT_S)
         except RaftError as error:
             if self._reminders.is_due(f"{name} {request.address} {error}"):
                 log.info("join_request_rejected", member=name, address=request.address, reason=str(error))
@@ -116,15 +116,15 @@ class HostAdmission:
             raise NotLeader
         return next((member for member in status.membership.members if member.name == name), None)
 
-    async def _check_reached(self, request: JoinRequest) -> HostInfo:
+    async def _check_reachable(self, request: JoinRequest) -> HostInfo:
         """Verify that the requesting host is reachable at its advertised address, and return its info.
 
         Raises:
             MembershipError: If the address is unreachable, or a different process responds there.
         """
         try:
-            found = await self._context.transport.hello(request.address, _PROBE_S)
-        except (Unreachable, PeerRefused) as error:
+            found = await self._context.transport.hello(request.address, _PROBE_TIMEOUT_S)
+        except (Unreachable, PeerRejected) as error:
             raise MembershipError(f"the leader cannot reach {request.name}: {error}") from error
         if found.process != request.process:
             raise MembershipError(
@@ -133,7 +133,7 @@ class HostAdmission:
             )
         return found
 
-    async def _check_gone(self, former: Member, request: JoinRequest, found: HostInfo) -> None:
+    async def _check_stopped(self, former: Member, request: JoinRequest, found: HostInfo) -> None:
         """Verify that the member ``former``, whose name the requesting host uses, is no longer running.
 
         Raises:
@@ -141,28 +141,28 @@ class HostAdmission:
         """
         if former.address == request.address:
             return
-        is_heard = self._members.hears(former.id)
+        is_reachable = self._members.is_reachable(former.id)
         # If that member was the leader then, only the requesting host knows of the earlier name conflict.
-        asked_before = found.has_namesake or request.process in self._namesakes
-        if is_heard and await self._answers(former, request):
-            if len(self._namesakes) >= _NAMESAKES_MAX:
-                self._namesakes.clear()
-            self._namesakes.add(request.process)
-        if is_heard or (asked_before and self._members.silence_us(former.id) < BACK_WITHIN_US):
-            answers = "is running" if is_heard else "was running less than 10 minutes ago"
+        had_conflict = found.has_namesake or request.process in self._name_conflicts
+        if is_reachable and await self._is_responding(former, request):
+            if len(self._name_conflicts) >= _MAX_NAME_CONFLICTS:
+                self._name_conflicts.clear()
+            self._name_conflicts.add(request.process)
+        if is_reachable or (had_conflict and self._members.silence_us(former.id) < NAME_RESERVATION_US):
+            state = "is running" if is_reachable else "was running less than 10 minutes ago"
             raise MembershipError(
-                f"duplicate peer name: member {former.name} {answers} at {former.address}. Give the peer at "
+                f"duplicate peer name: member {former.name} {state} at {former.address}. Give the peer at "
                 f"{request.address} a unique name"
             )
 
-    async def _answers(self, member: Member, request: JoinRequest) -> bool:
+    async def _is_responding(self, member: Member, request: JoinRequest) -> bool:
         """Return True if ``member`` responds at its address now.
 
         Recent contact is not enough. The member may have died since, and the requesting host may have taken
         over its address.
         """
         try:
-            found = await self._context.transport.hello(member.address, _PROBE_S)
-        except (Unreachable, PeerRefused):
+            found = await self._context.transport.hello(member.address, _PROBE_TIMEOUT_S)
+        except (Unreachable, PeerRejected):
             return False
         return found.name == member.name and found.process != request.process

@@ -16,13 +16,13 @@ from raftcore.core.errors import NotAccepted
 from raftcore.core.types import ShardId
 from raftcore.replica import Done
 
-DELAY_S_MAX: Final = 0.01
+MAX_DELAY_S: Final = 0.01
 SAMPLE_S: Final = 0.05
 IDLE_SHARE: Final = 0.3
 """The CPU utilization (0 to 1) below which commands are not delayed. A single caller stays below it."""
 BUSY_SHARE: Final = 0.6
-"""The CPU utilization (0 to 1) at and above which commands are delayed by `DELAY_S_MAX`."""
-DELAY_S_MIN: Final = 0.001
+"""The CPU utilization (0 to 1) at and above which commands are delayed by `MAX_DELAY_S`."""
+MIN_DELAY_S: Final = 0.001
 """The shortest delay, in seconds.
 
 A shorter one becomes zero, because the timer would cost more than it saves.
@@ -39,31 +39,31 @@ class BatchDelay:
 
     Args:
         now_s: Returns the monotonic time, in seconds.
-        processor_s: Returns the CPU time of the thread, in seconds. It must never decrease.
+        cpu_time_s: Returns the CPU time of the thread, in seconds. It must never decrease.
     """
 
-    __slots__ = ("_delay_s", "_now_s", "_processor_s", "_sampled")
+    __slots__ = ("_cpu_time_s", "_delay_s", "_now_s", "_sampled")
 
     def __init__(
         self,
         now_s: Callable[[], float] = time.monotonic,
-        processor_s: Callable[[], float] = time.thread_time,
+        cpu_time_s: Callable[[], float] = time.thread_time,
     ) -> None:
         self._now_s = now_s
-        self._processor_s = processor_s
-        self._sampled = (now_s(), processor_s())
+        self._cpu_time_s = cpu_time_s
+        self._sampled = (now_s(), cpu_time_s())
         self._delay_s = 0.0
 
     def wait_s(self) -> float:
         """Return how long the first command of a batch should wait for others, in seconds (0 for no wait)."""
         now_s = self._now_s()
-        sampled_s, sampled_processor_s = self._sampled
+        sampled_s, sampled_cpu_time_s = self._sampled
         if now_s - sampled_s >= SAMPLE_S:
-            self._sampled = (now_s, self._processor_s())
-            share = (self._sampled[1] - sampled_processor_s) / (now_s - sampled_s)
+            self._sampled = (now_s, self._cpu_time_s())
+            share = (self._sampled[1] - sampled_cpu_time_s) / (now_s - sampled_s)
             wanted = (share - IDLE_SHARE) / (BUSY_SHARE - IDLE_SHARE)
-            self._delay_s = DELAY_S_MAX * min(wanted, 1.0)
-        return self._delay_s if self._delay_s >= DELAY_S_MIN else 0.0
+            self._delay_s = MAX_DELAY_S * min(wanted, 1.0)
+        return self._delay_s if self._delay_s >= MIN_DELAY_S else 0.0
 
 
 class OpenBatch:
@@ -83,16 +83,16 @@ class OpenBatch:
         self._propose = propose
         self._delay = delay or BatchDelay()
         self._gathered = 0
-        self._unanswered = 0
+        self._outstanding = 0
         """The number of commands without a result, in this batch and in earlier ones."""
-        self._most = self._most_before = 0
+        self._peak = self._previous_peak = 0
         """The peak number of outstanding commands in the current sampling period and in the previous one."""
         self._period_from_s = 0.0
         self._wait_s = 0.0
         """The maximum delay, in seconds, for a command of this batch whose sender waits for the result."""
-        self._is_patient = False
+        self._is_pipelined = False
         """Whether all commands of this batch are pipelined, so that the longer delay applies."""
-        self._ending: asyncio.Handle | None = None
+        self._timer_handle: asyncio.Handle | None = None
 
     @property
     def is_complete(self) -> bool:
@@ -107,17 +107,17 @@ class OpenBatch:
                 that has only such commands waits `PIPELINED_FACTOR` times as long.
         """
         self._gathered += 1
-        self._unanswered += 1
-        self._most = max(self._most, self._unanswered)
-        if self._ending is None:
+        self._outstanding += 1
+        self._peak = max(self._peak, self._outstanding)
+        if self._timer_handle is None:
             self._begin(pipelined)
-        elif self._is_patient and not pipelined:
-            self._is_patient = False
-            self._end_in(self._wait_s)
-        all_are_here = self._unanswered >= max(self._most, self._most_before)
-        if self._wait_s and all_are_here and self._gathered * 2 >= self._unanswered:
+        elif self._is_pipelined and not pipelined:
+            self._is_pipelined = False
+            self._schedule_end(self._wait_s)
+        all_arrived = self._outstanding >= max(self._peak, self._previous_peak)
+        if self._wait_s and all_arrived and self._gathered * 2 >= self._outstanding:
             self._wait_s = 0.0
-            self._end_in(0.0)
+            self._schedule_end(0.0)
 
     def answered(self, count: int = 1) -> None:
         """Record that commands counted by `add` have succeeded or failed.
@@ -125,31 +125,31 @@ class OpenBatch:
         Args:
             count: The number of commands that are no longer outstanding.
         """
-        self._unanswered -= count
+        self._outstanding -= count
 
     def end(self) -> None:
         """Complete the open batch now and call ``propose``. Do nothing if no batch is open."""
-        if self._ending is not None:
-            self._ending.cancel()
-            self._ending = None
+        if self._timer_handle is not None:
+            self._timer_handle.cancel()
+            self._timer_handle = None
             self._gathered = 0
             self._propose()
 
     def _begin(self, pipelined: bool) -> None:
         now_s = asyncio.get_running_loop().time()
         if now_s - self._period_from_s >= SAMPLE_S:
-            self._most_before, self._most = self._most, self._unanswered
+            self._previous_peak, self._peak = self._peak, self._outstanding
             self._period_from_s = now_s
         self._wait_s = self._delay.wait_s()
-        self._is_patient = pipelined
-        self._end_in(self._wait_s * (PIPELINED_FACTOR if pipelined else 1))
+        self._is_pipelined = pipelined
+        self._schedule_end(self._wait_s * (PIPELINED_FACTOR if pipelined else 1))
 
-    def _end_in(self, seconds: float) -> None:
+    def _schedule_end(self, seconds: float) -> None:
         """Schedule the end of the batch. With 0 seconds, it ends after the current event loop iteration."""
         loop = asyncio.get_running_loop()
-        if self._ending is not None:
-            self._ending.cancel()
-        self._ending = loop.call_later(seconds, self.end) if seconds else loop.call_soon(self.end)
+        if self._timer_handle is not None:
+            self._timer_handle.cancel()
+        self._timer_handle = loop.call_later(seconds, self.end) if seconds else loop.call_soon(self.end)
 
 
 class CommandBatcher:

@@ -19,10 +19,10 @@ from typing import Final, NamedTuple
 
 STEP_US: Final = 50_000
 """The clock difference, in microseconds, above which a clock counts as stepped. Less is normal clock skew."""
-_APART_US_MAX: Final = 1_000
+_MAX_SAMPLE_US: Final = 1_000
 """The maximum duration of one sample of both clocks, in microseconds. A longer one was descheduled."""
-_TRIES: Final = 5
-_SLEWED: Final = 10_000
+_MAX_ATTEMPTS: Final = 5
+_SLEW_DIVISOR: Final = 10_000
 """Slewing adds 1 microsecond per this many microseconds, which is within the normal drift of clocks."""
 
 
@@ -54,22 +54,22 @@ class HostClocks:
         The result changes when the wall clock is stepped.
         """
         readings = []
-        for _ in range(_TRIES):
+        for _ in range(_MAX_ATTEMPTS):
             before_us, wall_us, after_us = self.passed_us(), self.wall_us(), self.passed_us()
             readings.append((after_us - before_us, wall_us - before_us))
-            if after_us - before_us <= _APART_US_MAX:
+            if after_us - before_us <= _MAX_SAMPLE_US:
                 break
         return min(readings)[1]
 
 
-class ClockAnswer(NamedTuple):
+class ClockReading(NamedTuple):
     """One host's clock readings, relative to the cluster time of the host that requested them."""
 
     count_ahead_us: int
     """A lower bound of the responder's cluster time minus the requester's, in microseconds."""
     clock_ahead_us: int
     """The responder's wall-clock time minus the requester's cluster time, in microseconds."""
-    doubt_us: int = 0
+    uncertainty_us: int = 0
     """The maximum error of ``clock_ahead_us`` in either direction: half the round trip, in microseconds."""
     told: bool = True
     """Whether the responder's cluster time has been synchronized since it started."""
@@ -81,16 +81,16 @@ class ClockAnswer(NamedTuple):
             clock_us: The reference clock minus the requester's cluster time, in microseconds.
 
         Returns:
-            The difference in microseconds, moved toward zero by the measurement error ``doubt_us``. It is
-            negative if the responder's clock is behind.
+            The difference in microseconds, moved toward zero by the measurement error ``uncertainty_us``.
+            It is negative if the responder's clock is behind.
         """
         ahead_us = self.clock_ahead_us - clock_us
         if ahead_us > 0:
-            return max(ahead_us - self.doubt_us, 0)
-        return min(ahead_us + self.doubt_us, 0)
+            return max(ahead_us - self.uncertainty_us, 0)
+        return min(ahead_us + self.uncertainty_us, 0)
 
 
-class Agreed(NamedTuple):
+class ClockCorrection(NamedTuple):
     """The corrections that `agree` computes, in microseconds.
 
     Attributes:
@@ -102,7 +102,7 @@ class Agreed(NamedTuple):
     offset_us: int
 
 
-def agree(answers: Collection[ClockAnswer], silent: int, offset_us: int) -> Agreed:
+def agree(readings: Collection[ClockReading], unreachable_count: int, offset_us: int) -> ClockCorrection:
     """Compute corrections to cluster time and to its wall-clock offset from the voters' clocks.
 
     Cluster time advances to the largest value of any voter. The offset follows the median wall clock, so a
@@ -111,22 +111,22 @@ def agree(answers: Collection[ClockAnswer], silent: int, offset_us: int) -> Agre
     `STEP_US`.
 
     Args:
-        answers: The clock readings of the voters that responded, including the caller's own.
-        silent: The number of voters that did not respond. They count as agreeing with the current offset.
-            Otherwise two wrong clocks out of five would prevail while two correct ones are unreachable.
+        readings: The clock readings of the voters that responded, including the caller's own.
+        unreachable_count: The number of voters that did not respond. They count as agreeing with the current
+            offset. Otherwise two wrong clocks of five would prevail while two correct ones are unreachable.
         offset_us: The current offset (wall-clock time minus cluster time), in microseconds.
 
     Returns:
         The amounts to add to cluster time and to the offset.
     """
-    gained_us = max(0, *(answer.count_ahead_us for answer in answers))
-    shown_us = offset_us + gained_us
-    differences = sorted([answer.differs_us(shown_us) for answer in answers] + [0] * silent)
+    gained_us = max(0, *(answer.count_ahead_us for answer in readings))
+    reference_us = offset_us + gained_us
+    differences = sorted([answer.differs_us(reference_us) for answer in readings] + [0] * unreachable_count)
     low, high = differences[(len(differences) - 1) // 2], differences[len(differences) // 2]
     ahead_us = min(max(0, low), high)
-    if ahead_us > 0 and (ahead_us <= STEP_US or not any(answer.told for answer in answers)):
-        return Agreed(gained_us + ahead_us, 0)
-    return Agreed(gained_us, ahead_us if abs(ahead_us) > STEP_US else 0)
+    if ahead_us > 0 and (ahead_us <= STEP_US or not any(answer.told for answer in readings)):
+        return ClockCorrection(gained_us + ahead_us, 0)
+    return ClockCorrection(gained_us, ahead_us if abs(ahead_us) > STEP_US else 0)
 
 
 class ClusterTime:
@@ -139,15 +139,19 @@ class ClusterTime:
         self.differing: Mapping[str, int] = {}
         """The wall-clock skew (microseconds) of each deviating member, as last reported by the leader."""
         self._base_us = -clocks.passed_us()
-        self._owed_us = self._owed_from_us = 0
+        self._slew_remaining_us = self._slew_started_us = 0
         self._wall_ahead_us = 0
 
     def count_us(self) -> int:
         """Return the cluster time, in microseconds. The value never decreases."""
         passed_us = self.clocks.passed_us()
-        if not self._owed_us:
+        if not self._slew_remaining_us:
             return self._base_us + passed_us
-        return self._base_us + passed_us + min(self._owed_us, (passed_us - self._owed_from_us) // _SLEWED)
+        return (
+            self._base_us
+            + passed_us
+            + min(self._slew_remaining_us, (passed_us - self._slew_started_us) // _SLEW_DIVISOR)
+        )
 
     def ahead_us(self) -> int:
         """Return cluster time minus the local monotonic clock, in microseconds.
@@ -159,12 +163,16 @@ class ClusterTime:
     def at_least(self, count_us: int) -> None:
         """Advance cluster time to ``count_us``, unless it is already later."""
         if count_us > self.count_us():
-            self._base_us, self._owed_us = count_us - self.clocks.passed_us(), 0
+            self._base_us, self._slew_remaining_us = count_us - self.clocks.passed_us(), 0
 
-    def make_up(self, missed_us: int) -> None:
+    def slew(self, missed_us: int) -> None:
         """Add ``missed_us`` to cluster time gradually (slewing), so that no delay is cut short."""
         count_us, passed_us = self.count_us(), self.clocks.passed_us()
-        self._base_us, self._owed_us, self._owed_from_us = count_us - passed_us, missed_us, passed_us
+        self._base_us, self._slew_remaining_us, self._slew_started_us = (
+            count_us - passed_us,
+            missed_us,
+            passed_us,
+        )
 
     def told(self, count_us: int, differing: Mapping[str, int]) -> None:
         """Adopt the leader's cluster time and its report of the members with skewed wall clocks."""
@@ -178,14 +186,14 @@ class ClusterTime:
         self._wall_ahead_us = self.clocks.wall_ahead_us()
 
     @property
-    def is_in_doubt(self) -> bool:
+    def is_uncertain(self) -> bool:
         """Whether cluster time was never synchronized, or a local clock has paused or jumped since then."""
         return not self.is_told or abs(self.clocks.wall_ahead_us() - self._wall_ahead_us) > STEP_US
 
-    def own(self) -> ClockAnswer:
+    def own(self) -> ClockReading:
         """Return this host's own clock readings, for use as one of the inputs of `agree`."""
         ahead_us = self.clocks.wall_ahead_us() + self.clocks.passed_us() - self.count_us()
-        return ClockAnswer(0, ahead_us, told=self.is_told)
+        return ClockReading(0, ahead_us, told=self.is_told)
 
     def question(self, *, telling: bool) -> bytes:
         """Encode a request for another host's clocks. If ``telling`` is true, include this host's time."""
@@ -198,10 +206,12 @@ class ClusterTime:
         Raises:
             ValueError: If the request is malformed.
         """
-        asked = json.loads(question)
+        request_fields = json.loads(question)
         try:
-            count_us = int(asked["count_us"]) if "count_us" in asked else None
-            differing = {str(name): int(ahead_us) for name, ahead_us in asked.get("differing", {}).items()}
+            count_us = int(request_fields["count_us"]) if "count_us" in request_fields else None
+            differing = {
+                str(name): int(ahead_us) for name, ahead_us in request_fields.get("differing", {}).items()
+            }
         except (AttributeError, TypeError) as error:
             raise ValueError(f"malformed field: {error}") from None
         own = self.own()
@@ -214,8 +224,8 @@ class ClusterTime:
             self.told(count_us, differing)
         return json.dumps(answer).encode()
 
-    def understood(self, answer: bytes, asked_us: int) -> ClockAnswer:
-        """Decode another host's response to a clock request that was sent at cluster time ``asked_us``.
+    def decode_response(self, answer: bytes, sent_us: int) -> ClockReading:
+        """Decode another host's response to a clock request that was sent at cluster time ``sent_us``.
 
         Raises:
             ValueError: If the response is malformed.
@@ -225,5 +235,5 @@ class ClusterTime:
             count_us, clock_us, is_told = int(told["count_us"]), int(told["clock_us"]), bool(told["told"])
         except (KeyError, TypeError) as error:
             raise ValueError(f"invalid clock response: missing or malformed field {error}") from None
-        middle_us = (asked_us + now_us) // 2
-        return ClockAnswer(count_us - now_us, clock_us - middle_us, now_us - middle_us, is_told)
+        midpoint_us = (sent_us + now_us) // 2
+        return ClockReading(count_us - now_us, clock_us - midpoint_us, now_us - midpoint_us, is_told)

@@ -20,7 +20,7 @@ from raftcore.core.errors import Stalled
 from raftcore.core.progress import ProgressState
 from raftcore.core.types import Index, ShardId
 from raftcore.host.context import HostContext
-from raftcore.host.loop import TurnLoop
+from raftcore.host.loop import HostLoop
 from raftcore.host.runner import ReplicaRunner
 from raftcore.host.snapshots import Snapshots
 from raftcore.transport.grpc_transport import Reminders
@@ -37,7 +37,7 @@ _PRESENT_ELECTION_TIMEOUTS = 10
 class Compactor:
     """A background task that syncs states, compacts logs, reclaims disk space and expires snapshots."""
 
-    def __init__(self, context: HostContext, loop: TurnLoop, snapshots: Snapshots) -> None:
+    def __init__(self, context: HostContext, loop: HostLoop, snapshots: Snapshots) -> None:
         self._context = context
         self._loop = loop
         self._snapshots = snapshots
@@ -99,10 +99,10 @@ class Compactor:
             if due:
                 synced_s = time.monotonic()
 
-    def _note(self, event: str, error: Stalled, **about: int) -> None:
+    def _log_stall(self, event: str, error: Stalled, **fields: int) -> None:
         """Log a stall at most once a minute. The disk may stay full, and may also hold the log output."""
-        if self._reminders.is_due(f"{event} {about}"):
-            log.info(event, error=str(error), **about)
+        if self._reminders.is_due(f"{event} {fields}"):
+            log.info(event, error=str(error), **fields)
 
     async def _sync(self, runner: ReplicaRunner) -> None:
         if runner.stopped:
@@ -110,7 +110,7 @@ class Compactor:
         try:
             await runner.sync()
         except Stalled as error:
-            self._note("state_sync_postponed", error, shard=runner.shard)
+            self._log_stall("state_sync_postponed", error, shard=runner.shard)
         self._loop.wake_applier()
 
     def _compact(self, runner: ReplicaRunner) -> None:
@@ -121,20 +121,22 @@ class Compactor:
         former = replica.state.first_index
         first = self._first_needed(runner)
         dropped_bytes = sizes.above(Index(former - 1)) - sizes.above(Index(first - 1))
-        is_wanted = runner.shard in self._rewrite_targets or self._is_worth_it(first - former, dropped_bytes)
+        is_wanted = runner.shard in self._rewrite_targets or self._should_compact(
+            first - former, dropped_bytes
+        )
         if first <= former or not is_wanted:
             return
         try:
             self._context.store.compact(runner.shard, runner.node, first)
         except Stalled as error:
-            self._note("compaction_postponed", error, shard=runner.shard)
+            self._log_stall("compaction_postponed", error, shard=runner.shard)
             return
         replica.compacted(first)
         sizes.forget(first)
         self._dropped_bytes += dropped_bytes
         log.info("log_compacted", shard=runner.shard, first_index=first, dropped=first - former)
 
-    def _is_worth_it(self, dropped: int, dropped_bytes: int) -> bool:
+    def _should_compact(self, dropped: int, dropped_bytes: int) -> bool:
         """Return True if enough would be dropped. A small compaction costs as much as a large one."""
         config = self._context.config
         return (
@@ -158,7 +160,7 @@ class Compactor:
             if is_present and progress.state is not ProgressState.SNAPSHOT and node not in readers:
                 held.append((progress.match, 0))
         for index, worth_bytes in held:
-            allowed_bytes = config.trailing_bytes + max(config.held_bytes_max, worth_bytes)
+            allowed_bytes = config.trailing_bytes + max(config.max_held_bytes, worth_bytes)
             first = min(first, max(index, sizes.reaching(allowed_bytes)) + 1)
         # During a log repair the state can be ahead of the log.
         return Index(max(min(first, raft.applied + 1), 1))
@@ -208,17 +210,17 @@ class Compactor:
     async def _reclaim(self) -> bool:
         """Rewrite the log's files without the dropped entries. Return False if the disk is too full."""
         self._dropped_bytes = 0
-        begun_s = time.monotonic()
+        started_s = time.monotonic()
         reclaiming = asyncio.ensure_future(asyncio.to_thread(self._context.store.reclaim))
         try:
             await asyncio.shield(reclaiming)
         except Stalled as error:
-            self._note("log_reclaim_postponed", error)
+            self._log_stall("log_reclaim_postponed", error)
             return False
         except asyncio.CancelledError:
             await asyncio.wait([reclaiming])
             raise
-        log.info("log_space_reclaimed", duration_ms=int(1000 * (time.monotonic() - begun_s)))
+        log.info("log_space_reclaimed", duration_ms=int(1000 * (time.monotonic() - started_s)))
         return True
 
     async def _reclaim_states(self) -> None:
@@ -226,7 +228,7 @@ class Compactor:
             try:
                 reclaimed = await runner.reclaim()
             except Stalled as error:
-                self._note("state_reclaim_postponed", error, shard=runner.shard)
+                self._log_stall("state_reclaim_postponed", error, shard=runner.shard)
                 continue
             if reclaimed:
                 log.info("state_space_reclaimed", shard=runner.shard)

@@ -104,7 +104,7 @@ class HostConfig:
     """The number of entries retained before the state's durable index, for followers and change feeds."""
     trailing_bytes: int = 256 << 20
     """The maximum total size of the entries that ``trailing_entries`` retains, in bytes."""
-    held_bytes_max: int = 1 << 30
+    max_held_bytes: int = 1 << 30
     """The additional bytes of log retained for a reachable follower that lags or installs a snapshot."""
     reclaim_bytes: int = 512 << 20
     """The bytes that must be dropped from the log before its files are rewritten to reclaim the space."""
@@ -147,13 +147,13 @@ class HostConfig:
 
         Returns:
             Settings in which ``trailing_bytes`` and ``state_sync_bytes`` are at most 1/16 of the disk, and
-            ``held_bytes_max`` and ``reclaim_bytes`` at most 1/8.
+            ``max_held_bytes`` and ``reclaim_bytes`` at most 1/8.
         """
         return replace(
             self,
             trailing_bytes=min(self.trailing_bytes, disk_bytes // 16),
             state_sync_bytes=min(self.state_sync_bytes, disk_bytes // 16),
-            held_bytes_max=min(self.held_bytes_max, disk_bytes // 8),
+            max_held_bytes=min(self.max_held_bytes, disk_bytes // 8),
             reclaim_bytes=min(self.reclaim_bytes, disk_bytes // 8),
         )
 
@@ -171,7 +171,7 @@ class HostConfig:
             for name in (
                 "trailing_entries",
                 "trailing_bytes",
-                "held_bytes_max",
+                "max_held_bytes",
                 "stop_timeout_s",
                 "formation_wait_s",
                 "scrub_interval_s",

@@ -18,12 +18,12 @@ from typing import Final
 import structlog
 
 from raftcore.core.errors import RaftError
-from raftcore.core.membership import everybody
+from raftcore.core.membership import all_members
 from raftcore.core.state import RaftState
 from raftcore.core.types import NO_NODE, Member, Role, Term
 from raftcore.host.context import FIRST_SHARD, HostContext
-from raftcore.host.joining import ask_who_is_there
-from raftcore.host.loop import TurnLoop
+from raftcore.host.joining import probe_addresses
+from raftcore.host.loop import HostLoop
 from raftcore.host.members import Members
 from raftcore.host.replicas import Replicas
 from raftcore.host.runner import ReplicaRunner
@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 _POLL_S: Final = 1.0
 _RELOCATE_TIMEOUT_S: Final = 5.0
-_LOOKS_MAX: Final = 10
+_MAX_ADDRESS_PROBES: Final = 10
 
 
 class Contacts:
@@ -42,28 +42,28 @@ class Contacts:
     It sends nothing while all members are in contact.
     """
 
-    def __init__(self, context: HostContext, loop: TurnLoop, replicas: Replicas, members: Members) -> None:
+    def __init__(self, context: HostContext, loop: HostLoop, replicas: Replicas, members: Members) -> None:
         self._context = context
         self._loop = loop
         self._replicas = replicas
         self._members = members
-        self._looking: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
         self._led_term = Term(0)
-        self._looks_left = 0
+        self._probes_left = 0
         """How many more times in this term the leader will query the others for its own address."""
 
     def start(self) -> None:
-        self._looking = asyncio.create_task(self._run(), name="member discovery")
-        self._looking.add_done_callback(self._ended)
+        self._task = asyncio.create_task(self._run(), name="member discovery")
+        self._task.add_done_callback(self._on_task_done)
 
-    def _ended(self, looking: asyncio.Task[None]) -> None:
-        if not looking.cancelled() and (error := looking.exception()) is not None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
             self._context.fail(error)
 
     async def stop(self) -> None:
-        if self._looking is not None:
-            self._looking.cancel()
-            await asyncio.gather(self._looking, return_exceptions=True)
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
         while True:
@@ -74,55 +74,61 @@ class Contacts:
                 continue
             try:
                 if runner.replica.state.role is Role.LEADER:
-                    await self._look_for(runner, self._silent(runner.replica.state))
-                    await self._log_addresses(runner)
+                    await self._search(runner, self._unreachable_members(runner.replica.state))
+                    await self._commit_addresses(runner)
                 elif runner.replica.state.leader == NO_NODE:
-                    await self._look_for_all(runner)
+                    await self._search_all(runner)
             except RaftError as error:
                 log.debug("member_discovery_failed", name=self._context.config.name, reason=str(error))
 
     async def _leave_shards(self) -> None:
         """Delete the replicas that were removed from their shards while this host remains in the cluster."""
         for runner in list(self._context.runners.values()):
-            if runner.shard != FIRST_SHARD and is_left_out(runner.replica.state):
-                await self._replicas.give_up(runner)
+            if runner.shard != FIRST_SHARD and is_removed_from_shard(runner.replica.state):
+                await self._replicas.delete_replica(runner)
 
-    def _silent(self, raft: RaftState) -> list[Member]:
+    def _unreachable_members(self, raft: RaftState) -> list[Member]:
         """Return the members that the leader cannot reach and that may be at another address."""
         known = {member.address for member in raft.membership.members}
-        silent = [member for member in raft.membership.members if not self._members.hears(member.id)]
-        strange = set(self._context.config.join) - known
-        return [member for member in silent if strange or self._met(member) not in ("", member.address)]
+        unreachable = [
+            member for member in raft.membership.members if not self._members.is_reachable(member.id)
+        ]
+        unknown_addresses = set(self._context.config.join) - known
+        return [
+            member
+            for member in unreachable
+            if unknown_addresses or self._advertised_address(member) not in ("", member.address)
+        ]
 
-    def _met(self, member: Member) -> str:
+    def _advertised_address(self, member: Member) -> str:
         return self._context.met.get(member.name, "")
 
-    async def _look_for_all(self, runner: ReplicaRunner) -> None:
+    async def _search_all(self, runner: ReplicaRunner) -> None:
         """Search for all members on behalf of a leaderless replica. Leave the cluster if it was removed."""
         raft = runner.replica.state
-        found = await self._look_for(
+        found = await self._search(
             runner, [member for member in raft.membership.members if member.id != runner.node]
         )
-        told = any(host.knows_removed(runner.node) for host in (self._context.hello(), *found))
-        if (told or raft.is_removed) and self._context.runners.get(FIRST_SHARD) is runner:
+        is_proven_removed = any(host.proves_removal(runner.node) for host in (self._context.hello(), *found))
+        if (is_proven_removed or raft.is_removed) and self._context.runners.get(FIRST_SHARD) is runner:
             if raft.node in raft.membership.learners and self._context.is_joining:
                 return
             await self._replicas.leave()
 
-    async def _look_for(self, runner: ReplicaRunner, missed: Sequence[Member]) -> list[HostInfo]:
-        """Probe every possible address of the ``missed`` members, and update the routes to them.
+    async def _search(self, runner: ReplicaRunner, missing: Sequence[Member]) -> list[HostInfo]:
+        """Probe every possible address of the ``missing`` members, and update the routes to them.
 
         Returns:
             The hosts of this cluster that responded.
         """
-        if not missed:
+        if not missing:
             return []
-        places = {runner.routes.get(member.id, member.address) for member in missed}
-        places |= {member.address for member in missed} | set(self._context.config.join)
-        places |= {self._met(member) for member in missed} - {""}
-        places.discard(self._context.config.address)
-        found = await self._hosts_at(sorted(places))
-        for member in missed:
+        addresses = {runner.routes.get(member.id, member.address) for member in missing}
+        addresses |= {member.address for member in missing} | set(self._context.config.join)
+        addresses |= {self._advertised_address(member) for member in missing} - {""}
+        addresses.discard(self._context.config.address)
+        found = await self._probe_hosts(sorted(addresses))
+        for member in missing:
             reached = [address for address, host in found.items() if host.replica == member.id]
             if reached and runner.routes.get(member.id) not in reached:
                 log.info("member_found", member=member.name, address=reached[0], former=member.address)
@@ -130,25 +136,25 @@ class Contacts:
                 self._loop.follow_membership(runner)
         return list(found.values())
 
-    async def _hosts_at(self, addresses: Iterable[str]) -> dict[str, HostInfo]:
+    async def _probe_hosts(self, addresses: Iterable[str]) -> dict[str, HostInfo]:
         """Probe ``addresses``, and return the hosts of this cluster that responded, by address."""
-        answers = await ask_who_is_there(self._context.transport, addresses)
+        answers = await probe_addresses(self._context.transport, addresses)
         cluster_id = self._context.cluster_id
         return {
             each.address: each.host for each in answers if each.host and each.host.cluster_id == cluster_id
         }
 
-    async def _log_addresses(self, runner: ReplicaRunner) -> None:
+    async def _commit_addresses(self, runner: ReplicaRunner) -> None:
         """Commit the new address of each member that has moved and is responding there."""
         raft = runner.replica.state
         for member in raft.membership.members:
             address = runner.routes.get(member.id, member.address)
             if member.id == runner.node:
-                address = await self._find_own(runner, member)
-            if address != member.address and self._members.hears(member.id):
+                address = await self._find_own_address(runner, member)
+            if address != member.address and self._members.is_reachable(member.id):
                 await self._members.relocate(member.id, address, _RELOCATE_TIMEOUT_S)
 
-    async def _find_own(self, runner: ReplicaRunner, own: Member) -> str:
+    async def _find_own_address(self, runner: ReplicaRunner, own: Member) -> str:
         """Return the address at which the other members reach this host, which is the leader.
 
         The result differs from the address in the membership if another member has found this host elsewhere.
@@ -161,20 +167,20 @@ class Contacts:
         if len(raft.membership.members) == 1:
             return address
         if raft.term != self._led_term:
-            self._led_term, self._looks_left = raft.term, _LOOKS_MAX
-        if not self._looks_left:
+            self._led_term, self._probes_left = raft.term, _MAX_ADDRESS_PROBES
+        if not self._probes_left:
             return own.address
-        self._looks_left -= 1
-        hosts = await self._hosts_at(runner.routes.values())
-        places = [place for host in hosts.values() for node, place in host.found if node == own.id]
-        return places[0] if places else own.address
+        self._probes_left -= 1
+        hosts = await self._probe_hosts(runner.routes.values())
+        addresses = [candidate for host in hosts.values() for node, candidate in host.found if node == own.id]
+        return addresses[0] if addresses else own.address
 
 
-def is_left_out(raft: RaftState) -> bool:
+def is_removed_from_shard(raft: RaftState) -> bool:
     """Return True if the replica knows that it has been removed from its shard.
 
     A replica's ID is the index of the entry that added it. A membership with a lower index predates the
     replica, so its absence from that membership does not indicate a removal.
     """
     is_settled = raft.node <= raft.membership_index <= raft.commit
-    return raft.is_removed or (is_settled and raft.node not in everybody(raft.membership))
+    return raft.is_removed or (is_settled and raft.node not in all_members(raft.membership))

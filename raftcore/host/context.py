@@ -19,20 +19,20 @@ from raftcore.replica import ReplicaStatus
 from raftcore.storage.base import HostIdentity
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.watermark_file import WatermarkFile, open_log_store
-from raftcore.transport.base import HostInfo, PeerRefused
+from raftcore.transport.base import HostInfo, PeerRejected
 from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig
 
 log = structlog.get_logger()
 
 FIRST_SHARD = ShardId(1)
 
-BACK_WITHIN_US = 600_000_000
+NAME_RESERVATION_US = 600_000_000
 """How long an unreachable member keeps its name if another host has requested it, in microseconds.
 
 The member may only be restarting.
 """
-_MET_MAX = 256
-_HEADS_BYTES = 1 << 20
+_MAX_ADVERTISED_ADDRESSES = 256
+_MESSAGE_OVERHEAD_BYTES = 1 << 20
 """An upper bound of the size of a message without its entries, in bytes."""
 
 
@@ -52,8 +52,8 @@ class HostContext:
                 name=config.name,
                 address=config.address,
                 listen=config.listen,
-                message_bytes_max=max(config.core.append_bytes_max, config.core.entry_bytes_max)
-                + _HEADS_BYTES,
+                max_message_bytes=max(config.core.max_append_bytes, config.core.max_entry_bytes)
+                + _MESSAGE_OVERHEAD_BYTES,
                 server_tls=config.server_tls,
                 client_tls=config.client_tls,
                 secrets=config.secrets,
@@ -73,7 +73,7 @@ class HostContext:
         """The handlers of calls from other hosts, by method name. See `Host.serve`."""
         self.is_joining = False
         """Whether the host is still trying to join a cluster, or is waiting to be promoted to a voter."""
-        self.namesake_met_at: Instant | None = None
+        self.name_conflict_at: Instant | None = None
         """When this host, while trying to join, last found a running member with the same name."""
         self.running = False
         """Whether the host has started and has not begun to shut down."""
@@ -102,7 +102,7 @@ class HostContext:
         status, identity = self.status(), self.identity
         leader = None if status is None else status.leader_member
         is_known = status is not None and status.membership_index <= status.commit
-        met_at = self.namesake_met_at
+        met_at = self.name_conflict_at
         return HostInfo(
             name=self.config.name,
             cluster_id=self.cluster_id,
@@ -122,24 +122,24 @@ class HostContext:
             found=tuple(self.runners[FIRST_SHARD].found()) if status else (),
             replicas=tuple((runner.shard, runner.node) for runner in self.runners.values()),
             is_reader=self.config.is_reader,
-            has_namesake=met_at is not None and now() - met_at < BACK_WITHIN_US,
+            has_namesake=met_at is not None and now() - met_at < NAME_RESERVATION_US,
         )
 
     async def called(self, method: str, request: bytes) -> bytes:
         """Pass a call from another host to the handler of ``method``, and return the response.
 
         Raises:
-            PeerRefused: If there is no such handler, the host is not running, or the handler rejects the
+            PeerRejected: If there is no such handler, the host is not running, or the handler rejects the
                 call.
         """
         handler = self.handlers.get(method)
         if handler is None or not self.is_live:
-            raise PeerRefused(f"method {method!r} is not available on {self.config.name}")
+            raise PeerRejected(f"method {method!r} is not available on {self.config.name}")
         return await handler(request)
 
-    def note_met(self, name: str, address: str) -> None:
+    def record_address(self, name: str, address: str) -> None:
         """Record the address that another host of this cluster advertised in a request."""
-        if len(self.met) >= _MET_MAX:
+        if len(self.met) >= _MAX_ADVERTISED_ADDRESSES:
             self.met.clear()
         self.met[name] = address
 

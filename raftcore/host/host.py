@@ -2,7 +2,7 @@
 
 `Host.apply` and `Host.barrier` are coroutines with a timeout. `Host.propose` and `Host.read` take a callback
 instead, which is cheaper for callers that make thousands of calls per second. The components of a host share
-a `HostContext`, and the `TurnLoop` drives its replicas.
+a `HostContext`, and the `HostLoop` drives its replicas.
 """
 
 from __future__ import annotations
@@ -17,30 +17,30 @@ from raftcore.core.errors import NotAccepted, NotLeader, OutcomeUnknown, ReadFai
 from raftcore.core.types import Entry, Index, Member, Membership, NodeId, ShardId
 from raftcore.host.admission import HostAdmission
 from raftcore.host.batching import CommandBatcher
-from raftcore.host.cluster_time import ClockAnswer, ClusterTime
+from raftcore.host.cluster_time import ClockReading, ClusterTime
 from raftcore.host.compaction import Compactor
 from raftcore.host.config import HostConfig, MemberPolicy
 from raftcore.host.contacts import Contacts
 from raftcore.host.context import FIRST_SHARD, HostContext, now
 from raftcore.host.joining import Joining
-from raftcore.host.loop import TurnLoop
+from raftcore.host.loop import HostLoop
 from raftcore.host.machine import StateMachine
 from raftcore.host.members import Members, resolver
-from raftcore.host.metrics import HostReport, Shares, report_on
+from raftcore.host.metrics import HostReport, Shares, build_report
 from raftcore.host.repair import Damage, Repairer
 from raftcore.host.replicas import MachineFactory, Replicas
-from raftcore.host.shard_creation import CreatedShard, created_shards_in
+from raftcore.host.shard_creation import CreatedShard, get_created_shards
 from raftcore.host.snapshots import Snapshots
 from raftcore.replica import Done, ReadDone, ReplicaStatus
 from raftcore.transport.authentication import PeerAuthenticator
-from raftcore.transport.base import HostInfo, PeerRefused, TransportCounts, Unreachable
+from raftcore.transport.base import HostInfo, PeerRejected, TransportCounts, Unreachable
 from raftcore.transport.faults import LinkFaults
 
 __all__ = ["Host", "HostConfig"]
 
 log = structlog.get_logger()
 
-_LAST_CLOCKS_S = 0.1
+_STRAGGLER_WAIT_S = 0.1
 """How long an urgent clock request waits for each further voter once a majority has responded, in seconds."""
 
 
@@ -58,7 +58,7 @@ class Host:
     def __init__(self, config: HostConfig, machine_factory: MachineFactory) -> None:
         self.config = config
         self._context = context = HostContext(config)
-        self._loop = loop = TurnLoop(context)
+        self._loop = loop = HostLoop(context)
         self._snapshots = Snapshots(context, loop)
         self._replicas = Replicas(context, loop, self._snapshots, machine_factory)
         self._joining = Joining(context, self._replicas)
@@ -120,7 +120,7 @@ class Host:
         self._repairer.start()
         self._joining.start(bootstrap)
         self._contacts.start()
-        self._replicas.look_for_created_shards()
+        self._replicas.check_created_shards()
         self._loop.wake()
         log.info("host_started", name=self.config.name, cluster=self.cluster_id, address=self.config.address)
 
@@ -343,14 +343,14 @@ class Host:
         Raises:
             NotLeader: If this host has no replica of the parent shard.
         """
-        return created_shards_in(self._context.runner(shard).machine)
+        return get_created_shards(self._context.runner(shard).machine)
 
-    def entries(self, lo: Index, bytes_max: int, shard: ShardId = FIRST_SHARD) -> list[Entry] | None:
+    def entries(self, lo: Index, max_bytes: int, shard: ShardId = FIRST_SHARD) -> list[Entry] | None:
         """Read applied entries from the local log.
 
         Args:
             lo: The index of the first entry to read.
-            bytes_max: The maximum total size of the entries. The first entry may exceed it.
+            max_bytes: The maximum total size of the entries. The first entry may exceed it.
             shard: The shard whose log is read.
 
         Returns:
@@ -361,7 +361,7 @@ class Host:
             StorageError: If the entries cannot be read.
         """
         runner = self._context.runner(shard)
-        return self._context.store.entries(shard, runner.node, lo, Index(runner.applied + 1), bytes_max)
+        return self._context.store.entries(shard, runner.node, lo, Index(runner.applied + 1), max_bytes)
 
     async def checkpoint(self, path: Path, shard: ShardId = FIRST_SHARD) -> Index:
         """Copy the state of a shard to a new directory, and verify the copy.
@@ -387,7 +387,7 @@ class Host:
         await runner.verify(path)
         return index
 
-    def save_space(self, *, saving: bool) -> None:
+    def set_space_saving(self, *, saving: bool) -> None:
         """Enable or disable the mode that minimizes disk usage.
 
         Args:
@@ -397,10 +397,10 @@ class Host:
         self._compactor.is_saving = saving
 
     @property
-    def lacks_room(self) -> bool:
+    def is_disk_full(self) -> bool:
         """Whether the log or a state machine is stalled because its disk is full."""
         runners = self._context.runners.values()
-        return self._loop.writer.lacks_room or any(runner.lacks_room for runner in runners)
+        return self._loop.writer.is_disk_full or any(runner.is_disk_full for runner in runners)
 
     @property
     def log_damage(self) -> str:
@@ -438,7 +438,7 @@ class Host:
         """
         runner = self._context.runners.get(shard)
         if runner is not None and runner.node == node:
-            await self._replicas.give_up(runner)
+            await self._replicas.delete_replica(runner)
 
     # -- callbacks
 
@@ -640,7 +640,7 @@ class Host:
         """
         await self._members(shard).relocate(node, address, timeout_s)
 
-    def hears(self, node: NodeId, shard: ShardId = FIRST_SHARD) -> bool:
+    def is_reachable(self, node: NodeId, shard: ShardId = FIRST_SHARD) -> bool:
         """Return True if a member has responded to this leader within the last three election timeouts.
 
         The result is meaningful only on the leader, and is always True for the leader itself.
@@ -652,9 +652,9 @@ class Host:
         Raises:
             NotLeader: If this host has no replica of the shard.
         """
-        return self._members(shard).hears(node)
+        return self._members(shard).is_reachable(node)
 
-    def member_silence_us(self, node: NodeId, shard: ShardId = FIRST_SHARD) -> int:
+    def member_contact_age_us(self, node: NodeId, shard: ShardId = FIRST_SHARD) -> int:
         """Return the time since a member last responded to this leader.
 
         Args:
@@ -698,7 +698,7 @@ class Host:
 
         Args:
             method: The name of the method. A previous handler with this name is replaced.
-            handler: Takes the request and returns the response. It may raise `PeerRefused` to reject the
+            handler: Takes the request and returns the response. It may raise `PeerRejected` to reject the
                 call.
         """
         self._context.handlers[method] = handler
@@ -717,7 +717,7 @@ class Host:
 
         Raises:
             Unreachable: If no connection could be established. The request was not sent.
-            PeerRefused: If the other host rejected the request.
+            PeerRejected: If the other host rejected the request.
             OutcomeUnknown: If no response arrived. The request may have been executed.
         """
         return await self._context.transport.call(address, method, request, timeout_s)
@@ -734,7 +734,7 @@ class Host:
 
         Raises:
             Unreachable: If no host responds in time.
-            PeerRefused: If the host rejects the request.
+            PeerRejected: If the host rejects the request.
         """
         return await self._context.transport.hello(address, timeout_s)
 
@@ -755,9 +755,9 @@ class Host:
         """This host's view of the monotonic cluster time."""
         return self._context.time
 
-    async def ask_clocks(
+    async def request_clocks(
         self, timeout_s: float, *, telling: bool, urgent: bool = False, shard: ShardId = FIRST_SHARD
-    ) -> dict[str, ClockAnswer]:
+    ) -> dict[str, ClockReading]:
         """Request the cluster time and the wall-clock time of all other voters.
 
         Args:
@@ -776,41 +776,43 @@ class Host:
         if status is None:
             return {}
         voters = status.membership.voters
-        asked = {
-            asyncio.create_task(self._ask_clock(one, timeout_s, telling)): one.name
-            for one in status.membership.members
-            if one.id in voters and one.id != status.node
+        requests = {
+            asyncio.create_task(self._request_clock(item, timeout_s, telling)): item.name
+            for item in status.membership.members
+            if item.id in voters and item.id != status.node
         }
-        answers: dict[str, ClockAnswer] = {}
-        waiting, left_s = set(asked), timeout_s
+        readings: dict[str, ClockReading] = {}
+        waiting, left_s = set(requests), timeout_s
         try:
             while waiting:
                 ended, waiting = await asyncio.wait(
                     waiting, timeout=left_s, return_when=asyncio.FIRST_COMPLETED
                 )
-                answers |= {asked[one]: answer for one in ended if (answer := one.result()) is not None}
+                readings |= {
+                    requests[item]: response for item in ended if (response := item.result()) is not None
+                }
                 if not ended:
                     break
-                is_told = any(answer.told for answer in answers.values())
-                if urgent and is_told and 2 * (len(answers) + 1) > len(voters):
-                    left_s = min(timeout_s, _LAST_CLOCKS_S)
+                is_synchronized = any(response.told for response in readings.values())
+                if urgent and is_synchronized and 2 * (len(readings) + 1) > len(voters):
+                    left_s = min(timeout_s, _STRAGGLER_WAIT_S)
         finally:
-            for one in waiting:
-                one.cancel()
-        return answers
+            for item in waiting:
+                item.cancel()
+        return readings
 
-    async def _ask_clock(self, member: Member, timeout_s: float, telling: bool) -> ClockAnswer | None:
-        time, asked_us = self._context.time, 0
+    async def _request_clock(self, member: Member, timeout_s: float, telling: bool) -> ClockReading | None:
+        time, sent_us = self._context.time, 0
 
         def question() -> bytes:
-            nonlocal asked_us
-            asked_us = time.count_us()
+            nonlocal sent_us
+            sent_us = time.count_us()
             return time.question(telling=telling)
 
         try:
-            answer = await self._context.transport.ask_time(member.address, question, timeout_s)
-            return time.understood(answer, asked_us)
-        except (Unreachable, PeerRefused, ValueError):
+            response = await self._context.transport.request_time(member.address, question, timeout_s)
+            return time.decode_response(response, sent_us)
+        except (Unreachable, PeerRejected, ValueError):
             return None
 
     # -- status and metrics
@@ -887,7 +889,7 @@ class Host:
         Raises:
             NotLeader: If this host has no replica of the shard.
         """
-        return await report_on(self._context.runner(shard), self._snapshots.progress(shard), self.config)
+        return await build_report(self._context.runner(shard), self._snapshots.progress(shard), self.config)
 
 
 class _Receiver:
@@ -896,7 +898,7 @@ class _Receiver:
     def __init__(
         self,
         context: HostContext,
-        loop: TurnLoop,
+        loop: HostLoop,
         replicas: Replicas,
         joining: Joining,
         admission: HostAdmission,
@@ -904,11 +906,11 @@ class _Receiver:
         self.receive = loop.receive
         self.unreachable = loop.unreachable
         self.hello = context.hello
-        self.met = context.note_met
+        self.met = context.record_address
         self.claimed = joining.claimed
         self.invited = replicas.join
-        self.asked_to_join = admission.requested
-        self.time_asked = context.time.answer
+        self.on_join_request = admission.requested
+        self.on_time_request = context.time.answer
         self.called = context.called
         self._context = context
 

@@ -33,7 +33,7 @@ from raftcore.core.errors import WrongCluster
 from raftcore.core.types import NO_NODE
 from raftcore.host.context import HostContext, now
 from raftcore.host.replicas import Replicas
-from raftcore.transport.base import HostInfo, JoinRequest, MembershipClaim, PeerRefused, Unreachable
+from raftcore.transport.base import HostInfo, JoinRequest, MembershipClaim, PeerRejected, Unreachable
 from raftcore.transport.grpc_transport import GrpcTransport, Reminders
 
 log = structlog.get_logger()
@@ -43,15 +43,15 @@ _INVITED_WITHIN_S: Final = 2.0
 
 The leader also addresses a host by name while it is adding that host, before the invitation arrives.
 """
-_CLAIMS_MAX: Final = 16
+_MAX_CLAIMS: Final = 16
 _HELLO_TIMEOUT_S: Final = 1.0
 _REQUEST_TIMEOUT_S: Final = 8.0
-_ASK_AGAIN_S: Final = 0.5
+_RETRY_S: Final = 0.5
 _POLL_S: Final = 10.0
 
 
 @dataclass(slots=True, frozen=True)
-class AddressAnswer:
+class ProbeResult:
     """The result of probing one address. If ``host`` is None, ``problem`` explains the failure."""
 
     address: str
@@ -62,12 +62,12 @@ class AddressAnswer:
 
 
 @dataclass(slots=True, frozen=True)
-class Form:
+class FormCluster:
     """The decision to form a cluster of one."""
 
 
 @dataclass(slots=True, frozen=True)
-class Ask:
+class RequestJoin:
     """The decision to send a join request to the leader.
 
     ``leaders`` can contain several addresses, because members disagree while leadership is changing.
@@ -83,15 +83,15 @@ class Wait:
     reason: str
 
 
-Step = Form | Ask | Wait
+Step = FormCluster | RequestJoin | Wait
 
 
-def next_step(own: HostInfo, answers: Sequence[AddressAnswer]) -> Step:
+def next_step(own: HostInfo, probes: Sequence[ProbeResult]) -> Step:
     """Decide whether the host ``own`` should form a cluster, join one or wait, given its probe results.
 
     The function is pure, so hosts with the same results reach consistent decisions.
     """
-    hosts = [answer.host for answer in answers if answer.host is not None]
+    hosts = [probe.host for probe in probes if probe.host is not None]
     members = [
         host for host in hosts if host.cluster_id and not host.is_removed and host.process != own.process
     ]
@@ -105,9 +105,9 @@ def next_step(own: HostInfo, answers: Sequence[AddressAnswer]) -> Step:
         )
     if members or own.cluster_id:
         return _step_to_cluster(members)
-    if silent := [answer for answer in answers if answer.host is None]:
-        return Wait("; ".join(answer.problem for answer in silent))
-    if problem := _disagreement(own, answers):
+    if unreachable := [probe for probe in probes if probe.host is None]:
+        return Wait("; ".join(probe.problem for probe in unreachable))
+    if problem := _find_misconfiguration(own, probes):
         return Wait(problem)
     return _step_to_formation(own, hosts)
 
@@ -126,7 +126,7 @@ def _step_to_cluster(members: Sequence[HostInfo]) -> Step:
         )
     leaders = dict.fromkeys(host.leader for host in members if host.leader and host.cluster_id in clusters)
     if leaders:
-        return Ask(tuple(leaders))
+        return RequestJoin(tuple(leaders))
     names = " and ".join(sorted({host.name for host in members}))
     return Wait(
         f"the cluster of {names} has no leader"
@@ -135,9 +135,9 @@ def _step_to_cluster(members: Sequence[HostInfo]) -> Step:
     )
 
 
-def has_namesake(own: HostInfo, answers: Sequence[AddressAnswer]) -> bool:
+def has_namesake(own: HostInfo, probes: Sequence[ProbeResult]) -> bool:
     """Return True if ``own`` belongs to no cluster and a member at another address has the same name."""
-    members = [each.host for each in answers if each.host and each.host.cluster_id]
+    members = [each.host for each in probes if each.host and each.host.cluster_id]
     return not own.cluster_id and any(
         host.name == own.name and host.address != own.address and not host.is_removed for host in members
     )
@@ -159,8 +159,8 @@ def conflict(own: HostInfo, other: HostInfo, *, is_listed: bool = True) -> str:
             f"{other.cluster_id} ({other.name} at {other.address}). Move the data directory of {own.name} "
             "aside and restart it"
         )
-    gone = (own.cluster_id, *own.replaced_cluster_ids, "")
-    if other.is_removed or other.cluster_id in gone or own.cluster_id in other.former_cluster_ids:
+    ignored_ids = (own.cluster_id, *own.replaced_cluster_ids, "")
+    if other.is_removed or other.cluster_id in ignored_ids or own.cluster_id in other.former_cluster_ids:
         return ""
     if len(own.members) != 1 or not is_listed:
         return ""
@@ -193,7 +193,7 @@ def duplicated(own: HostInfo, other: HostInfo) -> str:
     )
 
 
-def superseded(own: HostInfo, hosts: Sequence[HostInfo], places: Container[str] = ()) -> str:
+def superseded(own: HostInfo, hosts: Sequence[HostInfo], addresses_to_probe: Container[str] = ()) -> str:
     """Return why the host ``own`` must stop if a restored cluster replaced its own, or an empty string.
 
     This check runs once at startup. It applies if a cluster that was restored from a backup has a leader, and
@@ -205,15 +205,15 @@ def superseded(own: HostInfo, hosts: Sequence[HostInfo], places: Container[str] 
     Args:
         own: This host, as it was at startup.
         hosts: The hosts that responded to a probe.
-        places: The addresses of the members of this host's cluster.
+        addresses_to_probe: The addresses of the members of this host's cluster.
     """
     leading = [host for host in hosts if host.leader]
     if not own.cluster_id or own.leader or any(host.cluster_id == own.cluster_id for host in leading):
         return ""
     for host in leading:
         is_copy = own.cluster_id in set(host.former_cluster_ids).difference(host.replaced_cluster_ids)
-        is_in_place = host.address in places or own.address.lower() in _listed(host)
-        if is_copy and is_in_place and host.address in own.join:
+        replaces_member = host.address in addresses_to_probe or own.address.lower() in _listed(host)
+        if is_copy and replaces_member and host.address in own.join:
             return (
                 f"{own.name} belongs to cluster {own.cluster_id}, which has no leader, and {host.name} at "
                 f"{host.address} has restored a backup of it as cluster {host.cluster_id}. Move the data "
@@ -222,29 +222,29 @@ def superseded(own: HostInfo, hosts: Sequence[HostInfo], places: Container[str] 
     return ""
 
 
-def _disagreement(own: HostInfo, answers: Sequence[AddressAnswer]) -> str:
+def _find_misconfiguration(own: HostInfo, probes: Sequence[ProbeResult]) -> str:
     """Return the misconfiguration that could make new hosts form two clusters, or an empty string."""
     reached: dict[str, str] = {}
     names: Counter[str] = Counter()
-    for answer in answers:
-        host = answer.host
+    for probe in probes:
+        host = probe.host
         if host is None:
             continue
         if host.is_removed:
             return (
-                f"{host.name} at {answer.address} was removed from cluster {host.cluster_id} but still has "
+                f"{host.name} at {probe.address} was removed from cluster {host.cluster_id} but still has "
                 "its data. Remove it from the join list, or move its data directory aside"
             )
         if not host.join and not host.has_seed:
             return (
-                f"{host.name} at {answer.address} has no join list, so it is waiting to be added or "
+                f"{host.name} at {probe.address} has no join list, so it is waiting to be added or "
                 "will form a separate cluster"
             )
         if _listed(host) != _listed(own):
-            return f"{host.name} at {answer.address} has a different join list: {', '.join(host.join)}"
+            return f"{host.name} at {probe.address} has a different join list: {', '.join(host.join)}"
         if host.process in reached:
-            return f"{reached[host.process]} and {answer.address} are the same peer; list each peer only once"
-        reached[host.process] = answer.address
+            return f"{reached[host.process]} and {probe.address} are the same peer; list each peer only once"
+        reached[host.process] = probe.address
         names[host.name] += 1
     name, count = names.most_common(1)[0]
     return f"{count} peers are named {name}; give each peer a unique name" if count > 1 else ""
@@ -260,8 +260,8 @@ def _step_to_formation(own: HostInfo, hosts: Sequence[HostInfo]) -> Step:
         )
     if all(host.is_reader for host in seeded or hosts):
         names = " and ".join(sorted(host.name for host in seeded or hosts))
-        holding = "the peer with the restored data is a reader" if seeded else "all peers are readers"
-        return Wait(f"cannot form a cluster, because that requires a voter: {holding} ({names})")
+        cause = "the peer with the restored data is a reader" if seeded else "all peers are readers"
+        return Wait(f"cannot form a cluster, because that requires a voter: {cause} ({names})")
     # A DNS name that resolves to several hosts is not the address of any of them.
     candidates = seeded or [
         host for host in hosts if host.address.lower() in _listed(own) and not host.is_reader
@@ -273,7 +273,7 @@ def _step_to_formation(own: HostInfo, hosts: Sequence[HostInfo]) -> Step:
         )
     former = min(candidates, key=lambda host: host.address.lower())
     if former.process == own.process:
-        return Form()
+        return FormCluster()
     return Wait(f"waiting for {former.name} at {former.address} to form the cluster")
 
 
@@ -281,14 +281,14 @@ def _listed(host: HostInfo) -> frozenset[str]:
     return frozenset(address.lower() for address in host.join)
 
 
-async def ask_who_is_there(transport: GrpcTransport, addresses: Iterable[str]) -> list[AddressAnswer]:
+async def probe_addresses(transport: GrpcTransport, addresses: Iterable[str]) -> list[ProbeResult]:
     """Probe all ``addresses`` concurrently, and return one result for each, in the same order."""
 
-    async def ask(address: str) -> AddressAnswer:
+    async def ask(address: str) -> ProbeResult:
         try:
-            return AddressAnswer(address, await transport.hello(address, _HELLO_TIMEOUT_S))
-        except (Unreachable, PeerRefused) as error:
-            return AddressAnswer(address, None, str(error), isinstance(error, PeerRefused))
+            return ProbeResult(address, await transport.hello(address, _HELLO_TIMEOUT_S))
+        except (Unreachable, PeerRejected) as error:
+            return ProbeResult(address, None, str(error), isinstance(error, PeerRejected))
 
     return await asyncio.gather(*map(ask, addresses))
 
@@ -304,7 +304,7 @@ class Joining:
         self._claims: dict[str, MembershipClaim] = {}
         """The membership claims that other clusters have made on this host, by the address of the sender."""
         self._joining: asyncio.Task[None] | None = None
-        self._complaint: asyncio.TimerHandle | None = None
+        self._claim_timer: asyncio.TimerHandle | None = None
         self._reminders = Reminders()
 
     def start(self, bootstrap: bool) -> None:
@@ -315,7 +315,7 @@ class Joining:
         context = self._context
         if context.identity is not None and context.identity.is_removed:
             return
-        begin = self._look_for_other_clusters
+        begin = self._watch_for_conflicts
         if context.config.join:
             begin = self._join
         elif not context.cluster_id and context.config.is_reader:
@@ -326,7 +326,7 @@ class Joining:
             )
             begin = self._form_alone
         elif not context.cluster_id:
-            self._tell(
+            self._report_waiting(
                 "waiting to be added to a cluster, because this peer has no join list and bootstrap is "
                 "disabled"
             )
@@ -334,8 +334,8 @@ class Joining:
 
     async def stop(self) -> None:
         """Stop the background task, so that the host no longer joins or forms a cluster."""
-        if self._complaint is not None:
-            self._complaint.cancel()
+        if self._claim_timer is not None:
+            self._claim_timer.cancel()
         if self._joining is not None:
             self._joining.cancel()
             await asyncio.wait([self._joining])
@@ -350,17 +350,17 @@ class Joining:
         context = self._context
         if claim.cluster_id in self._former_cluster_ids():
             return
-        if len(self._claims) < _CLAIMS_MAX:
+        if len(self._claims) < _MAX_CLAIMS:
             self._claims[claim.address] = claim
         if not context.cluster_id:
-            if self._complaint is None and not context.config.join:
+            if self._claim_timer is None and not context.config.join:
                 loop = asyncio.get_running_loop()
-                self._complaint = loop.call_later(_INVITED_WITHIN_S, self._complain, claim)
+                self._claim_timer = loop.call_later(_INVITED_WITHIN_S, self._log_claim, claim)
             return
         status = context.status()
         if status is not None and {member.id for member in status.membership.members} == {status.node}:
-            then = "move its data directories aside before you restart it and add it again"
-            context.fail(WrongCluster(self._problem(claim, then)))
+            remedy = "move its data directories aside before you restart it and add it again"
+            context.fail(WrongCluster(self._problem(claim, remedy)))
 
     def _former_cluster_ids(self) -> tuple[str, ...]:
         if (identity := self._context.identity) is not None:
@@ -368,17 +368,17 @@ class Joining:
         seed = self._context.store.seed()
         return () if seed is None else seed.former_cluster_ids
 
-    def _complain(self, claim: MembershipClaim) -> None:
+    def _log_claim(self, claim: MembershipClaim) -> None:
         if not self._context.cluster_id:
             self.obstacle = self._problem(claim, "add it again")
             log.error("name_claimed", name=self._context.config.name, problem=self.obstacle)
 
-    def _problem(self, claim: MembershipClaim, then: str) -> str:
+    def _problem(self, claim: MembershipClaim, remedy: str) -> str:
         name = self._context.config.name
         return (
             f"{claim.name} at {claim.address} reports that {name} is a member of cluster "
             f"{claim.cluster_id}, but {name} has no data from that cluster. Remove {name} from that "
-            f"cluster, and {then}"
+            f"cluster, and {remedy}"
         )
 
     async def _supervise(self, join: Callable[[], Awaitable[None]]) -> None:
@@ -391,42 +391,42 @@ class Joining:
         await asyncio.sleep(self._context.config.formation_wait_s)
         if not self._claims:
             await self._replicas.form()
-        await self._look_for_other_clusters()
+        await self._watch_for_conflicts()
 
     async def _join(self) -> None:
         """Probe and send join requests until this host is a voter or need not become one.
 
         This runs only once, so a host that is removed later does not rejoin automatically.
         """
-        context, has_listened = self._context, False
+        context, has_waited = self._context, False
         context.is_joining = True
         while not self._has_joined():
-            pause_s = _ASK_AGAIN_S
+            pause_s = _RETRY_S
             # Also probe the hosts that claim this one as a member, because they belong to a cluster.
-            places = dict.fromkeys((*context.config.join, *self._claims))
-            answers = await ask_who_is_there(context.transport, places)
-            if has_namesake(context.hello(), answers):
-                context.namesake_met_at = now()
-            match next_step(context.hello(), answers):
-                case Form() if has_listened:
+            addresses_to_probe = dict.fromkeys((*context.config.join, *self._claims))
+            probes = await probe_addresses(context.transport, addresses_to_probe)
+            if has_namesake(context.hello(), probes):
+                context.name_conflict_at = now()
+            match next_step(context.hello(), probes):
+                case FormCluster() if has_waited:
                     await self._replicas.form()
-                case Form():
-                    has_listened, pause_s = True, context.config.formation_wait_s
-                case Ask(leaders):
-                    has_listened = False
+                case FormCluster():
+                    has_waited, pause_s = True, context.config.formation_wait_s
+                case RequestJoin(leaders):
+                    has_waited = False
                     reason = await self._request(leaders)
                     if not self._has_joined():
-                        self._tell(reason)
+                        self._report_waiting(reason)
                 case Wait(reason):
-                    has_listened = False
-                    self._tell(reason)
+                    has_waited = False
+                    self._report_waiting(reason)
                 case step:
                     assert_never(step)
             await asyncio.sleep(pause_s)
         context.is_joining = False
-        await self._look_for_other_clusters()
+        await self._watch_for_conflicts()
 
-    async def _look_for_other_clusters(self) -> None:
+    async def _watch_for_conflicts(self) -> None:
         """Probe the join list and the members periodically, and stop this host if it finds a conflict.
 
         All of these addresses must lead to one cluster.
@@ -437,20 +437,20 @@ class Joining:
             status = context.status()
             members = () if status is None else status.membership.members
             at = {member.address: member.id for member in members}
-            places = dict.fromkeys((*listed, *at))
-            places.pop(context.config.address, None)
+            addresses_to_probe = dict.fromkeys((*listed, *at))
+            addresses_to_probe.pop(context.config.address, None)
             is_member = context.identity is not None and not context.identity.is_removed
-            answers = await ask_who_is_there(context.transport, places if is_member else ())
-            hosts = [answer.host for answer in answers if answer.host is not None]
+            probes = await probe_addresses(context.transport, addresses_to_probe if is_member else ())
+            hosts = [probe.host for probe in probes if probe.host is not None]
             if started is not None and (problem := superseded(started, hosts, at)):
                 context.fail(WrongCluster(problem))
                 return
             started = None
-            for answer in answers:
-                own, other, is_listed = context.hello(), answer.host, answer.address in listed
+            for probe in probes:
+                own, other, is_listed = context.hello(), probe.host, probe.address in listed
                 if other is None:
                     continue
-                problem = duplicated(own, other) if at.get(answer.address) == own.replica else ""
+                problem = duplicated(own, other) if at.get(probe.address) == own.replica else ""
                 if problem := problem or conflict(own, other, is_listed=is_listed):
                     context.fail(WrongCluster(problem))
                     return
@@ -473,13 +473,13 @@ class Joining:
         problems = []
         for leader in leaders:
             try:
-                await context.transport.ask_to_join(leader, request, _REQUEST_TIMEOUT_S)
+                await context.transport.request_join(leader, request, _REQUEST_TIMEOUT_S)
                 return f"the leader at {leader} accepted the join request, and this peer is catching up"
-            except (Unreachable, PeerRefused) as error:
+            except (Unreachable, PeerRejected) as error:
                 problems.append(str(error))
         return "; ".join(problems)
 
-    def _tell(self, reason: str) -> None:
+    def _report_waiting(self, reason: str) -> None:
         """Record why the host has not joined yet, and log the same reason at most once a minute."""
         self.obstacle = reason
         if self._reminders.is_due(reason):

@@ -24,7 +24,7 @@ from raftcore.storage.watermark_file import WatermarkFile
 
 log = structlog.get_logger()
 
-_TIMES_KEPT: Final = 10_000
+_MAX_SYNC_SAMPLES: Final = 10_000
 _WATERMARK_SYNC_INTERVAL_S: Final = 1.0
 
 
@@ -86,8 +86,8 @@ class LogWriter:
         self._syncing = 0
         self._retry: asyncio.TimerHandle | None = None
         self._is_stalled = False
-        self._is_held = False
-        self.lacks_room = False
+        self._is_paused = False
+        self.is_disk_full = False
         """Whether pending writes are stalled because the disk is full."""
         self._failure: StorageError | None = None
 
@@ -100,7 +100,7 @@ class LogWriter:
             self._retry.cancel()
         await self._flusher.stop()
         await self._recorder.stop()
-        self._give_up(StorageError("the log is closed"))
+        self._fail_waiters(StorageError("the log is closed"))
 
     async def durable(self) -> None:
         """Wait until everything that has been written to the store so far is durable.
@@ -135,8 +135,8 @@ class LogWriter:
 
     def hold(self, *, held: bool) -> None:
         """Pause or resume writes. While paused, log entries and all later changes stay queued."""
-        if held != self._is_held:
-            self._is_held = held
+        if held != self._is_paused:
+            self._is_paused = held
             log.info("log_write_paused" if held else "log_resumed")
             self._listener.on_log_advanced()
 
@@ -149,16 +149,16 @@ class LogWriter:
             StorageError: If the write fails. The process must stop.
         """
         gathered = self._gathered
-        if not gathered.parts or (self._is_held and gathered.has_entries):
+        if not gathered.parts or (self._is_paused and gathered.has_entries):
             return
         writes = [(each.shard, each.node, write) for each, write, _ in gathered.parts if write is not None]
         try:
             if writes:
                 self._store.write(writes)
         except Stalled as error:
-            self._put_off(error)
+            self._postpone(error)
             return
-        self.lacks_room = False
+        self.is_disk_full = False
         if self._is_stalled:
             self._is_stalled = False
             log.info("log_write_resumed")
@@ -166,34 +166,34 @@ class LogWriter:
         self._rounds.append(gathered)
         self._advance()
 
-    def _put_off(self, error: Stalled) -> None:
-        self.lacks_room = isinstance(error, DiskFull)
+    def _postpone(self, error: Stalled) -> None:
+        self.is_disk_full = isinstance(error, DiskFull)
         if not self._is_stalled:
             self._is_stalled = True
             log.warning("log_write_stalled", error=str(error))
         if self._retry is None:
-            self._retry = asyncio.get_running_loop().call_later(self._retry_s, self._try_again)
+            self._retry = asyncio.get_running_loop().call_later(self._retry_s, self._retry_write)
 
-    def _try_again(self) -> None:
+    def _retry_write(self) -> None:
         self._retry = None
         if self._failure is not None:
             return
         try:
             self._store.mend()
         except Stalled as error:
-            self._put_off(error)
+            self._postpone(error)
             return
         except Exception as failure:
             self._listener.on_log_failed(failure)
             return
-        self.lacks_room = False
+        self.is_disk_full = False
         self._advance()
         self._listener.on_log_advanced()
 
     def take_syncs_s(self) -> tuple[float, ...]:
         """Return the duration in seconds of each sync that has finished since the previous call."""
-        took_s = self._flusher.took_s
-        return tuple(took_s.popleft() for _ in range(len(took_s)))
+        durations_s = self._flusher.durations_s
+        return tuple(durations_s.popleft() for _ in range(len(durations_s)))
 
     def _advance(self) -> None:
         """Complete the leading batches that need no fsync, and request one fsync for the rest."""
@@ -206,7 +206,7 @@ class LogWriter:
             try:
                 self._syncing_watermarks = self._store.watermarks()
             except Stalled as error:
-                self._put_off(error)
+                self._postpone(error)
                 return
             self._syncing = len(rounds)
             self._flusher.request()
@@ -219,11 +219,11 @@ class LogWriter:
         if isinstance(error, DiskFull):
             # The earlier batches stay written, and wait until the store has recovered.
             self._syncing = 0
-            self._put_off(error)
+            self._postpone(error)
             return
         if error is not None:
             self._listener.on_log_failed(error)
-            self._give_up(StorageError(f"the log could not be synced: {error}"))
+            self._fail_waiters(StorageError(f"the log could not be synced: {error}"))
             return
         try:
             assert self._syncing_watermarks is not None
@@ -237,7 +237,7 @@ class LogWriter:
             return
         self._listener.on_log_advanced()
 
-    def _give_up(self, failure: StorageError) -> None:
+    def _fail_waiters(self, failure: StorageError) -> None:
         self._failure = self._failure or failure
         for round_ in self._rounds:
             if round_.waiter is not None and not round_.waiter.done():
@@ -322,7 +322,7 @@ class Flusher:
         self._requests: SimpleQueue[bool] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._loop: asyncio.AbstractEventLoop
-        self.took_s: deque[float] = deque(maxlen=_TIMES_KEPT)
+        self.durations_s: deque[float] = deque(maxlen=_MAX_SYNC_SAMPLES)
         """The durations of recent syncs in seconds, for metrics. The reader removes them."""
 
     def start(self) -> None:
@@ -341,13 +341,13 @@ class Flusher:
 
     def _run(self) -> None:
         while self._requests.get():
-            begun_s = time.perf_counter()
+            started_s = time.perf_counter()
             error: BaseException | None = None
             try:
                 self._sync()
             except BaseException as failure:
                 error = failure
-            self.took_s.append(time.perf_counter() - begun_s)
+            self.durations_s.append(time.perf_counter() - started_s)
             try:
                 self._loop.call_soon_threadsafe(self._done, error)
             except RuntimeError:

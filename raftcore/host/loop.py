@@ -19,12 +19,12 @@ import structlog
 
 from raftcore.core.errors import Corrupt, DataLost, RemoteError, Stalled
 from raftcore.core.messages import Append, Message
-from raftcore.core.ready import InstallSnapshot, LoadEntries, SnapshotWanted, WriteSet
+from raftcore.core.ready import CreateSnapshot, InstallSnapshot, LoadEntries, WriteSet
 from raftcore.core.types import Entry, Index, Instant, Role, ShardId
 from raftcore.host.context import FIRST_SHARD, HostContext, now
 from raftcore.host.log_writer import LogWriter
 from raftcore.host.runner import ReplicaRunner
-from raftcore.host.shard_creation import created_shards_in
+from raftcore.host.shard_creation import get_created_shards
 from raftcore.replica import ReplicaStatus
 
 log = structlog.get_logger()
@@ -44,14 +44,14 @@ class Listeners:
     """The callbacks for when the state has reclaimed the disk space of deleted data."""
 
 
-class TurnLoop:
+class HostLoop:
     """The scheduler that drives the replicas of a `HostContext` in iterations called turns.
 
     Call all methods on the asyncio event loop that called `start`.
     """
 
     writer: LogWriter
-    snapshot_wanted: Callable[[ReplicaRunner, SnapshotWanted | InstallSnapshot], None]
+    snapshot_wanted: Callable[[ReplicaRunner, CreateSnapshot | InstallSnapshot], None]
     """The callback that creates or installs a snapshot for a replica. `Snapshots` sets it."""
     shards_created: Callable[[], None]
     """The callback for when a state's list of created shards has changed. `Replicas` sets it."""
@@ -61,7 +61,7 @@ class TurnLoop:
         self._context = context
         self._inbox: list[Message] = []
         self._lost: set[str] = set()
-        self._turn_pending = False
+        self._iteration_pending = False
         self._apply_pending = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: Instant = Instant(0)
@@ -93,12 +93,12 @@ class TurnLoop:
         """Schedule a turn to process new input of ``runner``, or of all replicas if it is None."""
         for woken in self._context.runners.values() if runner is None else (runner,):
             woken.is_awake = True
-        self._turn_soon()
+        self._schedule_iteration()
 
-    def _turn_soon(self) -> None:
-        if not self._turn_pending:
-            self._turn_pending = True
-            self._asyncio_loop.call_soon(self._take_turn)
+    def _schedule_iteration(self) -> None:
+        if not self._iteration_pending:
+            self._iteration_pending = True
+            self._asyncio_loop.call_soon(self._run_iteration)
 
     def wake_applier(self) -> None:
         """Schedule the application of committed entries, if any replica is able to apply some."""
@@ -118,7 +118,7 @@ class TurnLoop:
             runner.learn(message, source)
             runner.is_awake = True
             self._inbox.append(message)
-        self._turn_soon()
+        self._schedule_iteration()
 
     def unreachable(self, address: str) -> None:
         """Record that a message to ``address`` was lost. The replicas are notified in the next turn."""
@@ -135,7 +135,7 @@ class TurnLoop:
         """
         while self._context.is_live:
             runner.is_awake = True
-            self._take_turn()
+            self._run_iteration()
             if not self.writer.has_unwritten(runner):
                 runner.suspended = True
                 return True
@@ -151,7 +151,7 @@ class TurnLoop:
 
     def state_replaced(self, runner: ReplicaRunner) -> None:
         """Notify the callbacks that a snapshot has replaced the state of a replica."""
-        self._look_for_created_shards(runner)
+        self._check_created_shards(runner)
         for listener in self.listeners(runner.shard).install:
             listener(runner.applied)
         self.wake_applier()
@@ -164,24 +164,24 @@ class TurnLoop:
         if first is not None and len(runners) > 1:
             # Moved hosts are discovered only for the first shard. See `raftcore.host.contacts`.
             members = first.replica.state.membership.members
-            places = {member.name: first.routes.get(member.id, member.address) for member in members}
+            addresses = {member.name: first.routes.get(member.id, member.address) for member in members}
             for other in runners:
                 if other is not first:
-                    other.follow(places)
+                    other.follow(addresses)
         self._context.transport.retain({address for each in runners for address in each.routes.values()})
 
     # -- a turn
 
-    def _take_turn(self) -> None:
-        self._turn_pending = False
+    def _run_iteration(self) -> None:
+        self._iteration_pending = False
         if not self._context.is_live:
             return
-        begun_s = time.perf_counter()
+        started_s = time.perf_counter()
         try:
             self._turn()
         except Exception as error:
             self._context.fail(error)
-        self._context.saturation.turns_s += time.perf_counter() - begun_s
+        self._context.saturation.turns_s += time.perf_counter() - started_s
 
     def _turn(self) -> None:
         time_us = now()
@@ -192,11 +192,11 @@ class TurnLoop:
             runner.replica.observe(time_us)
             if runner.shard == FIRST_SHARD and not runner.suspended:
                 # Measure only one shard, because an unreachable host is unreachable in all of them.
-                context.saturation.note_silence(runner.replica.state)
+                context.saturation.record_contact_gap(runner.replica.state)
         if self._inbox:
             self._step_inbox()
         if self._lost:
-            self._tell_unreachable()
+            self._report_unreachable()
         for runner in runners:
             if runner.suspended:
                 continue
@@ -204,7 +204,7 @@ class TurnLoop:
             turn = runner.replica.turn()
             runner.due_at = runner.replica.deadline()
             if runner.is_repairing != runner.replica.state.is_repairing:
-                self._note_repair(runner)
+                self._log_repair_change(runner)
             if turn is None:
                 continue
             # There may be more to do.
@@ -223,7 +223,7 @@ class TurnLoop:
                 # A turn carries only one snapshot request, and there may be more.
                 self.wake()
             if turn.role_changed:
-                self._note_role(runner)
+                self._notify_role_change(runner)
         writer.write()
         context.transport.flush()
         self.wake_applier()
@@ -237,7 +237,7 @@ class TurnLoop:
             if runner is None or message.dst != runner.node:
                 continue
             if runner.suspended:
-                if (reply := runner.replica.core.answer_while_installing(message)) is not None:
+                if (reply := runner.replica.core.reply_while_installing(message)) is not None:
                     self._send(runner, [reply])
                 elif not runner.defer(message):
                     counts.messages_dropped += 1
@@ -248,7 +248,7 @@ class TurnLoop:
                 counts.messages_dropped += 1
                 log.debug("message_rejected", kind=type(message).__name__, src=message.src, error=str(error))
 
-    def _tell_unreachable(self) -> None:
+    def _report_unreachable(self) -> None:
         lost, self._lost = self._lost, set()
         for runner in self._context.runners.values():
             for node, address in runner.routes.items():
@@ -269,15 +269,15 @@ class TurnLoop:
     def _load(self, runner: ReplicaRunner, request: LoadEntries) -> None:
         store = self._context.store
         try:
-            entries = store.entries(runner.shard, runner.node, request.lo, request.hi, request.bytes_max)
+            entries = store.entries(runner.shard, runner.node, request.lo, request.hi, request.max_bytes)
         except Stalled:
             retry_s = self._context.config.write_retry_ms / 1000
-            self._asyncio_loop.call_later(retry_s, self._load_again, runner, request)
+            self._asyncio_loop.call_later(retry_s, self._retry_load, runner, request)
             return
         runner.replica.loaded(request, entries)
         self.wake()
 
-    def _load_again(self, runner: ReplicaRunner, request: LoadEntries) -> None:
+    def _retry_load(self, runner: ReplicaRunner, request: LoadEntries) -> None:
         """Retry a stalled read of log entries. The replica ignores the result if it no longer needs it."""
         if runner.stopped or not self._context.is_live:
             return
@@ -286,7 +286,7 @@ class TurnLoop:
         except Exception as error:
             self._context.fail(error)
 
-    def _note_repair(self, runner: ReplicaRunner) -> None:
+    def _log_repair_change(self, runner: ReplicaRunner) -> None:
         raft = runner.replica.state
         runner.is_repairing = raft.is_repairing
         if raft.is_repairing:
@@ -300,7 +300,7 @@ class TurnLoop:
         else:
             log.info("log_repaired", shard=runner.shard, last_index=raft.last_index)
 
-    def _note_role(self, runner: ReplicaRunner) -> None:
+    def _notify_role_change(self, runner: ReplicaRunner) -> None:
         status = runner.replica.status()
         log.info(
             "role_changed",
@@ -334,11 +334,11 @@ class TurnLoop:
         if late_us > config.core.heartbeat_interval_us:
             self._context.saturation.stalls += 1
             log.warning("loop_stalled", name=config.name, late_ms=late_us // 1000)
-        self._gather_heartbeats(time_us)
-        if not self._turn_pending:
-            self._take_turn()
+        self._align_heartbeats(time_us)
+        if not self._iteration_pending:
+            self._run_iteration()
 
-    def _gather_heartbeats(self, time_us: Instant) -> None:
+    def _align_heartbeats(self, time_us: Instant) -> None:
         """Align the heartbeats of all shards that this host leads, so that each peer receives one frame."""
         runners = self._context.runners.values()
         leading = [runner for runner in runners if runner.replica.state.role is Role.LEADER]
@@ -359,8 +359,8 @@ class TurnLoop:
         self._context.fail(error)
 
     def on_log_advanced(self) -> None:
-        if not self._turn_pending:
-            self._take_turn()
+        if not self._iteration_pending:
+            self._run_iteration()
 
     # -- applying
 
@@ -369,8 +369,8 @@ class TurnLoop:
         context = self._context
         if not context.is_live:
             return
-        begun_s = time.perf_counter()
-        until_s = begun_s + context.config.apply_slice_ms / 1000
+        started_s = time.perf_counter()
+        until_s = started_s + context.config.apply_slice_ms / 1000
         try:
             for runner in context.runners.values():
                 if runner.can_apply:
@@ -378,17 +378,17 @@ class TurnLoop:
                     runner.is_awake = True
                     if runner.stalled:
                         self._asyncio_loop.call_later(
-                            context.config.write_retry_ms / 1000, self._apply_again, runner
+                            context.config.write_retry_ms / 1000, self._retry_apply, runner
                         )
                     if entries:
-                        self._look_for_created_shards(runner)
+                        self._check_created_shards(runner)
                         self._notify_applied(runner, entries)
         except Exception as error:
             context.fail(error)
             return
-        context.saturation.applying_s += time.perf_counter() - begun_s
-        if not self._turn_pending:
-            self._take_turn()
+        context.saturation.applying_s += time.perf_counter() - started_s
+        if not self._iteration_pending:
+            self._run_iteration()
 
     def _notify_applied(self, runner: ReplicaRunner, entries: Sequence[Entry]) -> None:
         try:
@@ -397,14 +397,14 @@ class TurnLoop:
         except (Corrupt, DataLost) as error:
             if runner.store is None or runner.store.damage is None:
                 raise
-            runner.note_damage(error, halt=True)
+            runner.record_damage(error, halt=True)
 
-    def _look_for_created_shards(self, runner: ReplicaRunner) -> None:
-        created_shards = created_shards_in(runner.machine)
+    def _check_created_shards(self, runner: ReplicaRunner) -> None:
+        created_shards = get_created_shards(runner.machine)
         if created_shards != runner.created_shards:
             runner.created_shards = created_shards
             self.shards_created()
 
-    def _apply_again(self, runner: ReplicaRunner) -> None:
+    def _retry_apply(self, runner: ReplicaRunner) -> None:
         runner.stalled = False
         self.wake_applier()

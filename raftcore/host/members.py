@@ -11,12 +11,12 @@ import structlog
 
 from raftcore.core.errors import (
     ChangePending,
-    ConfigMoved,
     MembershipError,
     NotCaughtUp,
     NotLeader,
     OutcomeUnknown,
     RaftError,
+    StaleMembership,
     UnknownMember,
 )
 from raftcore.core.progress import Progress
@@ -35,10 +35,10 @@ from raftcore.core.types import (
     ShardId,
 )
 from raftcore.host.context import HostContext, now
-from raftcore.host.loop import TurnLoop
+from raftcore.host.loop import HostLoop
 from raftcore.host.snapshots import OutgoingSnapshots
 from raftcore.replica import Replica, ReplicaStatus
-from raftcore.transport.base import HostInfo, Invitation, PeerRefused, Unreachable
+from raftcore.transport.base import HostInfo, Invitation, PeerRejected, Unreachable
 
 log = structlog.get_logger()
 
@@ -47,9 +47,9 @@ T = TypeVar("T")
 _PROBE_TIMEOUT_S = 3.0
 _RETRY_S = 0.02
 _UNDO_TIMEOUT_S = 5.0
-_SILENT_ELECTION_TIMEOUTS = 3
+_UNREACHABLE_ELECTION_TIMEOUTS = 3
 """A member that has not responded for this many election timeouts is considered unreachable."""
-_ROUNDS_MAX = 10
+_MAX_ROUNDS = 10
 """The maximum number of catch-up rounds for a new member (Raft thesis §4.2.1).
 
 In each round, the member replicates the entries that the leader had when the round started.
@@ -65,7 +65,7 @@ class Members:
     """
 
     def __init__(
-        self, context: HostContext, loop: TurnLoop, snapshots: OutgoingSnapshots, shard: ShardId
+        self, context: HostContext, loop: HostLoop, snapshots: OutgoingSnapshots, shard: ShardId
     ) -> None:
         self._context = context
         self._loop = loop
@@ -111,14 +111,14 @@ class Members:
             async with asyncio.timeout_at(deadline_s) as timeout:
                 await self._invite(name, address, node)
                 if voter:
-                    catching_up = _CatchingUp(self._context, self._snapshots, self._shard, node)
-                    await self._promote(node, lambda: catching_up.prolong(timeout, timeout_s))
+                    catching_up = _CatchUpTracker(self._context, self._snapshots, self._shard, node)
+                    await self._promote(node, lambda: catching_up.extend_timeout(timeout, timeout_s))
         except (TimeoutError, RaftError, asyncio.CancelledError) as error:
-            await self._undo(node, name)
+            await self._roll_back(node, name)
             if isinstance(error, TimeoutError):
                 problem = f"cannot add {name} at {address}: it made no progress for {timeout_s} s"
                 raise MembershipError(f"{problem}; the membership is unchanged") from error
-            if isinstance(error, (Unreachable, PeerRefused)):
+            if isinstance(error, (Unreachable, PeerRejected)):
                 raise MembershipError(str(error)) from error
             raise
         log.info("member_added", member=name, address=address, node=node, voter=voter)
@@ -134,7 +134,7 @@ class Members:
             OutcomeUnknown: If the change was not committed within ``timeout_s`` seconds.
         """
         status = self._leader_status()
-        member = _named(status, name)
+        member = _find_member(status, name)
         if member.id in status.membership.voters:
             return
         address = self._context.runner(self._shard).routes.get(member.id, member.address)
@@ -146,7 +146,7 @@ class Members:
 
     async def demote(self, name: str, timeout_s: float, based_on: Index | None = None) -> None:
         """Demote the voter ``name`` to a learner. The errors are those of `remove`."""
-        member = _named(self._leader_status(), name)
+        member = _find_member(self._leader_status(), name)
         await self.check_removal(name)
         async with _within(timeout_s, f"demoting {name}"):
             await self._change(Demote(member.id), based_on)
@@ -177,7 +177,7 @@ class Members:
             MembershipError: If the change was rejected. The membership is unchanged.
             OutcomeUnknown: If the change was not committed within ``timeout_s`` seconds.
         """
-        member = _named(self._leader_status(), name)
+        member = _find_member(self._leader_status(), name)
         if not force:
             await self.check_removal(name)
         async with _within(timeout_s, f"removing {name}"):
@@ -195,19 +195,25 @@ class Members:
             NotLeader: If this host is not the leader.
             UnknownMember: If there is no member with that name.
         """
-        asked_at = now()
+        requested_at = now()
         while True:
             status = self._leader_status()
-            leaving = _named(status, name)
+            leaving = _find_member(status, name)
             if leaving.id not in status.membership.voters:
                 return
             raft = self._context.runner(self._shard).replica.state
-            left = status.membership.voters - {leaving.id}
-            silent = {node for node in left & raft.progress.keys() if raft.progress[node].contact <= asked_at}
-            if not silent or 2 * (len(left) - len(silent)) > len(left):
+            remaining = status.membership.voters - {leaving.id}
+            unreachable = {
+                node
+                for node in remaining & raft.progress.keys()
+                if raft.progress[node].contact <= requested_at
+            }
+            if not unreachable or 2 * (len(remaining) - len(unreachable)) > len(remaining):
                 return
-            if now() - asked_at > _SILENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us:
-                names = sorted(member.name for member in status.membership.members if member.id in silent)
+            if now() - requested_at > _UNREACHABLE_ELECTION_TIMEOUTS * raft.config.election_timeout_us:
+                names = sorted(
+                    member.name for member in status.membership.members if member.id in unreachable
+                )
                 verb = "is" if len(names) == 1 else "are"
                 raise MembershipError(
                     f"cannot remove or demote {name}: the cluster would lose quorum because "
@@ -226,11 +232,11 @@ class Members:
         """
         status = self._leader_status()
         if name is None:
-            target = self._furthest_voter(status)
+            target = self._best_successor(status)
             if target is None:
                 raise MembershipError("cannot transfer leadership: there is no other voter")
         else:
-            target = _named(status, name).id
+            target = _find_member(status, name).id
             if target not in status.membership.voters:
                 raise MembershipError(f"cannot transfer leadership to {name}: it is not a voter")
         if target != status.node:
@@ -284,10 +290,10 @@ class Members:
                 log.debug("leadership_transfer_failed", reason=str(error))
                 await asyncio.sleep(_RETRY_S)
 
-    def hears(self, node: NodeId) -> bool:
+    def is_reachable(self, node: NodeId) -> bool:
         """Return True if ``node`` has responded to this leader recently, or is the leader itself."""
         raft = self._context.runner(self._shard).replica.state
-        return self.silence_us(node) <= _SILENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us
+        return self.silence_us(node) <= _UNREACHABLE_ELECTION_TIMEOUTS * raft.config.election_timeout_us
 
     def silence_us(self, node: NodeId) -> int:
         """Return the microseconds since ``node`` last responded, or since this host became the leader."""
@@ -312,7 +318,7 @@ class Members:
             raise NotLeader(status.leader)
         return status
 
-    def _furthest_voter(self, status: ReplicaStatus) -> NodeId | None:
+    def _best_successor(self, status: ReplicaStatus) -> NodeId | None:
         """Return the best successor to the leader, or None if there is no other voter.
 
         Voters are ranked first by recent contact, then by not draining, and then by the length of their log.
@@ -320,11 +326,11 @@ class Members:
         raft, avoided = self._replica().state, self._context.policy.draining()
         unwanted = {member.id for member in status.membership.members if member.name in avoided}
         voters = [(node, each) for node, each in raft.progress.items() if node in status.membership.voters]
-        silent_us = raft.config.election_timeout_us // 2
+        contact_timeout_us = raft.config.election_timeout_us // 2
 
         def fitness(voter: tuple[NodeId, Progress]) -> tuple[bool, bool, Index]:
             node, progress = voter
-            return raft.now - progress.contact < silent_us, node not in unwanted, progress.match
+            return raft.now - progress.contact < contact_timeout_us, node not in unwanted, progress.match
 
         return max(voters, key=fitness)[0] if voters else None
 
@@ -337,7 +343,7 @@ class Members:
         """
         try:
             hello = await self._context.transport.hello(address, timeout_s)
-        except (Unreachable, PeerRefused) as error:
+        except (Unreachable, PeerRejected) as error:
             raise MembershipError(f"{error}; the membership is unchanged") from error
         if hello.name != name:
             raise MembershipError(f"the peer at {address} is named {hello.name}, not {name}")
@@ -358,13 +364,13 @@ class Members:
         """Commit a membership change and return its index. Retry while another change is in progress.
 
         Raises:
-            ConfigMoved: If the index of the current membership differs from ``based_on``.
+            StaleMembership: If the index of the current membership differs from ``based_on``.
         """
         while True:
             async with self._context.runner(self._shard).changing_members:
                 status = self._leader_status()
                 if based_on not in (None, status.membership_index):
-                    raise ConfigMoved(
+                    raise StaleMembership(
                         f"the membership changed at index {status.membership_index}, but the request is "
                         f"based on index {based_on}. Review the current membership and retry"
                     )
@@ -372,7 +378,7 @@ class Members:
                 try:
                     self._replica().change_membership(change, status.membership_index, resolver(changed))
                     return await changed
-                except (ChangePending, ConfigMoved, NotCaughtUp):
+                except (ChangePending, StaleMembership, NotCaughtUp):
                     pass
             await asyncio.sleep(_RETRY_S)
 
@@ -399,11 +405,11 @@ class Members:
 
         ``waiting`` is called on every poll during the wait.
         """
-        lag_max = self._context.config.core.promote_lag_max
+        max_lag = self._context.config.core.max_promote_lag
         while True:
             status = self._leader_status()
             match = status.match.get(node, 0)
-            if match and match + lag_max >= status.last_index:
+            if match and match + max_lag >= status.last_index:
                 break
             waiting()
             await asyncio.sleep(_RETRY_S)
@@ -414,7 +420,7 @@ class Members:
             if node not in self._leader_status().membership.voters:
                 raise
 
-    async def _undo(self, node: NodeId, name: str) -> None:
+    async def _roll_back(self, node: NodeId, name: str) -> None:
         try:
             async with asyncio.timeout(_UNDO_TIMEOUT_S):
                 await self._change(Remove(node))
@@ -427,11 +433,11 @@ class Members:
             ) from error
 
 
-class _CatchingUp:
+class _CatchUpTracker:
     """A progress tracker that extends a timeout for as long as a new member is catching up.
 
     Each of these counts as progress: snapshot bytes that were not sent before, entries replicated in the
-    first `_ROUNDS_MAX` rounds, and the creation of the first snapshot. A member that still lags after these
+    first `_MAX_ROUNDS` rounds, and the creation of the first snapshot. A member that still lags after these
     rounds is slower than the write rate, so its timeout is not extended again.
     """
 
@@ -445,31 +451,31 @@ class _CatchingUp:
         self._match = self._round_end = Index(0)
         self._sent_bytes = 0
         self._rounds = 0
-        self._first_made = 0
+        self._first_creation_id = 0
 
-    def prolong(self, timeout: asyncio.Timeout, timeout_s: float) -> None:
+    def extend_timeout(self, timeout: asyncio.Timeout, timeout_s: float) -> None:
         """Reset ``timeout`` to ``timeout_s`` seconds if the member has made progress since the last call."""
-        if self._is_nearer():
+        if self._has_progressed():
             timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
 
-    def _is_nearer(self) -> bool:
+    def _has_progressed(self) -> bool:
         raft = self._context.runner(self._shard).replica.state
         progress = raft.progress.get(self._node)
         match = progress.match if progress is not None else Index(0)
         if match >= self._round_end:
             self._round_end = raft.last_index
             self._rounds += 1
-        being_made = self._snapshots.being_made(self._shard)
-        self._first_made = self._first_made or being_made
+        pending_creation_id = self._snapshots.pending_creation_id(self._shard)
+        self._first_creation_id = self._first_creation_id or pending_creation_id
         sent_bytes = self._snapshots.sent_bytes(self._shard, self._node)
-        nearer = (
+        has_progressed = (
             sent_bytes > self._sent_bytes
-            or (match > self._match and self._rounds <= _ROUNDS_MAX)
-            or (being_made > 0 and being_made == self._first_made)
+            or (match > self._match and self._rounds <= _MAX_ROUNDS)
+            or (pending_creation_id > 0 and pending_creation_id == self._first_creation_id)
         )
         self._match = max(self._match, match)
         self._sent_bytes = max(self._sent_bytes, sent_bytes)
-        return nearer
+        return has_progressed
 
 
 def resolver(future: asyncio.Future[T]) -> Callable[[T | RaftError], None]:
@@ -498,7 +504,7 @@ async def _within(timeout_s: float, failure: str) -> AsyncIterator[None]:
         ) from None
 
 
-def _named(status: ReplicaStatus, name: str) -> Member:
+def _find_member(status: ReplicaStatus, name: str) -> Member:
     for member in status.membership.members:
         if member.name == name:
             return member

@@ -19,7 +19,7 @@ from raftcore.host.config import HostConfig
 from raftcore.host.runner import ReplicaRunner
 from raftcore.storage.directory import directory_bytes
 
-_SNAPSHOTS_KEPT = 1_000
+_MAX_SNAPSHOT_SAMPLES = 1_000
 
 
 @dataclass(slots=True, frozen=True)
@@ -110,7 +110,7 @@ class HostReport:
     """The size of the snapshot directory, including files that are hard-linked with a state."""
 
 
-async def report_on(
+async def build_report(
     runner: ReplicaRunner, snapshots: Sequence[SnapshotProgress], config: HostConfig
 ) -> HostReport:
     """Build a `HostReport` from the current state of a replica and the sizes of its directories."""
@@ -168,13 +168,13 @@ class Saturation:
         self.silences = 0
         self.restores = 0
         self.refused: Counter[str] = Counter()
-        self.snapshots_s: deque[float] = deque(maxlen=_SNAPSHOTS_KEPT)
+        self.snapshots_s: deque[float] = deque(maxlen=_MAX_SNAPSHOT_SAMPLES)
         self.silence_us = 0
         self._missed_since = Instant(0)
         """The start of the last counted gap in leader contact. It prevents counting a gap twice."""
         self._since_s = time.perf_counter()
 
-    def note_silence(self, raft: RaftState) -> None:
+    def record_contact_gap(self, raft: RaftState) -> None:
         """Record the time since the last leader contact. Call this before delivering new messages."""
         if raft.role is not Role.FOLLOWER or raft.leader == NO_NODE:
             return

@@ -25,11 +25,11 @@ import structlog
 from raftcore.core.errors import RaftError, Stalled, StateDamaged
 from raftcore.core.types import Index, Member, Membership, NodeId, Role, ShardId, SnapshotMeta, Term
 from raftcore.host.context import HostContext
-from raftcore.host.loop import TurnLoop
+from raftcore.host.loop import HostLoop
 from raftcore.host.members import Members
 from raftcore.host.runner import ReplicaRunner
 from raftcore.host.snapshots import Snapshots
-from raftcore.transport.base import PeerRefused
+from raftcore.transport.base import PeerRejected
 from raftcore.transport.grpc_transport import Reminders
 
 log = structlog.get_logger()
@@ -57,7 +57,7 @@ class Damage:
 class Scrubber:
     """Verifies the states of a host, one at a time, every `HostConfig.scrub_interval_s` seconds."""
 
-    def __init__(self, context: HostContext, loop: TurnLoop) -> None:
+    def __init__(self, context: HostContext, loop: HostLoop) -> None:
         self._context = context
         self._loop = loop
         self._path = context.config.snapshots / "scrub"
@@ -94,7 +94,7 @@ class Scrubber:
 class Repairer:
     """Runs the `Scrubber`, restores the damaged states of a host, and offers its intact states to others."""
 
-    def __init__(self, context: HostContext, loop: TurnLoop, snapshots: Snapshots) -> None:
+    def __init__(self, context: HostContext, loop: HostLoop, snapshots: Snapshots) -> None:
         self._context = context
         self._loop = loop
         self._snapshots = snapshots
@@ -225,19 +225,19 @@ class Repairer:
         if (meta := outgoing.offer(runner, NodeId(request["node"]), min_index)) is not None:
             return json.dumps({"index": meta.index, "id": meta.id}).encode()
         if request["create"] and runner.applied >= min_index:
-            outgoing.start_making(runner)
-        if not outgoing.being_made(runner.shard):
-            raise PeerRefused(f"{self._context.config.name} cannot create a snapshot at entry {min_index}")
+            outgoing.start_creating(runner)
+        if not outgoing.pending_creation_id(runner.shard):
+            raise PeerRejected(f"{self._context.config.name} cannot create a snapshot at entry {min_index}")
         return b"{}"
 
     def _find_intact(self, request: dict[str, int]) -> ReplicaRunner:
         name, runner = self._context.config.name, self._context.runners.get(ShardId(request["shard"]))
         if runner is None or runner.node != request["source"] or runner.stopped:
-            raise PeerRefused(f"{name} does not run replica {request['source']} of shard {request['shard']}")
+            raise PeerRejected(f"{name} does not run replica {request['source']} of shard {request['shard']}")
         if _is_damaged(runner):
-            raise PeerRefused(f"the replica on {name} is also damaged")
+            raise PeerRejected(f"the replica on {name} is also damaged")
         if runner.applied > runner.replica.state.applied:
-            raise PeerRefused(f"the log on {name} is being repaired")
+            raise PeerRejected(f"the log on {name} is being repaired")
         return runner
 
 

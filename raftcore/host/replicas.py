@@ -16,7 +16,7 @@ from dataclasses import replace
 import structlog
 
 from raftcore.core.errors import Corrupt, DataLost, DiskFull, Stalled, StorageError, require
-from raftcore.core.membership import encode_membership, everybody, is_voter
+from raftcore.core.membership import all_members, encode_membership, is_voter
 from raftcore.core.messages import TimeoutNow
 from raftcore.core.raft import RaftCore
 from raftcore.core.ready import WriteSet
@@ -37,27 +37,27 @@ from raftcore.core.types import (
     Token,
 )
 from raftcore.host.context import FIRST_SHARD, HostContext, now
-from raftcore.host.loop import TurnLoop
+from raftcore.host.loop import HostLoop
 from raftcore.host.machine import NewShardMachine, StateMachine, TableMachine
 from raftcore.host.runner import ReplicaRunner
-from raftcore.host.shard_creation import CreatedShard, created_shards_in, is_due, with_replica
+from raftcore.host.shard_creation import CreatedShard, get_created_shards, is_due, with_replica
 from raftcore.host.snapshots import Snapshots
-from raftcore.host.states import check_state, open_state, remove_former_states
+from raftcore.host.states import check_state, open_state, remove_old_states
 from raftcore.replica import Replica
 from raftcore.storage.base import HostIdentity
 from raftcore.storage.log_store import RocksLogStore
-from raftcore.transport.base import Invitation, PeerRefused
+from raftcore.transport.base import Invitation, PeerRejected
 
 log = structlog.get_logger()
 
 FIRST_NODE = NodeId(1)
 """The ID of the first replica of a new cluster."""
-_AHEAD_MAX = 1 << 32
+_MAX_ID_DISTANCE = 1 << 32
 """The maximum distance between an invitation's replica ID and the end of the local log.
 
 A replica ID is a log index, so a valid ID cannot be further ahead than a log can plausibly grow.
 """
-_SILENT_ELECTION_TIMEOUTS = 2
+_UNREACHABLE_ELECTION_TIMEOUTS = 2
 _REMOVED_ELECTION_TIMEOUTS = 4
 """How many election timeouts an invitation waits for the old replica to learn of its removal.
 
@@ -76,14 +76,14 @@ class Replicas:
     """
 
     def __init__(
-        self, context: HostContext, loop: TurnLoop, snapshots: Snapshots, machine_factory: MachineFactory
+        self, context: HostContext, loop: HostLoop, snapshots: Snapshots, machine_factory: MachineFactory
     ) -> None:
         self._context = context
         self._loop = loop
         self._snapshots = snapshots
         self._machine_factory = machine_factory
         self._creating: set[asyncio.Task[None]] = set()
-        loop.shards_created = self.look_for_created_shards
+        loop.shards_created = self.check_created_shards
 
     async def recover(self) -> None:
         """Start the replicas that are recorded in the log store.
@@ -131,14 +131,14 @@ class Replicas:
         """Accept an invitation from a leader, and durably create the replica that it specifies.
 
         Raises:
-            PeerRefused: If this host is stopping, belongs to another cluster or has another name. It is also
+            PeerRejected: If this host is stopping, belongs to another cluster or has another name. It is also
                 raised if the host's current replica of the shard is newer or has not learned of its removal.
         """
         await self._until_removed(invitation)
         context, name = self._context, self._context.config.name
         async with context.changing:
             if not context.running:
-                raise PeerRefused(f"{name} is shutting down")
+                raise PeerRejected(f"{name} is shutting down")
             if is_new(invitation, name, context.identity):
                 await self._replace(invitation)
         self._loop.wake()
@@ -147,7 +147,7 @@ class Replicas:
         """Wait until the replica that the invitation would replace has learned of its removal or stopped.
 
         Raises:
-            PeerRefused: If that does not happen in time, or for the reasons that `join` lists.
+            PeerRejected: If that does not happen in time, or for the reasons that `join` lists.
         """
         context = self._context
         former = context.runners.get(invitation.shard)
@@ -157,12 +157,12 @@ class Replicas:
         check_plausible(invitation, raft)
         loop = asyncio.get_running_loop()
         until_s = loop.time() + _REMOVED_ELECTION_TIMEOUTS * raft.config.election_timeout_us / 1e6
-        # If `leave` or `give_up` stops the replica during the wait, its Raft state never changes again.
+        # If `leave` or `delete_replica` stops the replica meanwhile, its Raft state never changes again.
         while context.runners.get(invitation.shard) is former:
             try:
                 check_removed(invitation.name, raft)
                 return
-            except PeerRefused:
+            except PeerRejected:
                 if loop.time() >= until_s:
                     raise
             await asyncio.sleep(_REMOVED_POLL_S)
@@ -180,7 +180,7 @@ class Replicas:
                 context.fail(error)
                 raise
         created_shards = [
-            created for runner in context.runners.values() for created in created_shards_in(runner.machine)
+            created for runner in context.runners.values() for created in get_created_shards(runner.machine)
         ]
         context.identity = accept(invitation, context.store, name, context.identity, created_shards)
         try:
@@ -196,7 +196,7 @@ class Replicas:
             raise
         log.info("host_joined", name=name, cluster=invitation.cluster_id, node=invitation.node)
 
-    def look_for_created_shards(self) -> None:
+    def check_created_shards(self) -> None:
         """Start to create the local replicas of any new shards that this host's states list."""
         if self._due() is not None:
             creating = asyncio.create_task(self._create_all(), name="shard creation")
@@ -209,7 +209,7 @@ class Replicas:
         if identity is None or not self._context.is_live:
             return None
         for runner in self._context.runners.values():
-            for created in created_shards_in(runner.machine):
+            for created in get_created_shards(runner.machine):
                 if is_due(created, runner.node, identity, alone=_is_alone(runner.replica.state)):
                     return created, runner
         return None
@@ -221,7 +221,7 @@ class Replicas:
                     await self._create(*due)
             except Stalled as error:
                 log.info("shard_creation_postponed", name=self._context.config.name, error=str(error))
-                asyncio.get_running_loop().call_later(_CREATE_RETRY_S, self.look_for_created_shards)
+                asyncio.get_running_loop().call_later(_CREATE_RETRY_S, self.check_created_shards)
             except Exception as error:
                 self._context.fail(error)
         self._loop.wake()
@@ -235,7 +235,7 @@ class Replicas:
         context, shard, node = self._context, created.shard, parent.node
         assert context.identity is not None
         # Decide this first, because other hosts may join while the state is being opened.
-        is_alone = everybody(created.membership) == {node} or _is_alone(parent.replica.state)
+        is_alone = all_members(created.membership) == {node} or _is_alone(parent.replica.state)
         machine = self._machine_factory(shard, node)
         try:
             applied = await asyncio.to_thread(machine.open)
@@ -269,7 +269,7 @@ class Replicas:
         if parent.replica.state.role is Role.LEADER:
             # The parent's leader also campaigns in the new shard, once the others have created their
             # replicas.
-            others = everybody(behind.membership) - {node}
+            others = all_members(behind.membership) - {node}
             delay_us = 2 * context.config.core.heartbeat_interval_us if others else 0
             asyncio.get_running_loop().call_later(delay_us / 1e6, self._campaign, runner)
 
@@ -279,7 +279,7 @@ class Replicas:
             runner.replica.step(TimeoutNow(runner.shard, runner.node, runner.node, raft.term))
             self._loop.wake()
 
-    async def give_up(self, runner: ReplicaRunner) -> None:
+    async def delete_replica(self, runner: ReplicaRunner) -> None:
         """Stop and delete a replica that was removed from its shard. The host remains in the cluster."""
         context = self._context
         async with context.changing:
@@ -345,7 +345,7 @@ class Replicas:
             runner = await self._start(shard, node, machine, compacted)
             # An installation that a crash had interrupted may have replaced the state.
             if runner.applied == compacted:
-                runner.note_damage(error, halt=True)
+                runner.record_damage(error, halt=True)
             return runner
         return await self._start(shard, node, machine, applied or begun(machine, context.identity, shard))
 
@@ -362,8 +362,8 @@ class Replicas:
         config, store = self._context.config, self._context.store
         applied = await self._snapshots.incoming.finish(shard, node, machine, applied)
         core_config = replace(config.core, shard=shard)
-        recovered = store.recover(shard, node, applied, core_config.tail_bytes_max)
-        await asyncio.to_thread(remove_former_states, machine, shard, node)
+        recovered = store.recover(shard, node, applied, core_config.max_tail_bytes)
+        await asyncio.to_thread(remove_old_states, machine, shard, node)
         core = RaftCore(core_config, recovered, random.Random(secrets.randbits(64)))  # noqa: S311
         limits = replace(config.limits, undecided_wait_us=3 * core_config.election_timeout_us)
         runner = ReplicaRunner(shard, node, Replica(core, limits), machine, applied)
@@ -393,7 +393,7 @@ def begun(machine: StateMachine, identity: HostIdentity, shard: ShardId) -> Inde
 def _is_alone(raft: RaftState) -> bool:
     """Return True if the membership is committed and this replica is its only member."""
     is_settled = raft.membership_index <= raft.commit and not raft.is_repairing
-    return is_settled and everybody(raft.membership) == {raft.node}
+    return is_settled and all_members(raft.membership) == {raft.node}
 
 
 def form_cluster(store: RocksLogStore, name: str, address: str) -> HostIdentity:
@@ -418,7 +418,7 @@ def form_cluster(store: RocksLogStore, name: str, address: str) -> HostIdentity:
     return identity
 
 
-def leave_others(
+def force_new_cluster(
     store: RocksLogStore, applied: Callable[[ShardId, NodeId], Index], address: str
 ) -> HostIdentity:
     """Durably make a stopped host the only member of a new cluster, and commit all entries in its logs.
@@ -480,18 +480,18 @@ def is_new(invitation: Invitation, name: str, identity: HostIdentity | None) -> 
     The leader repeats an invitation until it receives a response.
 
     Raises:
-        PeerRefused: If the host is not in that cluster, has another name, or has a newer replica of the
+        PeerRejected: If the host is not in that cluster, has another name, or has a newer replica of the
             shard.
     """
     if identity is not None and identity.cluster_id != invitation.cluster_id:
-        raise PeerRefused(f"{name} belongs to cluster {identity.cluster_id}")
+        raise PeerRejected(f"{name} belongs to cluster {identity.cluster_id}")
     if invitation.name != name:
-        raise PeerRefused(f"this peer is named {name}, not {invitation.name}")
+        raise PeerRejected(f"this peer is named {name}, not {invitation.name}")
     if invitation.shard != FIRST_SHARD and (identity is None or identity.is_removed):
-        raise PeerRefused(f"{name} is not a member of the cluster yet")
+        raise PeerRejected(f"{name} is not a member of the cluster yet")
     former = dict(identity.replicas).get(invitation.shard) if identity is not None else None
     if former is not None and former > invitation.node:
-        raise PeerRefused(f"{name} is already replica {former} of shard {invitation.shard}")
+        raise PeerRejected(f"{name} is already replica {former} of shard {invitation.shard}")
     return former != invitation.node
 
 
@@ -501,12 +501,12 @@ def check_plausible(invitation: Invitation, raft: RaftState) -> None:
     If the host accepted such an ID, it would reject all later valid invitations as outdated.
 
     Raises:
-        PeerRefused: If the ID is too far beyond the end of the local log.
+        PeerRejected: If the ID is too far beyond the end of the local log.
     """
     # A replica that has received no entries yet has an ID far beyond the end of its log.
-    if invitation.node > max(raft.last_index, raft.node) + _AHEAD_MAX:
+    if invitation.node > max(raft.last_index, raft.node) + _MAX_ID_DISTANCE:
         ends = f"the log of {invitation.name} ends at index {raft.last_index}"
-        raise PeerRefused(f"invalid replica ID {invitation.node}: {ends}")
+        raise PeerRejected(f"invalid replica ID {invitation.node}: {ends}")
 
 
 def check_removed(name: str, raft: RaftState) -> None:
@@ -517,23 +517,26 @@ def check_removed(name: str, raft: RaftState) -> None:
     has no contact with a leader, because no quorum depends on it.
 
     Raises:
-        PeerRefused: If the replica is the leader, is in contact with a leader, or is still a voter.
+        PeerRejected: If the replica is the leader, is in contact with a leader, or is still a voter.
     """
     if raft.role is Role.LEADER:
-        raise PeerRefused(f"{name} is still the leader (replica {raft.node}); remove it first")
+        raise PeerRejected(f"{name} is still the leader (replica {raft.node}); remove it first")
     if raft.is_removed:
         return
-    is_member = raft.node in everybody(raft.membership)
+    is_member = raft.node in all_members(raft.membership)
     if not is_member and 0 < raft.membership_index <= raft.commit:
         return
     silence_us = raft.now - max(raft.started_at, raft.leader_contact)
-    if raft.leader != NO_NODE or silence_us < _SILENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us:
+    if (
+        raft.leader != NO_NODE
+        or silence_us < _UNREACHABLE_ELECTION_TIMEOUTS * raft.config.election_timeout_us
+    ):
         if raft.last_index or raft.leader != NO_NODE:
-            raise PeerRefused(
+            raise PeerRejected(
                 f"{name} is still in contact with its leader (replica {raft.node}); remove it first"
             )
     elif is_voter(raft.membership, raft.node):
-        raise PeerRefused(
+        raise PeerRejected(
             f"{name} is still a voter (replica {raft.node}) and has no record of its removal. If it was "
             "removed, move its data directories aside"
         )

@@ -44,8 +44,8 @@ log = structlog.get_logger()
 
 T = TypeVar("T")
 
-_LEARNED_MAX = 256
-DEFERRED_MAX = 256
+_MAX_LEARNED_ADDRESSES = 256
+MAX_DEFERRED_MESSAGES = 256
 """The maximum number of messages queued for a suspended replica. More are dropped, and later resent."""
 
 _MARK_BYTES = 1 << 20
@@ -115,10 +115,10 @@ class ReplicaRunner:
         self.due_at = Instant(0)
         """The replica's next timer deadline, at which it is processed even without new input."""
         self.stalled = False
-        """Whether applying is paused because the store rejected a write. `TurnLoop` resets it to retry."""
+        """Whether applying is paused because the store rejected a write. `HostLoop` resets it to retry."""
         self.is_repairing = False
         """Whether the start of a log repair has been logged, and its end has not."""
-        self.lacks_room = False
+        self.is_disk_full = False
         """Whether the state machine is stalled because its disk is full."""
         self.damage: StorageError | None = None
         """The error that showed that the state is damaged. See `raftcore.host.repair`."""
@@ -143,7 +143,7 @@ class ReplicaRunner:
         """For each member that has moved, its address in the membership and its actual address."""
         self._queue: deque[Entry] = deque()
         self._paused = False
-        self._is_told = False
+        self._is_stall_logged = False
         """Whether the current stall has been logged. Applying is retried many times per second."""
         self.changing_members = asyncio.Lock()
         """The leader's lock for committing a membership change, or a command built from the membership."""
@@ -162,7 +162,7 @@ class ReplicaRunner:
         """The open store of a `StoreMachine`, or None."""
         return self.machine.open_store if isinstance(self.machine, StoreMachine) else None
 
-    def note_damage(self, error: StorageError, *, halt: bool = False) -> None:
+    def record_damage(self, error: StorageError, *, halt: bool = False) -> None:
         """Record that the state is damaged.
 
         Args:
@@ -178,7 +178,7 @@ class ReplicaRunner:
     def find_damage(self) -> StorageError | None:
         """Return `damage`, after checking whether any reader of the store has hit a damaged block."""
         if self.damage is None and (store := self.store) is not None and store.damage is not None:
-            self.note_damage(store.damage)
+            self.record_damage(store.damage)
         return self.damage
 
     def require_intact(self) -> None:
@@ -210,16 +210,16 @@ class ReplicaRunner:
         done: list[Entry] = []
         results: list[tuple[Index, Sequence[bytes]]] = []
         while self._queue and not self.stalled:
-            for entry, answers in self._apply_chunk(self._take_chunk(chunk_bytes)):
+            for entry, command_results in self._apply_chunk(self._take_chunk(chunk_bytes)):
                 done.append(entry)
-                results.append((entry.index, answers))
+                results.append((entry.index, command_results))
             if time.perf_counter() >= until_s:
                 break
         if done:
             self.applied = done[-1].index
             self.log_sizes.note(self.applied, self._total_bytes)
             self.replica.applied(self.applied, results)
-            self._tell_waiting()
+            self._wake_waiters()
         return done
 
     async def until_applied(self, index: Index, timeout_s: float) -> bool:
@@ -241,7 +241,7 @@ class ReplicaRunner:
             self._waiting = [each for each in self._waiting if each[1] is not reached]
         return True
 
-    def _tell_waiting(self) -> None:
+    def _wake_waiters(self) -> None:
         for index, reached in self._waiting:
             if index <= self.applied and not reached.done():
                 reached.set_result(None)
@@ -257,10 +257,10 @@ class ReplicaRunner:
                 left, found = self._moved.get(member.id, ("", ""))
                 self.routes[member.id] = found if left == member.address else member.address
 
-    def follow(self, places: Mapping[str, str]) -> None:
+    def follow(self, addresses: Mapping[str, str]) -> None:
         """Update the routes with the addresses, by host name, that were discovered for another shard."""
         for member in self.replica.state.membership.members:
-            if (address := places.get(member.name, member.address)) != member.address:
+            if (address := addresses.get(member.name, member.address)) != member.address:
                 self.find(member, address)
         self.set_membership(self.replica.state.membership)
 
@@ -283,7 +283,7 @@ class ReplicaRunner:
         A new replica needs this to respond to the leader, because it has no membership yet.
         """
         if message.src not in self.routes:
-            if len(self._learned) >= _LEARNED_MAX:
+            if len(self._learned) >= _MAX_LEARNED_ADDRESSES:
                 self._learned.clear()
             self._learned[message.src] = source
 
@@ -292,10 +292,10 @@ class ReplicaRunner:
 
         `Append` messages are always dropped, because the log that they extend is being replaced.
         """
-        kept = len(self.deferred) < DEFERRED_MAX and type(message) is not Append
-        if kept:
+        is_queued = len(self.deferred) < MAX_DEFERRED_MESSAGES and type(message) is not Append
+        if is_queued:
             self.deferred.append(message)
-        return kept
+        return is_queued
 
     def address_of(self, node: NodeId) -> str | None:
         """Return the address of the replica ``node``, or None if it is unknown."""
@@ -342,7 +342,7 @@ class ReplicaRunner:
         except Corrupt as error:
             if store is None or store is not self.store:
                 raise Stalled("the state was replaced while a copy of it was verified") from error
-            self.note_damage(Corrupt(str(error).replace(str(path), str(store.path))))
+            self.record_damage(Corrupt(str(error).replace(str(path), str(store.path))))
             raise self._damage_error() from error
 
     async def scrub(self, path: Path) -> None:
@@ -372,7 +372,7 @@ class ReplicaRunner:
                 await self.sync_held()
                 return self.machine.checkpoint(path)
             except (Corrupt, DataLost) as error:
-                self.note_damage(error)
+                self.record_damage(error)
                 raise self._damage_error() from error
             finally:
                 self._paused = False
@@ -395,7 +395,7 @@ class ReplicaRunner:
         try:
             index = await self._in_thread(self.machine.sync)
         except (Corrupt, DataLost) as error:
-            self.note_damage(error, halt=True)
+            self.record_damage(error, halt=True)
             raise self._damage_error() from error
         self.applied_bytes -= applied_bytes
         return index
@@ -432,7 +432,7 @@ class ReplicaRunner:
         try:
             return await self._in_thread(work)
         except (Corrupt, DataLost) as error:
-            self.note_damage(error, halt=True)
+            self.record_damage(error, halt=True)
             raise self._damage_error() from error
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
@@ -449,20 +449,20 @@ class ReplicaRunner:
         self._reset_state(meta.index)
         self.log_sizes = LogSizes()
         self.replica.snapshot_installed(meta)
-        self._tell_waiting()
+        self._wake_waiters()
 
     def restored(self, index: Index) -> None:
         """Continue with a state at ``index`` that has replaced the damaged one. The log is unchanged."""
         self._reset_state(index)
         self.replica.state_restored(index)
-        self._tell_waiting()
+        self._wake_waiters()
 
     def _reset_state(self, index: Index) -> None:
         if self.damage is not None:
             log.info("state_restored", shard=self.shard, index=index)
         self._queue.clear()
         self.damage = None
-        self.lacks_room = self.is_halted = self.is_restoring = False
+        self.is_disk_full = self.is_halted = self.is_restoring = False
         self.applied = index
         self.applied_bytes = 0
         self.durable = Index(0)
@@ -511,14 +511,14 @@ class ReplicaRunner:
         try:
             results = self.machine.apply(chunk)
         except Stalled as error:
-            self.lacks_room = isinstance(error, DiskFull)
-            if not self._is_told:
-                self._is_told = True
+            self.is_disk_full = isinstance(error, DiskFull)
+            if not self._is_stall_logged:
+                self._is_stall_logged = True
                 log.warning("apply_stalled", shard=self.shard, error=str(error))
         except (Corrupt, DataLost) as error:
-            self.note_damage(error, halt=True)
-        if results and self._is_told:
-            self._is_told = self.lacks_room = False
+            self.record_damage(error, halt=True)
+        if results and self._is_stall_logged:
+            self._is_stall_logged = self.is_disk_full = False
             log.info("apply_resumed", shard=self.shard)
         if len(results) < len(chunk):
             self.stalled = True

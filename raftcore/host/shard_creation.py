@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from raftcore.core.errors import BadFrame
-from raftcore.core.membership import decode_membership, encode_membership, everybody
+from raftcore.core.membership import all_members, decode_membership, encode_membership
 from raftcore.core.types import Index, Membership, NodeId, ShardId, SnapshotMeta, Term
 from raftcore.host.machine import StateMachine
 from raftcore.storage.base import HostIdentity
@@ -71,7 +71,7 @@ class CreatedShard:
         return cls(ShardId(shard), Index(index), Term(term), decode_membership(data[_HEAD.size :]))
 
 
-def created_shards_in(machine: StateMachine) -> Sequence[CreatedShard]:
+def get_created_shards(machine: StateMachine) -> Sequence[CreatedShard]:
     """Return the machine's ``created_shards`` attribute, or an empty sequence if it has none."""
     created_shards: Sequence[CreatedShard] = getattr(machine, "created_shards", ())
     return created_shards
@@ -89,7 +89,7 @@ def is_due(created: CreatedShard, parent: NodeId, identity: HostIdentity, *, alo
             membership does not list it.
     """
     known = {shard for shard, _ in (*identity.replicas, *identity.begun)}
-    return (alone or parent in everybody(created.membership)) and created.shard not in known
+    return (alone or parent in all_members(created.membership)) and created.shard not in known
 
 
 def with_replica(identity: HostIdentity, shard: ShardId, node: NodeId, behind: Index) -> HostIdentity:

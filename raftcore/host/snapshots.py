@@ -23,28 +23,28 @@ from zlib import crc32
 import structlog
 
 from raftcore.core.errors import BadFrame, Corrupt, DataLost, DiskFull, Stalled, require
-from raftcore.core.ready import InstallSnapshot, SnapshotWanted
+from raftcore.core.ready import CreateSnapshot, InstallSnapshot
 from raftcore.core.types import Index, NodeId, Role, ShardId, SnapshotMeta
 from raftcore.host.context import HostContext
-from raftcore.host.loop import TurnLoop
+from raftcore.host.loop import HostLoop
 from raftcore.host.machine import StateMachine, StoreMachine
 from raftcore.host.metrics import SnapshotProgress
 from raftcore.host.runner import ReplicaRunner
 from raftcore.storage.directory import directory_bytes, sync_tree
 from raftcore.storage.verification import verify_in_background
-from raftcore.transport.base import PeerRefused, Unreachable
+from raftcore.transport.base import PeerRejected, Unreachable
 from raftcore.transport.snapshot_stream import CHUNK_BYTES, SnapshotPull
 
 log = structlog.get_logger()
 
 _FILE_READ_BYTES = 1 << 20
 
-_PAUSE_LEAST_S = 0.005
-_MAKING_BYTES = 1 << 30
+_MIN_PAUSE_S = 0.005
+_CREATION_LOG_BYTES = 1 << 30
 """The bytes of log retained for a snapshot that is still being created, so that its size is unknown."""
 
-_RETRY_FIRST_S = 0.1
-_RETRY_MAX_S = 2.0
+_INITIAL_RETRY_S = 0.1
+_MAX_RETRY_S = 2.0
 _SYNC_AFTER_BYTES = 16 << 20
 """The bytes of a received file that are written between syncs. One large sync would delay the log's syncs."""
 _FREE_SHARE = 1.05
@@ -59,11 +59,11 @@ _Result = TypeVar("_Result")
 class Snapshots:
     """The handler of the replicas' requests to create or install snapshots."""
 
-    def __init__(self, context: HostContext, loop: TurnLoop) -> None:
+    def __init__(self, context: HostContext, loop: HostLoop) -> None:
         directory = context.config.snapshots
         self.outgoing = OutgoingSnapshots(context, loop, directory / "outgoing")
         self.incoming = IncomingSnapshots(context, loop, directory / "incoming")
-        loop.snapshot_wanted = self.carry_out
+        loop.snapshot_wanted = self.handle_request
 
     def start(self) -> None:
         """Create the snapshot directories, and delete the outgoing snapshots of a previous run.
@@ -78,10 +78,10 @@ class Snapshots:
         """Stop creating and pulling snapshots. An installation in progress is allowed to finish."""
         await asyncio.gather(self.outgoing.stop(), self.incoming.stop())
 
-    def carry_out(self, runner: ReplicaRunner, request: SnapshotWanted | InstallSnapshot) -> None:
+    def handle_request(self, runner: ReplicaRunner, request: CreateSnapshot | InstallSnapshot) -> None:
         """Start to create or install a snapshot. The replica is notified when the work is done."""
         match request:
-            case SnapshotWanted():
+            case CreateSnapshot():
                 self.outgoing.provide(runner, request.peer)
             case InstallSnapshot():
                 self.incoming.install(runner, request)
@@ -213,7 +213,7 @@ class _Checkpoint:
 
 
 @dataclass(slots=True)
-class _Making:
+class _PendingCheckpoint:
     """A checkpoint that is being created, and the peers that are waiting for it."""
 
     number: int
@@ -230,13 +230,13 @@ class OutgoingSnapshots:
     deleted, because its hard links prevent disk space from being freed.
     """
 
-    def __init__(self, context: HostContext, loop: TurnLoop, directory: Path) -> None:
+    def __init__(self, context: HostContext, loop: HostLoop, directory: Path) -> None:
         self._context = context
         self._loop = loop
         self._directory = directory
-        self._made: list[_Checkpoint] = []
-        self._making: dict[ShardId, _Making] = {}
-        self._begun_count = 0
+        self._checkpoints: list[_Checkpoint] = []
+        self._pending: dict[ShardId, _PendingCheckpoint] = {}
+        self._started_count = 0
         self._free_at_s = 0.0
 
     def start(self) -> None:
@@ -250,8 +250,8 @@ class OutgoingSnapshots:
 
     async def stop(self) -> None:
         """Cancel the creation of all snapshots."""
-        for shard in list(self._making):
-            await self._cancel_making(shard)
+        for shard in list(self._pending):
+            await self._cancel_creation(shard)
 
     def provide(self, runner: ReplicaRunner, peer: NodeId) -> None:
         """Offer ``peer`` an existing snapshot or start to create one.
@@ -259,28 +259,28 @@ class OutgoingSnapshots:
         The replica is notified when it is ready.
         """
         if self.offer(runner, peer, Index(runner.replica.state.first_index - 1)) is None:
-            self.start_making(runner).peers.add(peer)
+            self.start_creating(runner).peers.add(peer)
 
     def offer(self, runner: ReplicaRunner, peer: NodeId, min_index: Index) -> SnapshotMeta | None:
         """Let ``peer`` pull an existing snapshot that includes ``min_index``. Return None without one."""
-        for made in self._made:
-            if made.runner is runner and made.meta.index >= min_index and runner.damage is None:
-                self._offer(made, peer)
-                return made.meta
+        for checkpoint in self._checkpoints:
+            if checkpoint.runner is runner and checkpoint.meta.index >= min_index and runner.damage is None:
+                self._offer(checkpoint, peer)
+                return checkpoint.meta
         return None
 
-    def start_making(self, runner: ReplicaRunner) -> _Making:
+    def start_creating(self, runner: ReplicaRunner) -> _PendingCheckpoint:
         """Start to create a snapshot, unless one is already being created for the shard."""
-        making = self._making.get(runner.shard)
-        if making is None:
-            self._begun_count += 1
-            making = self._making[runner.shard] = _Making(self._begun_count, runner.applied)
-            making.task = asyncio.create_task(
-                self._make(runner, making), name=f"snapshot of shard {runner.shard}"
+        pending = self._pending.get(runner.shard)
+        if pending is None:
+            self._started_count += 1
+            pending = self._pending[runner.shard] = _PendingCheckpoint(self._started_count, runner.applied)
+            pending.task = asyncio.create_task(
+                self._create(runner, pending), name=f"snapshot of shard {runner.shard}"
             )
-        return making
+        return pending
 
-    def log_in_use(self, shard: ShardId, but_for: Collection[NodeId] = ()) -> list[tuple[Index, int]]:
+    def log_in_use(self, shard: ShardId, excluding: Collection[NodeId] = ()) -> list[tuple[Index, int]]:
         """Return the index and the bytes of log to retain after it, for each active snapshot of ``shard``.
 
         The byte limit equals the size of the snapshot. A peer that pulls faster than the log grows can then
@@ -288,15 +288,15 @@ class OutgoingSnapshots:
 
         Args:
             shard: The shard whose log is about to be compacted.
-            but_for: The peers whose transfers are ignored.
+            excluding: The peers whose transfers are ignored.
         """
         in_use = [
-            (made.meta.index, made.manifest.size_bytes)
-            for made in self._made
-            if made.runner.shard == shard and made.transfers.keys() - set(but_for)
+            (checkpoint.meta.index, checkpoint.manifest.size_bytes)
+            for checkpoint in self._checkpoints
+            if checkpoint.runner.shard == shard and checkpoint.transfers.keys() - set(excluding)
         ]
-        if (making := self._making.get(shard)) is not None:
-            in_use.append((making.index, _MAKING_BYTES))
+        if (pending := self._pending.get(shard)) is not None:
+            in_use.append((pending.index, _CREATION_LOG_BYTES))
         return in_use
 
     def progress(self, shard: ShardId) -> list[SnapshotProgress]:
@@ -304,20 +304,20 @@ class OutgoingSnapshots:
         return [
             SnapshotProgress(
                 peer,
-                made.meta.index,
+                checkpoint.meta.index,
                 True,
-                min(transfer.sent_bytes, made.manifest.size_bytes),
-                made.manifest.size_bytes,
+                min(transfer.sent_bytes, checkpoint.manifest.size_bytes),
+                checkpoint.manifest.size_bytes,
             )
-            for made in self._made
-            if made.runner.shard == shard
-            for peer, transfer in made.transfers.items()
+            for checkpoint in self._checkpoints
+            if checkpoint.runner.shard == shard
+            for peer, transfer in checkpoint.transfers.items()
         ]
 
-    def being_made(self, shard: ShardId) -> int:
+    def pending_creation_id(self, shard: ShardId) -> int:
         """Return the sequence number of the snapshot being created for ``shard``, or 0 if there is none."""
-        making = self._making.get(shard)
-        return 0 if making is None else making.number
+        pending = self._pending.get(shard)
+        return 0 if pending is None else pending.number
 
     def sent_bytes(self, shard: ShardId, peer: NodeId) -> int:
         """Return the bytes sent so far of the snapshot that ``peer`` is currently pulling."""
@@ -325,23 +325,23 @@ class OutgoingSnapshots:
 
     async def drop(self, runner: ReplicaRunner) -> None:
         """Delete the snapshots of a replica that is damaged or is leaving this host."""
-        await self._cancel_making(runner.shard)
-        for made in [made for made in self._made if made.runner is runner]:
-            for peer in list(made.transfers):
-                self.pulled(made.meta.id, peer, ok=False)
-            await self._remove(made)
+        await self._cancel_creation(runner.shard)
+        for checkpoint in [checkpoint for checkpoint in self._checkpoints if checkpoint.runner is runner]:
+            for peer in list(checkpoint.transfers):
+                self.pulled(checkpoint.meta.id, peer, ok=False)
+            await self._remove(checkpoint)
 
     async def expire(self) -> None:
         """Fail the transfers that have been idle for ``snapshot_idle_s``, and delete idle snapshots."""
         now_s = time.monotonic()
         idle_s = self._context.config.snapshot_idle_s
-        for made in list(self._made):
-            idle = [peer for peer, each in made.transfers.items() if now_s - each.touched_s > idle_s]
+        for checkpoint in list(self._checkpoints):
+            idle = [peer for peer, each in checkpoint.transfers.items() if now_s - each.touched_s > idle_s]
             for peer in idle:
-                log.warning("snapshot_transfer_timed_out", id=made.meta.id, peer=peer, idle_s=idle_s)
-                self.pulled(made.meta.id, peer, ok=False)
-            if not made.transfers and now_s - made.touched_s > idle_s:
-                await self._remove(made)
+                log.warning("snapshot_transfer_timed_out", id=checkpoint.meta.id, peer=peer, idle_s=idle_s)
+                self.pulled(checkpoint.meta.id, peer, ok=False)
+            if not checkpoint.transfers and now_s - checkpoint.touched_s > idle_s:
+                await self._remove(checkpoint)
 
     # -- the SnapshotSource protocol
 
@@ -349,14 +349,14 @@ class OutgoingSnapshots:
         return self._find(id, node).manifest.encode()
 
     async def chunks(self, id: str, node: NodeId, path: str, offset: int) -> AsyncIterator[bytes]:
-        made = self._find(id, node)
-        listed = made.manifest.file(path)
+        checkpoint = self._find(id, node)
+        listed = checkpoint.manifest.file(path)
         if listed is None or offset < 0:
-            raise PeerRefused(
+            raise PeerRejected(
                 f"cannot read {path!r} at offset {offset} from snapshot {id}: unknown file or invalid offset"
             )
         crc = 0
-        with (made.directory / path).open("rb") as file:
+        with (checkpoint.directory / path).open("rb") as file:
             file.seek(offset)
             while data := await asyncio.to_thread(file.read, CHUNK_BYTES):
                 await self._throttle(len(data))
@@ -365,23 +365,23 @@ class OutgoingSnapshots:
                 yield data
         if offset == 0 and crc != listed.crc:
             # The snapshot shares its files with the state. Without this, the peer would retry indefinitely.
-            made.runner.note_damage(Corrupt(f"{path} changed after snapshot {id} was verified"))
+            checkpoint.runner.record_damage(Corrupt(f"{path} changed after snapshot {id} was verified"))
 
     def pulled(self, id: str, node: NodeId, ok: bool) -> None:
-        for made in self._made:
-            if made.meta.id == id and made.transfers.pop(node, None) is not None:
-                made.touched_s = time.monotonic()
-                made.runner.replica.snapshot_sent(node, ok)
+        for checkpoint in self._checkpoints:
+            if checkpoint.meta.id == id and checkpoint.transfers.pop(node, None) is not None:
+                checkpoint.touched_s = time.monotonic()
+                checkpoint.runner.replica.snapshot_sent(node, ok)
                 self._loop.wake()
                 log.info("snapshot_pulled", id=id, peer=node, ok=ok)
 
     # -- creating snapshots
 
-    async def _make(self, runner: ReplicaRunner, making: _Making) -> None:
+    async def _create(self, runner: ReplicaRunner, pending: _PendingCheckpoint) -> None:
         id = f"{runner.node}-{runner.applied}-{secrets.token_hex(8)}"
         directory = self._directory / id
-        made: _Checkpoint | None = None
-        begun_s = time.monotonic()
+        checkpoint: _Checkpoint | None = None
+        started_s = time.monotonic()
         try:
             index = await runner.link_state(directory)
             self._loop.wake_applier()
@@ -389,9 +389,9 @@ class OutgoingSnapshots:
             meta = self._context.store.describe(runner.shard, runner.node, index, id)
             manifest = await asyncio.to_thread(Manifest.of, directory)
             await runner.verify(directory)
-            made = _Checkpoint(runner, meta, directory, manifest, time.monotonic())
-            self._context.saturation.snapshots_s.append(time.monotonic() - begun_s)
-            self._made.append(made)
+            checkpoint = _Checkpoint(runner, meta, directory, manifest, time.monotonic())
+            self._context.saturation.snapshots_s.append(time.monotonic() - started_s)
+            self._checkpoints.append(checkpoint)
             log.info("snapshot_created", id=id, index=index, bytes=manifest.size_bytes)
         except (OSError, DiskFull, Stalled) as error:
             # The log is unaffected. The peer's next response triggers another attempt.
@@ -401,47 +401,47 @@ class OutgoingSnapshots:
         except Exception as error:
             self._context.fail(error)
         finally:
-            if made is None:
+            if checkpoint is None:
                 shutil.rmtree(directory, ignore_errors=True)
-            del self._making[runner.shard]
-            for peer in making.peers:
-                if made is not None:
-                    self._offer(made, peer)
+            del self._pending[runner.shard]
+            for peer in pending.peers:
+                if checkpoint is not None:
+                    self._offer(checkpoint, peer)
                 else:
                     runner.replica.snapshot_ready(peer, None)
             self._loop.wake()
 
-    async def _cancel_making(self, shard: ShardId) -> None:
-        making = self._making.get(shard)
-        if making is not None and making.task is not None:
-            making.task.cancel()
-            await asyncio.wait([making.task])
+    async def _cancel_creation(self, shard: ShardId) -> None:
+        pending = self._pending.get(shard)
+        if pending is not None and pending.task is not None:
+            pending.task.cancel()
+            await asyncio.wait([pending.task])
         # A task that was canceled before it started has not removed its own entry.
-        self._making.pop(shard, None)
+        self._pending.pop(shard, None)
 
-    def _offer(self, made: _Checkpoint, peer: NodeId) -> None:
-        made.transfers[peer] = _Transfer(time.monotonic())
-        made.runner.replica.snapshot_ready(peer, made.meta)
+    def _offer(self, checkpoint: _Checkpoint, peer: NodeId) -> None:
+        checkpoint.transfers[peer] = _Transfer(time.monotonic())
+        checkpoint.runner.replica.snapshot_ready(peer, checkpoint.meta)
         self._loop.wake()
 
-    async def _remove(self, made: _Checkpoint) -> None:
-        if made in self._made:
-            self._made.remove(made)
-        await asyncio.to_thread(shutil.rmtree, made.directory, ignore_errors=True)
+    async def _remove(self, checkpoint: _Checkpoint) -> None:
+        if checkpoint in self._checkpoints:
+            self._checkpoints.remove(checkpoint)
+        await asyncio.to_thread(shutil.rmtree, checkpoint.directory, ignore_errors=True)
 
     def _find(self, id: str, node: NodeId) -> _Checkpoint:
         now_s = time.monotonic()
-        for made in self._made:
-            if made.meta.id == id and node in made.transfers:
-                made.touched_s = made.transfers[node].touched_s = now_s
-                return made
-        raise PeerRefused(f"snapshot {id} is not available to replica {node}")
+        for checkpoint in self._checkpoints:
+            if checkpoint.meta.id == id and node in checkpoint.transfers:
+                checkpoint.touched_s = checkpoint.transfers[node].touched_s = now_s
+                return checkpoint
+        raise PeerRejected(f"snapshot {id} is not available to replica {node}")
 
     async def _throttle(self, size_bytes: int) -> None:
         """Sleep as long as needed to hold all transfers together to `HostConfig.snapshot_bytes_per_s`."""
         now_s = time.monotonic()
         self._free_at_s = max(now_s, self._free_at_s) + size_bytes / self._context.config.snapshot_bytes_per_s
-        if self._free_at_s - now_s > _PAUSE_LEAST_S:
+        if self._free_at_s - now_s > _MIN_PAUSE_S:
             await asyncio.sleep(self._free_at_s - now_s)
 
 
@@ -457,7 +457,7 @@ class IncomingSnapshots:
     4. One durable batch makes the log start after the snapshot, and deletes the record from step 2.
     """
 
-    def __init__(self, context: HostContext, loop: TurnLoop, directory: Path) -> None:
+    def __init__(self, context: HostContext, loop: HostLoop, directory: Path) -> None:
         self._context = context
         self._loop = loop
         self._directory = directory
@@ -481,14 +481,22 @@ class IncomingSnapshots:
         """Start to pull and install a snapshot, and retry for as long as the replica needs it."""
         former = self._pulls.get(runner.shard)
         self._pulls[runner.shard] = _Pull(
-            self._context, self._loop, runner, request, self._place(runner.shard, runner.node), former=former
+            self._context,
+            self._loop,
+            runner,
+            request,
+            self._replica_directory(runner.shard, runner.node),
+            former=former,
         )
 
     def restore(self, runner: ReplicaRunner, source: NodeId, meta: SnapshotMeta) -> _Restore:
         """Start to replace a damaged state, but not the log, by a snapshot that ``source`` has offered."""
-        former, place = self._pulls.get(runner.shard), self._place(runner.shard, runner.node)
+        former, replica_directory = (
+            self._pulls.get(runner.shard),
+            self._replica_directory(runner.shard, runner.node),
+        )
         self._pulls[runner.shard] = restore = _Restore(
-            self._context, self._loop, runner, InstallSnapshot(source, meta), place, former=former
+            self._context, self._loop, runner, InstallSnapshot(source, meta), replica_directory, former=former
         )
         return restore
 
@@ -504,15 +512,15 @@ class IncomingSnapshots:
         Raises:
             DataLost: If the state is older than the pending snapshot and the snapshot's files are missing.
         """
-        place = self._place(shard, node)
+        replica_directory = self._replica_directory(shard, node)
         for other in self._directory.glob(f"{shard}-*"):
-            if other != place:
+            if other != replica_directory:
                 await asyncio.to_thread(shutil.rmtree, other, ignore_errors=True)
         store = self._context.store
         meta = store.pending_install(shard, node)
         if meta is None:
             return applied
-        files = place / meta.id / _FILES
+        files = replica_directory / meta.id / _FILES
         if applied < meta.index and files.exists():
             applied = await asyncio.to_thread(machine.install, files)
         if applied < meta.index:
@@ -525,7 +533,7 @@ class IncomingSnapshots:
         else:
             store.cancel_install(shard, node)
         await asyncio.to_thread(store.sync)
-        await asyncio.to_thread(shutil.rmtree, place / meta.id, ignore_errors=True)
+        await asyncio.to_thread(shutil.rmtree, replica_directory / meta.id, ignore_errors=True)
         log.info("snapshot_installation_finished", shard=shard, index=meta.index, applied=applied)
         return applied
 
@@ -533,18 +541,18 @@ class IncomingSnapshots:
         """Delete the received files of snapshots that have not been needed for ``snapshot_idle_s``."""
         now_s, idle_s = time.monotonic(), self._context.config.snapshot_idle_s
         for shard, runner in list(self._context.runners.items()):
-            pull, place = self._pulls.get(shard), self._place(shard, runner.node)
-            if (pull is not None and not pull.done) or not place.exists():
+            pull, replica_directory = self._pulls.get(shard), self._replica_directory(shard, runner.node)
+            if (pull is not None and not pull.done) or not replica_directory.exists():
                 self._unwanted_since_s.pop(shard, None)
             elif now_s - self._unwanted_since_s.setdefault(shard, now_s) > idle_s:
-                await asyncio.to_thread(shutil.rmtree, place, ignore_errors=True)
+                await asyncio.to_thread(shutil.rmtree, replica_directory, ignore_errors=True)
 
     def progress(self, shard: ShardId) -> list[SnapshotProgress]:
         """Return a list with the progress of the incoming transfer of ``shard``, or an empty list."""
         pull = self._pulls.get(shard)
         return [] if pull is None or pull.done else [pull.progress()]
 
-    def _place(self, shard: ShardId, node: NodeId) -> Path:
+    def _replica_directory(self, shard: ShardId, node: NodeId) -> Path:
         return self._directory / f"{shard}-{node}"
 
 
@@ -557,10 +565,10 @@ class _Pull:
     def __init__(
         self,
         context: HostContext,
-        loop: TurnLoop,
+        loop: HostLoop,
         runner: ReplicaRunner,
         request: InstallSnapshot,
-        place: Path,
+        replica_directory: Path,
         *,
         former: _Pull | None,
     ) -> None:
@@ -569,8 +577,8 @@ class _Pull:
         self._runner = runner
         self._meta = request.meta
         self._source = request.source
-        self._place = place
-        self._files = place / request.meta.id / _FILES
+        self._replica_directory = replica_directory
+        self._files = replica_directory / request.meta.id / _FILES
         self._manifest: Manifest | None = None
         self._received_bytes = 0
         self._failures = 0
@@ -607,8 +615,8 @@ class _Pull:
             self._context.fail(error)
 
     async def _pull_with_retries(self) -> None:
-        await asyncio.to_thread(_remove_others, self._place, self._meta.id)
-        retry_s = _RETRY_FIRST_S
+        await asyncio.to_thread(_remove_others, self._replica_directory, self._meta.id)
+        retry_s = _INITIAL_RETRY_S
         while self._is_wanted:
             address = self._runner.address_of(self._source)
             received_bytes = self._received_bytes
@@ -618,23 +626,23 @@ class _Pull:
                 async with self._context.transport.pull(address) as pull:
                     await self._pull_all(pull)
                 return
-            except (Unreachable, PeerRefused, BadFrame, OSError) as error:
+            except (Unreachable, PeerRejected, BadFrame, OSError) as error:
                 log.warning("snapshot_download_failed", id=self._meta.id, source=address, error=str(error))
                 self._failures += 1
             if self._received_bytes > received_bytes:
-                retry_s = _RETRY_FIRST_S
+                retry_s = _INITIAL_RETRY_S
             await asyncio.sleep(retry_s)
-            retry_s = min(retry_s * 2, _RETRY_MAX_S)
+            retry_s = min(retry_s * 2, _MAX_RETRY_S)
 
     async def _pull_all(self, pull: SnapshotPull) -> None:
         """Download, verify and sync all files of the snapshot.
 
-        The caller retries after `Unreachable`, `PeerRefused`, `BadFrame` and `OSError`.
+        The caller retries after `Unreachable`, `PeerRejected`, `BadFrame` and `OSError`.
         """
         id, node = self._meta.id, self._runner.node
         try:
             self._manifest = manifest = Manifest.decode(await pull.manifest(id, node))
-        except PeerRefused:
+        except PeerRejected:
             # Notify the source replica, so that it offers another snapshot.
             await pull.pulled(id, node, ok=False)
             raise
@@ -667,8 +675,8 @@ class _Pull:
         free_bytes = shutil.disk_usage(self._files).free
         if wanted_bytes > free_bytes:
             raise OSError(
-                f"not enough disk space in {self._place}: {wanted_bytes:.0f} bytes required, {free_bytes} "
-                "available"
+                f"not enough disk space in {self._replica_directory}: {wanted_bytes:.0f} bytes required, "
+                f"{free_bytes} available"
             )
         for path in list(_files_below(self._files)):
             if manifest.file(path.relative_to(self._files).as_posix()) is None:
@@ -708,7 +716,7 @@ class _Pull:
                 return
             try:
                 if wanted := self._is_wanted:
-                    kept = runner.replica.state.keeps_log(meta)
+                    retained = runner.replica.state.keeps_log(meta)
                     applied = await asyncio.to_thread(runner.machine.install, self._files)
                     require(
                         applied == meta.index,
@@ -716,25 +724,25 @@ class _Pull:
                         applied=applied,
                         meta=meta,
                     )
-                    has_kept = await self._write(lambda: store.install(runner.shard, runner.node, meta))
+                    store_retained = await self._write(lambda: store.install(runner.shard, runner.node, meta))
                     require(
-                        kept == has_kept,
+                        retained == store_retained,
                         "the core and the log store must agree on whether the log is retained",
-                        core=kept,
-                        store=has_kept,
+                        core=retained,
+                        store=store_retained,
                     )
                     runner.installed(meta)
-                    log.info("snapshot_installed", id=meta.id, index=meta.index, log_kept=kept)
+                    log.info("snapshot_installed", id=meta.id, index=meta.index, log_kept=retained)
             finally:
                 self._loop.resume(runner)
             if not wanted:
                 await self._write(lambda: store.cancel_install(runner.shard, runner.node))
-        await asyncio.to_thread(shutil.rmtree, self._place / meta.id, ignore_errors=True)
+        await asyncio.to_thread(shutil.rmtree, self._replica_directory / meta.id, ignore_errors=True)
         if wanted:
             self._loop.state_replaced(runner)
-            await self._tell_installed()
+            await self._report_installed()
 
-    async def _tell_installed(self) -> None:
+    async def _report_installed(self) -> None:
         """Report the installation to the source, so that it can release the snapshot sooner.
 
         This is a best effort, because the Raft response to the leader reports it too.
@@ -745,7 +753,7 @@ class _Pull:
         try:
             async with self._context.transport.pull(address) as pull:
                 await pull.pulled(self._meta.id, self._runner.node, ok=True)
-        except (Unreachable, PeerRefused) as error:
+        except (Unreachable, PeerRejected) as error:
             log.debug("snapshot_report_failed", id=self._meta.id, error=str(error))
 
     async def _write(self, write: Callable[[], _Result]) -> _Result:
@@ -780,7 +788,7 @@ class _Restore(_Pull):
     async def _pull_with_retries(self) -> None:
         await super()._pull_with_retries()
         while self._is_wanted and not self._can_install:  # noqa: ASYNC110 - the log has no such event
-            await asyncio.sleep(_RETRY_FIRST_S)
+            await asyncio.sleep(_INITIAL_RETRY_S)
 
     async def _install(self) -> None:
         runner, meta = self._runner, self._meta
@@ -803,8 +811,8 @@ class _Restore(_Pull):
             finally:
                 self._loop.resume(runner)
         self._loop.state_replaced(runner)
-        await asyncio.to_thread(shutil.rmtree, self._place / meta.id, ignore_errors=True)
-        await self._tell_installed()
+        await asyncio.to_thread(shutil.rmtree, self._replica_directory / meta.id, ignore_errors=True)
+        await self._report_installed()
 
 
 def _append(file: BinaryIO, data: bytes, crc: int, *, sync: bool) -> int:
@@ -816,9 +824,9 @@ def _append(file: BinaryIO, data: bytes, crc: int, *, sync: bool) -> int:
     return crc32(data, crc)
 
 
-def _remove_others(place: Path, id: str) -> None:
-    """Delete every snapshot in ``place`` except ``id``, because the disk may have space for only one."""
-    if place.exists():
-        for other in place.iterdir():
+def _remove_others(replica_directory: Path, id: str) -> None:
+    """Delete the replica's snapshots other than ``id``, because the disk may have space for only one."""
+    if replica_directory.exists():
+        for other in replica_directory.iterdir():
             if other.name != id:
                 shutil.rmtree(other, ignore_errors=True)

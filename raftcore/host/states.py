@@ -18,21 +18,21 @@ from raftcore.storage.directory import replace_directory, sync_directory
 from raftcore.storage.log_store import RocksLogStore
 
 
-def state_directory(place: Path, shard: ShardId, node: NodeId) -> Path:
+def state_directory(parent: Path, shard: ShardId, node: NodeId) -> Path:
     """Return the directory in which a replica should store its state.
 
     The name includes the replica ID. A host that is removed and added again gets a new ID, and must never
     reuse its previous state.
 
     Args:
-        place: The parent directory of all states of the host.
+        parent: The parent directory of all states of the host.
         shard: The shard of the replica.
         node: The ID of the replica.
 
     Returns:
         The path ``place/state-<shard>-<node>``. The directory is not created.
     """
-    return place / f"state-{shard}-{node}"
+    return parent / f"state-{shard}-{node}"
 
 
 def check_state(
@@ -56,17 +56,18 @@ def check_state(
     if has_state or (identity is not None and last_index <= begun):
         return
     own = "no replica" if identity is None else f"replica {node} of {identity.name}"
-    place, log_place = machine.directory.parent.absolute(), log.path.absolute()
+    parent, log_directory = machine.directory.parent.absolute(), log.path.absolute()
     if not others:
         # The state of another shard shows that the disk is mounted, so this one is lost and can be restored.
-        if first_index > begun + 1 and not any(place.glob("state-*")):
+        if first_index > begun + 1 and not any(parent.glob("state-*")):
             raise DataLost(
-                f"the state of {own} is missing from {place}, and its log in {log_place} starts at entry "
-                f"{first_index}. Check that the state's disk is mounted"
+                f"the state of {own} is missing from {parent}, and its log in {log_directory} starts at "
+                f"entry {first_index}. Check that the state's disk is mounted"
             )
         return
     raise StorageError(
-        f"log and state do not match: {log_place} contains the log of {own}, but {place} contains the state "
+        f"log and state do not match: {log_directory} contains the log of {own}, "
+        f"but {parent} contains the state "
         f"of another replica ({others[0].name}). Nothing was changed. Check whether the directories of two "
         "peers are mixed up, and start each peer with its own log and state. If one of them is lost and "
         "the other peers have a quorum, move both aside and restart"
@@ -113,7 +114,7 @@ def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Inde
     return applied
 
 
-def remove_former_states(machine: StateMachine, shard: ShardId, node: NodeId) -> None:
+def remove_old_states(machine: StateMachine, shard: ShardId, node: NodeId) -> None:
     """Durably delete the states of a shard's former replicas. This blocks the calling thread.
 
     Call it only after verifying that the current replica's state matches its log.

@@ -98,11 +98,11 @@ async def _call(options: argparse.Namespace) -> int:
             case "set":
                 value = sys.stdin.buffer.read() if options.value == b"-" else options.value
                 expected = {"expected_value": options.if_value, "expected_version": options.if_version}
-                return _told(
+                return _print_result(
                     await client.set(options.key, value, options.ttl_ms, lease=options.lease, **expected)
                 )
             case "delete":
-                return _told(await client.delete(options.key))
+                return _print_result(await client.delete(options.key))
             case "keep-lease":
                 print(await client.keep_lease(os.fsencode(options.name), options.ttl_ms))
             case "end-lease":
@@ -135,17 +135,17 @@ async def _call(options: argparse.Namespace) -> int:
     return DONE
 
 
-def _told(result: pb.WriteResult) -> int:
+def _print_result(result: pb.WriteResult) -> int:
     _print(result)
     return DONE if result.done else ABSENT
 
 
 def _print(message: Message) -> None:
     """Print a protobuf message as one line of JSON."""
-    print(json.dumps(message, default=_plain), flush=True)
+    print(json.dumps(message, default=_to_json), flush=True)
 
 
-def _plain(value: object) -> object:
+def _to_json(value: object) -> object:
     """Convert a message, bytes or a repeated field to a value that JSON can encode.
 
     Bytes that are not valid text become lone surrogates, which ``os.fsencode`` converts back.

@@ -28,7 +28,7 @@ _OPTIONS = (
     ("grpc.enable_http_proxy", 0),
 )
 _PAUSE_S = 0.05
-_ATTEMPT_S_MIN = 0.1
+_MIN_ATTEMPT_S = 0.1
 """The minimum time for a retry, in seconds. A shorter attempt would only make the outcome unknown."""
 
 
@@ -130,8 +130,8 @@ class KvClient:
 
     async def get(self, key: bytes, *, stale: bool = False) -> pb.Item | None:
         """Return the item for a key, or None. With ``stale``, the result may be out of date."""
-        answer = await self._call(pb.Request(get=pb.Get(key=key, stale=stale)))
-        return next(iter(answer.items.items), None)
+        response = await self._call(pb.Request(get=pb.Get(key=key, stale=stale)))
+        return next(iter(response.items.items), None)
 
     async def scan(self, prefix: bytes, limit: int, after: bytes = b"", *, stale: bool = False) -> pb.Items:
         """Return up to ``limit`` items whose keys start with ``prefix`` and sort after ``after``."""
@@ -170,10 +170,10 @@ class KvClient:
                 WATCH, pb.WatchRequest.SerializeToString, pb.Answer.FromString
             )
             try:
-                async for answer in call(
+                async for response in call(
                     pb.WatchRequest(from_index=from_index, prefix=prefix, cluster_id=self._cluster_id)
                 ):
-                    changes = self._checked(answer).changes
+                    changes = self._check_response(response).changes
                     for change in changes.changes:
                         if change.kind == "begin":
                             # If the stream breaks during the initial listing, restart the listing.
@@ -183,7 +183,7 @@ class KvClient:
                         from_index = changes.index + 1
             except (grpc.aio.AioRpcError, Unavailable, NotTheLeader):
                 pass
-            self._turn_away()
+            self._switch_endpoint()
             await asyncio.sleep(_PAUSE_S)
 
     async def _write(self, command: pb.Command) -> pb.WriteResult:
@@ -196,7 +196,7 @@ class KvClient:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._timeout_s
         changes_members = request.HasField("change")
-        may_be_done, problem = False, "the request timed out before it was sent"
+        may_be_applied, problem = False, "the request timed out before it was sent"
         while (remaining_s := deadline_s - loop.time()) > 0:
             request.cluster_id = self._cluster_id
             attempt_s = remaining_s if changes_members else min(self._attempt_s, remaining_s)
@@ -210,43 +210,43 @@ class KvClient:
             except Unavailable as error:
                 problem = str(error)
             except OutcomeUnknown as error:
-                problem, may_be_done = str(error), True
+                problem, may_be_applied = str(error), True
             except grpc.aio.AioRpcError as error:
                 problem = f"{self._address}: {error.details()}"
-                may_be_done = may_be_done or not _never_left(error)
-            if changes_members and may_be_done:
+                may_be_applied = may_be_applied or not _was_never_sent(error)
+            if changes_members and may_be_applied:
                 break
-            self._turn_away()
-            if deadline_s - loop.time() < _PAUSE_S + _ATTEMPT_S_MIN:
+            self._switch_endpoint()
+            if deadline_s - loop.time() < _PAUSE_S + _MIN_ATTEMPT_S:
                 break
             await asyncio.sleep(_PAUSE_S)
-        if may_be_done and (changes_members or request.HasField("write")):
+        if may_be_applied and (changes_members or request.HasField("write")):
             raise OutcomeUnknown(problem)
         raise Unavailable(problem)
 
     async def _attempt(self, address: str, request: pb.Request, timeout_s: float) -> pb.Answer:
         call = self._channel(address).unary_unary(CALL, pb.Request.SerializeToString, pb.Answer.FromString)
-        return self._checked(await call(request, timeout=timeout_s))
+        return self._check_response(await call(request, timeout=timeout_s))
 
-    def _checked(self, answer: pb.Answer) -> pb.Answer:
-        """Record the cluster of the first response, and raise the error that `answer` reports, if any."""
-        self._cluster_id = self._cluster_id or answer.cluster_id
-        if answer.HasField("failure"):
-            raise error_of(answer.failure)
-        return answer
+    def _check_response(self, response: pb.Answer) -> pb.Answer:
+        """Record the cluster of the first response, and raise the error that `response` reports, if any."""
+        self._cluster_id = self._cluster_id or response.cluster_id
+        if response.HasField("failure"):
+            raise error_of(response.failure)
+        return response
 
     def _channel(self, address: str) -> Any:
         if address not in self._channels:
             self._channels[address] = grpc.aio.insecure_channel(address, options=_OPTIONS)
         return self._channels[address]
 
-    def _turn_away(self) -> None:
+    def _switch_endpoint(self) -> None:
         """Switch to another endpoint for the next attempt."""
         known = self._address in self._endpoints
         at = self._endpoints.index(self._address) + 1 if known else secrets.randbelow(len(self._endpoints))
         self._address = self._endpoints[at % len(self._endpoints)]
 
 
-def _never_left(error: grpc.aio.AioRpcError) -> bool:
+def _was_never_sent(error: grpc.aio.AioRpcError) -> bool:
     """Return True if the request certainly did not reach a node, because no connection was established."""
     return error.code() is grpc.StatusCode.UNAVAILABLE and "failed to connect" in (error.details() or "")

@@ -30,7 +30,7 @@ from zlib import crc32
 from raftcore import Index, RocksTable, TableMachine
 from raftcore.kv._pb import kv_pb2 as pb
 
-ANSWER_BYTES_MAX = 2 << 20
+MAX_RESPONSE_BYTES = 2 << 20
 """The size at which a response is cut off after the current item or entry, in bytes.
 
 gRPC clients accept messages of up to 4 MiB by default.
@@ -116,7 +116,7 @@ class KvMachine(TableMachine):
             self._at.bound_reads = True
         self._read_budget_bytes = MAX_READ_BYTES if self._at.bound_reads else math.inf
         if not command.request_id:
-            return self._operate(command).SerializeToString()
+            return self._execute(command).SerializeToString()
         is_scoped = command.scope_request_id
         command.ClearField("stamp_us")
         command.ClearField("scope_request_id")
@@ -130,9 +130,9 @@ class KvMachine(TableMachine):
             if is_scoped and known is not None and known.checksum != checksum:
                 known = None
         if known is None:
-            result = self._operate(command).SerializeToString()
+            result = self._execute(command).SerializeToString()
             row = result + pb.WriteResult(checksum=checksum).SerializeToString()
-            self._remember(scoped_id if is_scoped else command.request_id, row)
+            self._store_result(scoped_id if is_scoped else command.request_id, row)
             return result
         if known.checksum not in (0, checksum):
             return pb.WriteResult(reused=True, index=self.applied).SerializeToString()
@@ -163,13 +163,13 @@ class KvMachine(TableMachine):
     def scan(self, prefix: bytes, limit: int, after: bytes = b"") -> pb.Items:
         """Return up to ``limit`` items whose keys start with ``prefix`` and sort after ``after``.
 
-        The result also ends at `ANSWER_BYTES_MAX`. Its ``more`` field is set if further items exist.
+        The result also ends at `MAX_RESPONSE_BYTES`. Its ``more`` field is set if further items exist.
         """
         lo = b"k" + max(prefix, after + b"\0" if after else b"")
         found = pb.Items(index=self.applied)
         size_bytes = 0
-        for _, row in self.table.scan(lo, _behind(b"k" + prefix)):
-            if len(found.items) == limit or size_bytes >= ANSWER_BYTES_MAX:
+        for _, row in self.table.scan(lo, _prefix_end(b"k" + prefix)):
+            if len(found.items) == limit or size_bytes >= MAX_RESPONSE_BYTES:
                 found.more = True
                 break
             found.items.add().MergeFromString(row)
@@ -180,22 +180,22 @@ class KvMachine(TableMachine):
         """Return the changes from the log index ``from_index`` on, or None if some were evicted.
 
         The changes of one entry are never split. The result ends with the entry that reaches ``limit``
-        changes or `ANSWER_BYTES_MAX`. `first_index` is the oldest index that can be requested.
+        changes or `MAX_RESPONSE_BYTES`. `first_index` is the oldest index that can be requested.
         """
         if from_index < self.first_index:
             return None
-        kept = range(self._at.dropped_version + 1, self._at.version + 1)
+        retained = range(self._at.dropped_version + 1, self._at.version + 1)
         # Most callers request recent changes, so search backward from the end in doubling steps.
         reach = 1
-        while reach < len(kept) and self._change(kept[-reach]).index >= from_index:
+        while reach < len(retained) and self._change(retained[-reach]).index >= from_index:
             reach *= 2
-        near = kept[-reach:]
+        near = retained[-reach:]
         lo = near.start + bisect_left(near, from_index, key=lambda version: self._change(version).index)
         found = pb.Changes(index=max(self.applied, from_index - 1))
         size_bytes = 0
-        for version in range(lo, kept.stop):
+        for version in range(lo, retained.stop):
             change = self._change(version)
-            is_full = len(found.changes) >= limit or size_bytes >= ANSWER_BYTES_MAX
+            is_full = len(found.changes) >= limit or size_bytes >= MAX_RESPONSE_BYTES
             if is_full and change.index != found.changes[-1].index:
                 found.index = found.changes[-1].index
                 break
@@ -205,12 +205,16 @@ class KvMachine(TableMachine):
 
     def is_due(self, clock_us: int) -> bool:
         """Return True if a sweep at the time ``clock_us`` would remove a key or a lease."""
-        ended = (self._over(b"x", clock_us), self._over(b"e", clock_us), self.table.scan(b"d", b"e"))
+        ended = (
+            self._scan_expired(b"x", clock_us),
+            self._scan_expired(b"e", clock_us),
+            self.table.scan(b"d", b"e"),
+        )
         return any(next(rows, None) is not None for rows in ended)
 
     # -- Commands
 
-    def _operate(self, command: pb.Command) -> pb.WriteResult:
+    def _execute(self, command: pb.Command) -> pb.WriteResult:
         result = pb.WriteResult(done=True, index=self.applied)
         match command.WhichOneof("operation"):
             case "set":
@@ -220,10 +224,10 @@ class KvMachine(TableMachine):
             case "batch":
                 self._write_all(command.batch, result)
             case "lease":
-                result.version = self._keep(command.lease)
+                result.version = self._renew_lease(command.lease)
             case "end_lease":
-                result.done = self._end(command.end_lease.name)
-                self._remove_ended(SWEEP_LIMIT)
+                result.done = self._revoke_lease(command.end_lease.name)
+                self._remove_revoked_keys(SWEEP_LIMIT)
             case "sweep":
                 self._sweep(command.sweep.limit)
             case unknown:
@@ -231,15 +235,15 @@ class KvMachine(TableMachine):
         return result
 
     def _set(self, wanted: pb.Set, result: pb.WriteResult) -> None:
-        former = self.get(wanted.key)
-        if _holds(wanted, former, result) and self._has_lease(wanted, result):
-            result.version = self._put(wanted, former)
+        previous = self.get(wanted.key)
+        if _check_condition(wanted, previous, result) and self._has_lease(wanted, result):
+            result.version = self._put(wanted, previous)
 
     def _delete(self, wanted: pb.Delete, result: pb.WriteResult) -> None:
-        former = self.get(wanted.key)
-        if _holds(wanted, former, result):
-            result.done = former is not None
-            self._remove(former, "delete")
+        previous = self.get(wanted.key)
+        if _check_condition(wanted, previous, result):
+            result.done = previous is not None
+            self._remove(previous, "delete")
 
     def _write_all(self, batch: pb.Batch, result: pb.WriteResult) -> None:
         keys = [operation.set.key or operation.delete.key for operation in batch.operations]
@@ -248,18 +252,18 @@ class KvMachine(TableMachine):
             result.done, result.too_large = False, True
             return
         for number, condition in enumerate(batch.conditions, 1):
-            if not _holds(condition, stored[condition.key], result):
+            if not _check_condition(condition, stored[condition.key], result):
                 result.failed_condition = number
                 return
         if not all(self._has_lease(operation.set, result) for operation in batch.operations):
             return
         for key, operation in zip(keys, batch.operations, strict=True):
             # A key that occurs again was changed by this batch.
-            former = stored.pop(key) if key in stored else self.get(key)
+            previous = stored.pop(key) if key in stored else self.get(key)
             if operation.HasField("set"):
-                self._put(operation.set, former)
+                self._put(operation.set, previous)
             else:
-                self._remove(former, "delete")
+                self._remove(previous, "delete")
         result.version = self._at.version
 
     def _read_within_budget(self, keys: list[bytes]) -> Iterator[tuple[bytes, pb.Item | None]]:
@@ -280,18 +284,18 @@ class KvMachine(TableMachine):
             result.done, result.missing_lease = False, wanted.lease
         return result.done
 
-    def _put(self, wanted: pb.Set, former: pb.Item | None) -> int:
-        """Store a key in place of its previous item ``former``, and return its new version."""
-        self._forget(former)
+    def _put(self, wanted: pb.Set, previous: pb.Item | None) -> int:
+        """Store a key in place of its previous item ``previous``, and return its new version."""
+        self._unindex(previous)
         item = pb.Item(
-            key=wanted.key, value=wanted.value, version=self._note("set", wanted.key, wanted.value)
+            key=wanted.key, value=wanted.value, version=self._record_change("set", wanted.key, wanted.value)
         )
         if wanted.ttl_ms:
-            item.ttl_ms, item.expiry_us = wanted.ttl_ms, self._ends_us(wanted.ttl_ms)
+            item.ttl_ms, item.expiry_us = wanted.ttl_ms, self._expiry_us(wanted.ttl_ms)
             self.table.put(_numbered(b"x", item.expiry_us) + item.key, b"")
         elif wanted.lease:
             item.lease = wanted.lease
-            item.lease_number = self._kept(wanted.lease).number
+            item.lease_number = self._get_lease(wanted.lease).number
             self.table.put(_numbered(b"m", item.lease_number) + item.key, b"")
         self.table.put(b"k" + item.key, item.SerializeToString())
         self._at.items_bytes += _size(item)
@@ -299,50 +303,50 @@ class KvMachine(TableMachine):
 
     def _remove(self, item: pb.Item | None, kind: str) -> None:
         if item is not None:
-            self._forget(item)
+            self._unindex(item)
             self.table.delete(b"k" + item.key)
-            self._note(kind, item.key, b"")
+            self._record_change(kind, item.key, b"")
 
-    def _forget(self, former: pb.Item | None) -> None:
+    def _unindex(self, previous: pb.Item | None) -> None:
         """Remove an item from the size total and from the expiry and lease indexes."""
-        if former is None:
+        if previous is None:
             return
-        self._at.items_bytes -= _size(former)
-        if former.expiry_us:
-            self.table.delete(_numbered(b"x", former.expiry_us) + former.key)
-        elif former.lease:
-            self.table.delete(_numbered(b"m", former.lease_number) + former.key)
+        self._at.items_bytes -= _size(previous)
+        if previous.expiry_us:
+            self.table.delete(_numbered(b"x", previous.expiry_us) + previous.key)
+        elif previous.lease:
+            self.table.delete(_numbered(b"m", previous.lease_number) + previous.key)
 
     # -- Expiry and leases
 
-    def _ends_us(self, ttl_ms: int) -> int:
+    def _expiry_us(self, ttl_ms: int) -> int:
         return min(self.clock_us + ttl_ms * 1000, _LATEST_US)
 
-    def _over(self, kind: bytes, clock_us: int) -> Iterator[tuple[bytes, bytes]]:
+    def _scan_expired(self, kind: bytes, clock_us: int) -> Iterator[tuple[bytes, bytes]]:
         """Return the rows of the expiry index ``kind`` that have expired at ``clock_us``, oldest first."""
         lo, hi = self._swept_us, min(clock_us + 1, _LATEST_US)
         return self.table.scan(_numbered(kind, lo), _numbered(kind, hi))
 
-    def _kept(self, name: bytes) -> pb.KeptLease:
+    def _get_lease(self, name: bytes) -> pb.KeptLease:
         """Return the lease with this name. Its number is 0 if it does not exist."""
         return pb.KeptLease.FromString(self.table.get(b"l" + name) or b"")
 
-    def _keep(self, wanted: pb.Lease) -> int:
+    def _renew_lease(self, wanted: pb.Lease) -> int:
         """Create or renew a lease, and return its number."""
-        lease = self._kept(wanted.name)
+        lease = self._get_lease(wanted.name)
         if lease.number:
             self.table.delete(_numbered(b"e", lease.expiry_us) + wanted.name)
         else:
             self._at.leases += 1
             lease.number = self._at.leases
-        lease.expiry_us = self._ends_us(wanted.ttl_ms)
+        lease.expiry_us = self._expiry_us(wanted.ttl_ms)
         self.table.put(_numbered(b"e", lease.expiry_us) + wanted.name, b"")
         self.table.put(b"l" + wanted.name, lease.SerializeToString())
         return lease.number
 
-    def _end(self, name: bytes) -> bool:
+    def _revoke_lease(self, name: bytes) -> bool:
         """Revoke a lease and mark its keys for removal. Return True if the lease existed."""
-        lease = self._kept(name)
+        lease = self._get_lease(name)
         if lease.number:
             self.table.delete(_numbered(b"e", lease.expiry_us) + name)
             self.table.delete(b"l" + name)
@@ -351,21 +355,21 @@ class KvMachine(TableMachine):
 
     def _sweep(self, limit: int) -> None:
         """Revoke up to ``limit`` expired leases, and remove up to ``limit`` expired keys."""
-        keys = [row[9:] for row, _ in islice(self._over(b"x", self.clock_us), limit)]
+        keys = [row[9:] for row, _ in islice(self._scan_expired(b"x", self.clock_us), limit)]
         for _, item in self._read_within_budget(keys):
             self._remove(item, "expire")
-        names = [row[9:] for row, _ in islice(self._over(b"e", self.clock_us), limit)]
+        names = [row[9:] for row, _ in islice(self._scan_expired(b"e", self.clock_us), limit)]
         for name in names:
-            self._end(name)
+            self._revoke_lease(name)
         if len(keys) < limit and len(names) < limit and self._read_budget_bytes >= 0:
             self._swept_us = self.clock_us
-        self._remove_ended(limit - len(keys))
+        self._remove_revoked_keys(limit - len(keys))
 
-    def _remove_ended(self, limit: int) -> None:
+    def _remove_revoked_keys(self, limit: int) -> None:
         """Remove up to ``limit`` keys that belong to expired or revoked leases."""
         for ended in [row for row, _ in islice(self.table.scan(b"d", b"e"), limit)]:
             lo = b"m" + ended[1:]
-            keys = [row[9:] for row, _ in islice(self.table.scan(lo, _behind(lo)), limit)]
+            keys = [row[9:] for row, _ in islice(self.table.scan(lo, _prefix_end(lo)), limit)]
             for _, item in self._read_within_budget(keys):
                 self._remove(item, "expire")
             limit -= len(keys)
@@ -379,7 +383,7 @@ class KvMachine(TableMachine):
         row = self.table.get(b"r" + request_id)
         return None if row is None else pb.WriteResult.FromString(row)
 
-    def _remember(self, request_id: bytes, result: bytes) -> None:
+    def _store_result(self, request_id: bytes, result: bytes) -> None:
         at, table = self._at, self.table
         table.put(b"r" + request_id, result)
         table.put(_numbered(b"q", at.requests), request_id)
@@ -389,7 +393,7 @@ class KvMachine(TableMachine):
             table.delete(b"r" + (table.get(oldest) or b""))
             table.delete(oldest)
 
-    def _note(self, kind: str, key: bytes, value: bytes) -> int:
+    def _record_change(self, kind: str, key: bytes, value: bytes) -> int:
         """Append a change to the history, evict old changes if necessary, and return the new version."""
         at = self._at
         at.version += 1
@@ -426,7 +430,9 @@ def _scoped_request_id(command: pb.Command) -> bytes:
     return b"\xff" + blake2b(encoded, digest_size=16).digest()
 
 
-def _holds(wanted: pb.Set | pb.Delete | pb.Condition, found: pb.Item | None, result: pb.WriteResult) -> bool:
+def _check_condition(
+    wanted: pb.Set | pb.Delete | pb.Condition, found: pb.Item | None, result: pb.WriteResult
+) -> bool:
     """Return True if ``found`` has the expected value or version.
 
     Otherwise, mark ``result`` as failed and store the key's actual version in it.
@@ -452,7 +458,7 @@ def _numbered(kind: bytes, number: int) -> bytes:
     return kind + number.to_bytes(8, "big")
 
 
-def _behind(prefix: bytes) -> bytes:
+def _prefix_end(prefix: bytes) -> bytes:
     """Return the smallest key after all keys with this prefix. The prefix must not start with 0xff."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes((stripped[-1] + 1,))

@@ -16,24 +16,24 @@ import raftcore as raft
 from raftcore import RaftError
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.errors import BadRequest, Unavailable, failure
-from raftcore.kv.shard import STORE_BYTES_MAX, KvShard
+from raftcore.kv.shard import MAX_STORE_BYTES, KvShard
 
 
 class KvNode:
     """A node that serves key-value requests. Call all methods on the event loop that started it."""
 
     def __init__(
-        self, config: raft.HostConfig, *, in_memory: bool = False, bytes_max: int = STORE_BYTES_MAX
+        self, config: raft.HostConfig, *, in_memory: bool = False, max_bytes: int = MAX_STORE_BYTES
     ) -> None:
         """Create a node whose state is stored next to ``config.data_dir``. See `KvShard` for
-        ``bytes_max``.
+        ``max_bytes``.
         """
         directory, table = config.data_dir.parent, raft.MemoryTable if in_memory else raft.RocksTable
         self.host = raft.Host(
             replace(config, services=(service(self),)),
             lambda shard, node: KvShard.machine(directory, shard, node, table),
         )
-        self.store = KvShard(self.host, bytes_max=bytes_max)
+        self.store = KvShard(self.host, max_bytes=max_bytes)
 
     async def start(self, bootstrap: bool) -> None:
         """Start the host and the store. If ``bootstrap`` is set, a new node forms a new cluster.
@@ -107,7 +107,7 @@ class KvNode:
                 case unknown:
                     raise BadRequest(f"action: unknown action {unknown!r}")
         except RaftError as error:
-            raise self.store.told(error) from None
+            raise self.store.translate_error(error) from None
 
     def _info(self) -> pb.Info:
         info, status = pb.Info(name=self.host.config.name), self.host.status()
@@ -138,11 +138,11 @@ def service(node: KvNode) -> Any:
         timeout_s = _TIMEOUT_S if remaining_s is None else 0.9 * remaining_s
         try:
             node.check_cluster(request.cluster_id)
-            answer = await node.answer(request, timeout_s)
+            response = await node.answer(request, timeout_s)
         except RaftError as error:
-            answer = pb.Answer(failure=failure(error))
-        answer.cluster_id = node.host.cluster_id
-        return answer
+            response = pb.Answer(failure=failure(error))
+        response.cluster_id = node.host.cluster_id
+        return response
 
     async def watch(request: pb.WatchRequest, _context: Any) -> AsyncIterator[pb.Answer]:
         try:

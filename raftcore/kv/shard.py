@@ -22,37 +22,37 @@ from raftcore.kv.watches import Watches
 
 log = structlog.get_logger()
 
-KEY_BYTES_MAX = 1 << 10
-VALUE_BYTES_MAX = 1 << 20
-BATCH_MAX = 1_000
-BATCH_BYTES_MAX = 8 << 20
+MAX_KEY_BYTES = 1 << 10
+MAX_VALUE_BYTES = 1 << 20
+MAX_BATCH_SIZE = 1_000
+MAX_BATCH_BYTES = 8 << 20
 """The maximum encoded size of a batch, which must fit into one log command."""
-SCAN_LIMIT_MAX = 10_000
-STORE_BYTES_MAX = 2 << 30
-TTL_MS_MAX = 366 * 86_400_000
+MAX_SCAN_LIMIT = 10_000
+MAX_STORE_BYTES = 2 << 30
+MAX_TTL_MS = 366 * 86_400_000
 _SIZES = {
     "request_id": (1, 64),
-    "key": (1, KEY_BYTES_MAX),
-    "name": (1, KEY_BYTES_MAX),
-    "lease": (0, KEY_BYTES_MAX),
-    "value": (0, VALUE_BYTES_MAX),
-    "expected_value": (0, VALUE_BYTES_MAX),
-    "prefix": (0, KEY_BYTES_MAX),
-    "after": (0, KEY_BYTES_MAX),
+    "key": (1, MAX_KEY_BYTES),
+    "name": (1, MAX_KEY_BYTES),
+    "lease": (0, MAX_KEY_BYTES),
+    "value": (0, MAX_VALUE_BYTES),
+    "expected_value": (0, MAX_VALUE_BYTES),
+    "prefix": (0, MAX_KEY_BYTES),
+    "after": (0, MAX_KEY_BYTES),
 }
 """The minimum and maximum size of each request field, in bytes."""
 _SWEEP_S = 0.2
-_WRITTEN_DOWN_US = 2_000_000
+_CLOCK_PERSIST_INTERVAL_US = 2_000_000
 """The interval at which the leader records its time in the log while keys or leases can expire.
 
 The next leader continues from the newest stamp, so a failover loses at most this many microseconds.
 """
 _FOREVER_US = (1 << 63) - 1
-_SILENCE_S = 1.0
+_NO_LEADER_TIMEOUT_S = 1.0
 """How long watches stay open while no leader is known, in seconds."""
 
 
-class LedTime:
+class LeaderClock:
     """The clock for key and lease expiry, which advances only while the store has a working leader.
 
     It pauses from the loss of a leader until `GRACE_US` after the next election, and for `GRACE_US` after the
@@ -84,9 +84,9 @@ class LedTime:
         clock_us = self._clock_us()
         if clock_us - self._counted_us > self._STALL_US:
             self._counted_us = clock_us + self.GRACE_US
-        passed_us = max(0, clock_us - self._counted_us)
-        self._counted_us += passed_us
-        self._led_us = max(self._led_us, applied_us) + passed_us
+        elapsed_us = max(0, clock_us - self._counted_us)
+        self._counted_us += elapsed_us
+        self._led_us = max(self._led_us, applied_us) + elapsed_us
         return self._led_us
 
 
@@ -96,21 +96,21 @@ class KvShard:
     """
 
     def __init__(
-        self, host: raft.Host, shard: raft.ShardId = raft.FIRST_SHARD, *, bytes_max: int = STORE_BYTES_MAX
+        self, host: raft.Host, shard: raft.ShardId = raft.FIRST_SHARD, *, max_bytes: int = MAX_STORE_BYTES
     ) -> None:
-        """Attach to ``host``. While it is the leader, ``bytes_max`` limits the total size of keys and
+        """Attach to ``host``. While it is the leader, ``max_bytes`` limits the total size of keys and
         values.
         """
         self._host = host
         self._shard = shard
-        self._bytes_max = bytes_max
-        self._time = LedTime()
+        self._max_bytes = max_bytes
+        self._time = LeaderClock()
         self._leadership = (raft.Term(0), False)
         self._watches = Watches(self.state)
         self._sweeping: asyncio.Task[None] | None = None
         host.on_role_change(self._on_role_change, shard)
-        host.on_apply(self._watches.tell, shard)
-        host.on_install(self._watches.tell, shard)
+        host.on_apply(self._watches.notify, shard)
+        host.on_install(self._watches.notify, shard)
 
     @staticmethod
     def machine(
@@ -160,14 +160,14 @@ class KvShard:
         """
         added = check(command)
         try:
-            if added and self.state().size_bytes + added > self._bytes_max:
+            if added and self.state().size_bytes + added > self._max_bytes:
                 raise Full(
                     f"the store is full: it holds {self.state().size_bytes} bytes of keys and values, and "
-                    f"the limit is {self._bytes_max}. Delete keys to free space"
+                    f"the limit is {self._max_bytes}. Delete keys to free space"
                 )
             result = await self._apply(command, timeout_s)
         except raft.RaftError as error:
-            raise self.told(error) from None
+            raise self.translate_error(error) from None
         if result.too_large:
             raise BadRequest(
                 f"operations: the keys of the batch hold more than {MAX_READ_BYTES} bytes, so nothing was "
@@ -197,26 +197,26 @@ class KvShard:
         """
         _check_size("prefix", prefix)
         _check_size("after", after)
-        if not 1 <= limit <= SCAN_LIMIT_MAX:
-            raise BadRequest(f"limit: must be between 1 and {SCAN_LIMIT_MAX}, got {limit}")
+        if not 1 <= limit <= MAX_SCAN_LIMIT:
+            raise BadRequest(f"limit: must be between 1 and {MAX_SCAN_LIMIT}, got {limit}")
         return (await self._read(timeout_s, stale=stale)).scan(prefix, limit, after)
 
     async def propose(self, command: bytes, timeout_s: float) -> bytes:
         """Apply an encoded `Command` for `raftcore.cluster.bus`, and return the encoded `WriteResult`."""
-        with _on_the_bus():
+        with _translate_bus_errors():
             return (await self.write(pb.Command.FromString(command), timeout_s)).SerializeToString()
 
-    async def query(self, question: bytes, timeout_s: float, *, linearizable: bool) -> bytes:
+    async def query(self, query: bytes, timeout_s: float, *, linearizable: bool) -> bytes:
         """Run an encoded `Get` or `Scan` request for `raftcore.cluster.bus`, and return encoded `Items`."""
-        with _on_the_bus():
-            request = pb.Request.FromString(question)
+        with _translate_bus_errors():
+            request = pb.Request.FromString(query)
             match request.WhichOneof("request"):
                 case "get":
                     item = await self.get(request.get.key, timeout_s, stale=not linearizable)
                     return pb.Items(items=() if item is None else (item,)).SerializeToString()
                 case "scan":
                     scan = request.scan
-                    limit = scan.limit or SCAN_LIMIT_MAX
+                    limit = scan.limit or MAX_SCAN_LIMIT
                     found = await self.scan(scan.prefix, limit, scan.after, timeout_s, stale=not linearizable)
                     return found.SerializeToString()
                 case _:
@@ -232,7 +232,7 @@ class KvShard:
         Raises:
             BadRequest: If the prefix is too long.
             NotTheLeader: If no leader is found within ``timeout_s`` at the start.
-            Unavailable: If this host is no longer a member, or has had no leader for `_SILENCE_S`.
+            Unavailable: If this host is no longer a member, or has had no leader for `_NO_LEADER_TIMEOUT_S`.
         """
         _check_size("prefix", prefix)
         await self._read(timeout_s, stale=False)
@@ -242,7 +242,7 @@ class KvShard:
                     yield changes
                     del changes  # An idle watcher must not retain its last message.
         except raft.RaftError as error:
-            raise self.told(error) from None
+            raise self.translate_error(error) from None
 
     async def _read(self, timeout_s: float, *, stale: bool) -> KvMachine:
         try:
@@ -250,14 +250,14 @@ class KvShard:
                 await self._host.barrier(timeout_s, self._shard)
             return self.state()
         except raft.RaftError as error:
-            raise self.told(error) from None
+            raise self.translate_error(error) from None
 
     async def _apply(self, command: pb.Command, timeout_s: float) -> pb.WriteResult:
         command.stamp_us = self._time.now_us(self.state().clock_us)
         result = await self._host.apply(command.SerializeToString(), timeout_s, self._shard)
         return pb.WriteResult.FromString(result)
 
-    def told(self, error: raft.RaftError) -> raft.RaftError:
+    def translate_error(self, error: raft.RaftError) -> raft.RaftError:
         """Translate an error of the Raft host into the corresponding `raftcore.kv.errors` exception."""
         match error:
             case raft.NotLeader():
@@ -281,21 +281,21 @@ class KvShard:
     async def _sweep(self) -> None:
         """Periodically remove expired keys on the leader, and close the watches if there is no leader."""
         loop = asyncio.get_running_loop()
-        heard_s = loop.time()
+        last_contact_s = loop.time()
         while True:
             try:
                 if self._leadership[1]:
                     state = self.state()
                     now_us = self._time.now_us(state.clock_us)
-                    is_ahead = now_us - state.clock_us > _WRITTEN_DOWN_US
+                    is_ahead = now_us - state.clock_us > _CLOCK_PERSIST_INTERVAL_US
                     if state.is_due(_FOREVER_US if is_ahead else now_us):
                         await self._apply(pb.Command(sweep=pb.Sweep(limit=SWEEP_LIMIT)), _SWEEP_S)
                         continue
             except raft.RaftError as error:
                 log.debug("sweep_postponed", shard=self._shard, reason=str(error))
             if self._host.leader(self._shard) is not None:
-                heard_s = loop.time()
-            elif loop.time() - heard_s > _SILENCE_S:
+                last_contact_s = loop.time()
+            elif loop.time() - last_contact_s > _NO_LEADER_TIMEOUT_S:
                 self._watches.end(
                     "this peer has no contact with a leader, so the watch cannot receive changes"
                 )
@@ -303,7 +303,7 @@ class KvShard:
 
 
 @contextmanager
-def _on_the_bus() -> Iterator[None]:
+def _translate_bus_errors() -> Iterator[None]:
     """Translate errors for the bus. It retries on another host if this one raises `NotAccepted`."""
     try:
         yield
@@ -331,8 +331,8 @@ def check(command: pb.Command) -> int:
             return _check_batch(command.batch)
         case "lease":
             _check_size("name", command.lease.name)
-            if not 1 <= command.lease.ttl_ms <= TTL_MS_MAX:
-                raise BadRequest(f"ttl_ms: must be between 1 and {TTL_MS_MAX}, got {command.lease.ttl_ms}")
+            if not 1 <= command.lease.ttl_ms <= MAX_TTL_MS:
+                raise BadRequest(f"ttl_ms: must be between 1 and {MAX_TTL_MS}, got {command.lease.ttl_ms}")
         case "end_lease":
             _check_size("name", command.end_lease.name)
         case _:
@@ -342,12 +342,14 @@ def check(command: pb.Command) -> int:
 
 def _check_batch(batch: pb.Batch) -> int:
     for name in ("operations", "conditions"):
-        if len(getattr(batch, name)) > BATCH_MAX:
-            raise BadRequest(f"{name}: must have at most {BATCH_MAX} items, got {len(getattr(batch, name))}")
-    if batch.ByteSize() > BATCH_BYTES_MAX:
+        if len(getattr(batch, name)) > MAX_BATCH_SIZE:
+            raise BadRequest(
+                f"{name}: must have at most {MAX_BATCH_SIZE} items, got {len(getattr(batch, name))}"
+            )
+    if batch.ByteSize() > MAX_BATCH_BYTES:
         # Reject it before it is forwarded, because processing it would delay the leader's heartbeats.
         raise BadRequest(
-            f"operations: must be at most {BATCH_BYTES_MAX} bytes in total, got {batch.ByteSize()}"
+            f"operations: must be at most {MAX_BATCH_BYTES} bytes in total, got {batch.ByteSize()}"
         )
     if not batch.operations:
         raise BadRequest("operations: must not be empty")
@@ -374,11 +376,11 @@ def _check_batch(batch: pb.Batch) -> int:
 
 
 @contextmanager
-def _within(place: str) -> Iterator[None]:
+def _within(field: str) -> Iterator[None]:
     try:
         yield
     except BadRequest as error:
-        raise BadRequest(f"{place}.{error}") from None
+        raise BadRequest(f"{field}.{error}") from None
 
 
 def _check_set(wanted: pb.Set) -> int:
@@ -388,8 +390,8 @@ def _check_set(wanted: pb.Set) -> int:
         _check_size("lease", wanted.lease)
         if wanted.ttl_ms:
             raise BadRequest("ttl_ms: cannot be combined with lease")
-    if wanted.ttl_ms > TTL_MS_MAX:
-        raise BadRequest(f"ttl_ms: must be at most {TTL_MS_MAX} (0 means no expiry), got {wanted.ttl_ms}")
+    if wanted.ttl_ms > MAX_TTL_MS:
+        raise BadRequest(f"ttl_ms: must be at most {MAX_TTL_MS} (0 means no expiry), got {wanted.ttl_ms}")
     return len(wanted.key) + len(wanted.value)
 
 
@@ -402,6 +404,6 @@ def _check_condition(wanted: pb.Set | pb.Delete | pb.Condition) -> None:
 
 
 def _check_size(name: str, value: bytes) -> None:
-    least, most = _SIZES[name]
-    if not least <= len(value) <= most:
-        raise BadRequest(f"{name}: must be between {least} and {most} bytes long, got {len(value)}")
+    min_bytes, max_bytes = _SIZES[name]
+    if not min_bytes <= len(value) <= max_bytes:
+        raise BadRequest(f"{name}: must be between {min_bytes} and {max_bytes} bytes long, got {len(value)}")

@@ -23,9 +23,9 @@ from raftcore.kv.machine import KvMachine
 
 _CHANGES = 1_000
 """The number of changes per message. The changes of the last entry are always included in full."""
-_WAITING_MAX = 10_000
-_WAITING_BYTES_MAX = 4 << 20
-"""The size limit of a watcher's inbox, in addition to `_WAITING_MAX` changes.
+_MAX_WAITING_CHANGES = 10_000
+_MAX_WAITING_BYTES = 4 << 20
+"""The size limit of a watcher's inbox, in addition to `_MAX_WAITING_CHANGES` changes.
 
 A watcher that exceeds either limit rereads the changes from the state machine.
 """
@@ -40,7 +40,7 @@ _PROGRESS_S = 15.0
 
 
 @dataclass
-class _Portion:
+class _ChangeBatch:
     """The changes of one batch that match a prefix. All watchers with the same matches share one message."""
 
     index: int
@@ -63,36 +63,38 @@ class _Inbox:
     """The changes that are waiting to be sent to one watcher."""
 
     def __init__(self) -> None:
-        self.portions: list[_Portion] = []
+        self.batches: list[_ChangeBatch] = []
         self.count = self.size_bytes = 0
-        self.is_lost = False
+        self.has_overflowed = False
         """True if changes were dropped, so that the watcher must read them from the state machine."""
-        self.has_news = asyncio.Event()
+        self.has_changes = asyncio.Event()
         self.end = ""
         """The reason why the watch was closed, or empty while it is open."""
 
-    def add(self, portion: _Portion) -> None:
-        if self.is_lost:
+    def add(self, portion: _ChangeBatch) -> None:
+        if self.has_overflowed:
             return
-        self.portions.append(portion)
+        self.batches.append(portion)
         self.count += len(portion.changes)
         self.size_bytes += portion.size_bytes
         # A single portion is shared, so it costs less than a separate read for each watcher.
-        if len(self.portions) > 1 and (self.count > _WAITING_MAX or self.size_bytes > _WAITING_BYTES_MAX):
-            self.lose()
+        if len(self.batches) > 1 and (
+            self.count > _MAX_WAITING_CHANGES or self.size_bytes > _MAX_WAITING_BYTES
+        ):
+            self.mark_overflowed()
 
-    def lose(self) -> None:
+    def mark_overflowed(self) -> None:
         """Drop the waiting changes and mark the inbox as incomplete."""
-        self.is_lost = True
-        self.portions.clear()
+        self.has_overflowed = True
+        self.batches.clear()
 
     def take(self, index: int) -> pb.Changes:
         """Remove and return the waiting changes. The watcher has seen everything else up to ``index``."""
-        portions, self.portions, self.count, self.size_bytes = self.portions, [], 0, 0
-        if len(portions) == 1:
-            return portions[0].message
+        batches, self.batches, self.count, self.size_bytes = self.batches, [], 0, 0
+        if len(batches) == 1:
+            return batches[0].message
         merged = pb.Changes()
-        for portion in portions:
+        for portion in batches:
             merged.MergeFrom(portion.message)
         merged.index = index
         return merged
@@ -105,10 +107,10 @@ class _Inbox:
         """
         try:
             async with asyncio.timeout(_PROGRESS_S):
-                await self.has_news.wait()
+                await self.has_changes.wait()
         except TimeoutError:
             return
-        self.has_news.clear()
+        self.has_changes.clear()
         if self.end:
             raise Unavailable(self.end)
 
@@ -129,7 +131,7 @@ class Watches:
         self._wakeups = Pacer(WAKEUPS_PER_ITERATION)
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
 
-    def tell(self, _applied: object = None) -> None:
+    def notify(self, _applied: object = None) -> None:
         """Distribute new changes to watchers. Call this after entries are applied or the state is
         replaced.
         """
@@ -147,8 +149,8 @@ class Watches:
         self._index = state.applied
         for inboxes in self._inboxes.values():
             for inbox in inboxes:
-                inbox.lose()
-                self._wakeups.submit(inbox.has_news.set)
+                inbox.mark_overflowed()
+                self._wakeups.submit(inbox.has_changes.set)
 
     def _distribute(self, batch: pb.Changes) -> None:
         """Add a batch to the inboxes. The work grows with changes plus watchers, not with their product."""
@@ -158,25 +160,25 @@ class Watches:
         prefixes: Iterable[bytes] = self._inboxes
         if len(keys) * len(self._lengths) < len(self._inboxes):
             prefixes = {key[:length] for key in keys for length in self._lengths} & self._inboxes.keys()
-        portions: dict[tuple[int, int], _Portion] = {}
+        batches: dict[tuple[int, int], _ChangeBatch] = {}
         for prefix in prefixes:
             lo = bisect_left(keys, prefix)
             if lo == len(keys) or not keys[lo].startswith(prefix):
                 continue
             hi = bisect_right(keys, prefix, lo, key=itemgetter(slice(len(prefix))))
-            if (lo, hi) not in portions:
-                portions[lo, hi] = _Portion(batch.index, changes[lo:hi], offsets[hi] - offsets[lo])
+            if (lo, hi) not in batches:
+                batches[lo, hi] = _ChangeBatch(batch.index, changes[lo:hi], offsets[hi] - offsets[lo])
             for inbox in self._inboxes[prefix]:
-                if not (inbox.portions or inbox.is_lost):
-                    self._wakeups.submit(inbox.has_news.set)
-                inbox.add(portions[lo, hi])
+                if not (inbox.batches or inbox.has_overflowed):
+                    self._wakeups.submit(inbox.has_changes.set)
+                inbox.add(batches[lo, hi])
 
     def end(self, reason: str) -> None:
         """Close every watch that is waiting for changes, by raising `Unavailable` with ``reason`` in it."""
         for inboxes in self._inboxes.values():
             for inbox in inboxes:
                 inbox.end = reason
-                self._wakeups.submit(inbox.has_news.set)
+                self._wakeups.submit(inbox.has_changes.set)
 
     async def watch(self, prefix: bytes, from_index: int) -> AsyncGenerator[pb.Changes, None]:
         """Yield changes to the keys with ``prefix`` indefinitely. See `WatchRequest`.
@@ -199,10 +201,10 @@ class Watches:
                         yield message
                     message = None  # A watcher that waits must not retain its last message.
                     continue
-            with self._joined(prefix, index) as inbox:
-                while not inbox.is_lost:
+            with self._register_inbox(prefix, index) as inbox:
+                while not inbox.has_overflowed:
                     await inbox.wait()
-                    if not inbox.is_lost:
+                    if not inbox.has_overflowed:
                         index = self._index
                         yield inbox.take(index)
 
@@ -251,9 +253,9 @@ class Watches:
             reading.cancel()
 
     @contextmanager
-    def _joined(self, prefix: bytes, index: int) -> Iterator[_Inbox]:
+    def _register_inbox(self, prefix: bytes, index: int) -> Iterator[_Inbox]:
         """Register an inbox for the changes after ``index``. The watcher must be up to date at ``index``."""
-        self.tell()
+        self.notify()
         self._index = index
         inbox = _Inbox()
         self._inboxes.setdefault(prefix, set()).add(inbox)

@@ -14,8 +14,8 @@ from raftcore.sim.linearizability import CallKind, Operation, Undecided, check
 from raftcore.sim.machine import decode_command, encode_command
 from raftcore.sim.trace import Violation, demand
 
-_BURST_MAX = 12
-_MEMBERS_MAX = 6
+_MAX_BURST = 12
+_MAX_MEMBERS = 6
 _KEYS = 3
 
 
@@ -24,12 +24,12 @@ def propose(host: SimHost, oracle: Oracle, padding: int) -> int:
     call = oracle.begin(host.node, host.life, CallKind.WRITE)
     replica = host.replica
     if replica is None:
-        oracle.refused(call)
+        oracle.on_rejected(call)
         return call
     try:
-        replica.propose(oracle.command(call, padding), lambda outcome: oracle.write_ended(call, outcome))
+        replica.propose(oracle.command(call, padding), lambda outcome: oracle.on_write_done(call, outcome))
     except RaftError:
-        oracle.refused(call)
+        oracle.on_rejected(call)
     return call
 
 
@@ -38,16 +38,16 @@ def read(host: SimHost, oracle: Oracle) -> int:
     call = oracle.begin(host.node, host.life, CallKind.READ)
     replica = host.replica
     if replica is None:
-        oracle.refused(call)
+        oracle.on_rejected(call)
         return call
     try:
         replica.read(
-            lambda outcome: oracle.read_ended(
+            lambda outcome: oracle.on_read_done(
                 call, outcome, host.machine.applied, host.machine.register(oracle.key_of(call))
             )
         )
     except RaftError:
-        oracle.refused(call)
+        oracle.on_rejected(call)
     return call
 
 
@@ -58,9 +58,9 @@ def change_membership(host: SimHost, oracle: Oracle, change: ConfigChange, based
         return "down"
     call = oracle.begin(host.node, host.life)
     try:
-        replica.change_membership(change, based_on, lambda outcome: oracle.change_ended(call, outcome))
+        replica.change_membership(change, based_on, lambda outcome: oracle.on_change_done(call, outcome))
     except RaftError as error:
-        oracle.refused(call)
+        oracle.on_rejected(call)
         return f"{change}: {type(error).__name__}"
     return f"{change}"
 
@@ -93,7 +93,7 @@ class Clients:
         if rng.random() < 0.2:
             read(host, self._oracle)
         else:
-            for _ in range(rng.randint(1, _BURST_MAX) if rng.random() < 0.3 else 1):
+            for _ in range(rng.randint(1, _MAX_BURST) if rng.random() < 0.3 else 1):
                 propose(host, self._oracle, rng.choice((0, 10, 200)))
         host.need_turn()
 
@@ -112,12 +112,12 @@ class Clients:
         based_on = raft.membership_index
         if rng.random() < 0.05:
             based_on = Index(max(0, based_on - 1))
-        everybody = sorted(membership.voters | membership.learners)
+        all_members = sorted(membership.voters | membership.learners)
         change: ConfigChange
         if membership.learners and rng.random() < 0.6:
             change = Promote(rng.choice(sorted(membership.learners)))
-        elif everybody and (len(everybody) >= _MEMBERS_MAX or rng.random() < 0.5):
-            change = Remove(rng.choice(everybody))
+        elif all_members and (len(all_members) >= _MAX_MEMBERS or rng.random() < 0.5):
+            change = Remove(rng.choice(all_members))
         else:
             self._added_count += 1
             change = AddLearner(f"added{self._added_count}", f"added{self._added_count}:6356")
@@ -180,9 +180,9 @@ class Oracle:
         """
         self._placed: dict[int, bytes] = {}
         """The location at which each command was committed, as ``index.position``, by call id."""
-        self._refused: set[int] = set()
+        self._rejected: set[int] = set()
         self.acknowledged_count = 0
-        self.refused_count = 0
+        self.rejected_count = 0
         self.unknown_count = 0
         self.read_count = 0
         self.change_count = 0
@@ -209,19 +209,19 @@ class Oracle:
             call, _ = decode_command(command)
             demand(call not in self._placed, "a command is applied at most once", call=call, index=index)
             demand(
-                call not in self._refused,
+                call not in self._rejected,
                 "a rejected command must never be committed",
                 call=call,
                 index=index,
             )
             self._placed[call] = b"%d.%d" % (index, position)
 
-    def refused(self, call: int) -> None:
+    def on_rejected(self, call: int) -> None:
         """Record that a call was rejected synchronously, so it must never complete or take effect."""
         self._end(call, NotAccepted("at once"))
-        self._refuse(call)
+        self._reject(call)
 
-    def write_ended(self, call: int, outcome: bytes | RaftError) -> None:
+    def on_write_done(self, call: int, outcome: bytes | RaftError) -> None:
         """Record the outcome of a write, and check it against the committed log."""
         self._end(call, outcome)
         if isinstance(outcome, bytes):
@@ -234,7 +234,7 @@ class Oracle:
                 placed=self._placed.get(call),
             )
         elif isinstance(outcome, NotAccepted):
-            self._refuse(call)
+            self._reject(call)
         else:
             demand(
                 isinstance(outcome, OutcomeUnknown),
@@ -243,7 +243,9 @@ class Oracle:
             )
             self.unknown_count += 1
 
-    def read_ended(self, call: int, outcome: Index | RaftError, applied: Index, register: int | None) -> None:
+    def on_read_done(
+        self, call: int, outcome: Index | RaftError, applied: Index, register: int | None
+    ) -> None:
         """Record the outcome of a read, and check that it is not stale.
 
         Args:
@@ -271,7 +273,7 @@ class Oracle:
             applied=applied,
         )
 
-    def change_ended(self, call: int, outcome: Index | RaftError) -> None:
+    def on_change_done(self, call: int, outcome: Index | RaftError) -> None:
         self._end(call, outcome)
         if not isinstance(outcome, RaftError):
             self.change_count += 1
@@ -305,7 +307,7 @@ class Oracle:
         outcome = self._calls[call].outcome
         return outcome is not None and not isinstance(outcome, RaftError)
 
-    def all_ended(self) -> None:
+    def check_all_done(self) -> None:
         """Raise `Violation` if any call has not completed."""
         open_calls = [number for number, call in enumerate(self._calls) if call.outcome is None]
         demand(not open_calls, "every call must complete", open=open_calls[:10], count=len(open_calls))
@@ -352,12 +354,12 @@ class Oracle:
         self._calls[call].outcome = outcome
         self._calls[call].returned_at = self._event_count
 
-    def _refuse(self, call: int) -> None:
-        self.refused_count += 1
+    def _reject(self, call: int) -> None:
+        self.rejected_count += 1
         demand(
             call not in self._placed,
             "a rejected write must not be in any log",
             call=call,
             at=self._placed.get(call),
         )
-        self._refused.add(call)
+        self._rejected.add(call)

@@ -12,7 +12,7 @@ from typing import Protocol
 from raftcore.core.errors import RemoteError
 from raftcore.core.messages import Message
 from raftcore.core.raft import RaftCore
-from raftcore.core.ready import InstallSnapshot, LoadEntries, SnapshotWanted
+from raftcore.core.ready import CreateSnapshot, InstallSnapshot, LoadEntries
 from raftcore.core.types import (
     Entry,
     Index,
@@ -51,7 +51,7 @@ class Damage(Enum):
     LOST_FILE = "lost file"
 
 
-class Surroundings(Protocol):
+class Environment(Protocol):
     """The interface through which a simulated host uses the simulation: time, network, checkers and peers."""
 
     now: int
@@ -69,7 +69,7 @@ class Surroundings(Protocol):
 
     def snapshot_of(self, source: NodeId, id: str) -> MachineState | None: ...
 
-    def forget_snapshot(self, source: NodeId, id: str) -> None: ...
+    def delete_snapshot(self, source: NodeId, id: str) -> None: ...
 
     def snapshot_pulled(self, source: NodeId, peer: NodeId, *, ok: bool) -> None: ...
 
@@ -91,7 +91,7 @@ class SimHost:
 
     def __init__(
         self,
-        world: Surroundings,
+        world: Environment,
         node: NodeId,
         membership: Membership | None,
         store: MemoryLogStore | None = None,
@@ -179,7 +179,7 @@ class SimHost:
     def recover(self) -> Recovered:
         """Return the replica's state as it is recovered from the simulated disk at startup."""
         return self.store.recover(
-            self.shard, self.node, self.machine.applied, self._world.swarm.core.tail_bytes_max
+            self.shard, self.node, self.machine.applied, self._world.swarm.core.max_tail_bytes
         )
 
     def crash(self) -> None:
@@ -238,7 +238,7 @@ class SimHost:
         """Schedule an iteration of the host's loop, which handles all input that has arrived by then."""
         if not self._has_turn and not self.paused:
             self._has_turn = True
-            self._in_this_life(self._world.rng.randint(0, 200), self._turn)
+            self._schedule_unless_crashed(self._world.rng.randint(0, 200), self._turn)
 
     def _turn(self) -> None:
         self._has_turn = False
@@ -263,7 +263,7 @@ class SimHost:
         if replica is None:
             return
         while (turn := replica.turn()) is not None:
-            self.carry_out(turn)
+            self.execute_actions(turn)
             if self._world.swarm.faults.single_turns:
                 self.need_turn()
                 break
@@ -280,7 +280,7 @@ class SimHost:
         at = max(self._world.now + 1, self._true_time(replica.deadline()))
         if not self._wake_at or at < self._wake_at:
             self._wake_at = at
-            self._in_this_life(at - self._world.now, lambda: self._alarm(at))
+            self._schedule_unless_crashed(at - self._world.now, lambda: self._alarm(at))
 
     def _alarm(self, at: int) -> None:
         if at != self._wake_at:
@@ -296,7 +296,7 @@ class SimHost:
 
     # Performing the actions of a turn
 
-    def carry_out(self, turn: Turn) -> None:
+    def execute_actions(self, turn: Turn) -> None:
         """Perform the actions in ``turn`` in the required order: send, write, sync, apply, load, snapshot."""
         self.send(turn.messages)
         if turn.write is not None:
@@ -331,7 +331,9 @@ class SimHost:
         if not self._is_syncing and self._needed_batches > store.synced_count:
             self._is_syncing = True
             written, watermarks = store.written_count, store.watermarks()
-            self._in_this_life(self.disk.sync_duration_us(), lambda: self._synced(written, watermarks))
+            self._schedule_unless_crashed(
+                self.disk.sync_duration_us(), lambda: self._synced(written, watermarks)
+            )
 
     def _synced(self, batch_count: int, watermarks: Watermarks) -> None:
         """Complete a sync of the ``batch_count`` batches written before it started, or make it fail."""
@@ -363,7 +365,7 @@ class SimHost:
         if not self._is_applying and self._apply_queue:
             self._is_applying = True
             scale = 20_000 if self._world.swarm.faults.slow_apply else 100
-            self._in_this_life(self._world.rng.randint(0, scale), self._apply)
+            self._schedule_unless_crashed(self._world.rng.randint(0, scale), self._apply)
 
     def _apply(self) -> None:
         self._is_applying = False
@@ -386,7 +388,7 @@ class SimHost:
     # Log reads and compaction
 
     def _load_soon(self, load: LoadEntries) -> None:
-        self._in_this_life(self._world.rng.randint(1, 5_000), lambda: self._load(load))
+        self._schedule_unless_crashed(self._world.rng.randint(1, 5_000), lambda: self._load(load))
 
     def _load(self, load: LoadEntries) -> None:
         replica = self.replica
@@ -396,7 +398,7 @@ class SimHost:
             self._load_soon(load)
             return
         replica.observe(self.local_time())
-        entries = self.store.entries(self.shard, self.node, load.lo, load.hi, load.bytes_max)
+        entries = self.store.entries(self.shard, self.node, load.lo, load.hi, load.max_bytes)
         replica.loaded(load, entries)
         self._finish_turn()
 
@@ -416,15 +418,15 @@ class SimHost:
 
     # Snapshots
 
-    def _snapshot_soon(self, wanted: SnapshotWanted | InstallSnapshot) -> None:
+    def _snapshot_soon(self, wanted: CreateSnapshot | InstallSnapshot) -> None:
         rng = self._world.rng
-        if isinstance(wanted, SnapshotWanted):
-            self._in_this_life(rng.randint(1, 50_000), lambda: self._make_snapshot(wanted.peer))
+        if isinstance(wanted, CreateSnapshot):
+            self._schedule_unless_crashed(rng.randint(1, 50_000), lambda: self._create_snapshot(wanted.peer))
         else:
             self._pulling = wanted.meta
             self._pull_soon(wanted, 0)
 
-    def _make_snapshot(self, peer: NodeId) -> None:
+    def _create_snapshot(self, peer: NodeId) -> None:
         replica = self.replica
         if replica is None:
             return
@@ -446,7 +448,7 @@ class SimHost:
 
     def _pull_soon(self, wanted: InstallSnapshot, attempt: int) -> None:
         delay = self._world.rng.randint(1_000, 100_000)
-        self._in_this_life(delay, lambda: self._pull(wanted, attempt))
+        self._schedule_unless_crashed(delay, lambda: self._pull(wanted, attempt))
 
     def _pull(self, wanted: InstallSnapshot, attempt: int) -> None:
         replica = self.replica
@@ -459,7 +461,7 @@ class SimHost:
         if not self.paused and self._world.network.connected(self.node, wanted.source):
             state = self._world.snapshot_of(wanted.source, wanted.meta.id)
             if state is not None and self._loses_snapshot():
-                self._world.forget_snapshot(wanted.source, wanted.meta.id)
+                self._world.delete_snapshot(wanted.source, wanted.meta.id)
                 state = None
         if state is None:
             # The core requests a snapshot only once, so the host retries for as long as it is needed.
@@ -518,7 +520,7 @@ class SimHost:
             store.cancel_install(self.shard, self.node)
             store.sync()
 
-    def _in_this_life(self, delay_us: int, action: Callable[[], None]) -> None:
+    def _schedule_unless_crashed(self, delay_us: int, action: Callable[[], None]) -> None:
         """Schedule ``action`` to run after ``delay_us``, unless the process crashes first."""
         life = self.life
 
@@ -598,9 +600,9 @@ class SimDisk:
         match damage:
             case Damage.BIT_FLIP:
                 flipped = self._rng.choice((stored - 1, self._rng.randint(0, stored)))
-                kept = flipped if flipped >= flushed else 0
+                retained = flipped if flipped >= flushed else 0
             case Damage.TRUNCATION:
-                kept = max(flushed, stored - self._rng.choice((1, 2, 5, 30)))
+                retained = max(flushed, stored - self._rng.choice((1, 2, 5, 30)))
             case Damage.LOST_FILE:
-                kept = self._rng.choice((flushed, 0))
-        self.store.lose_synced(kept)
+                retained = self._rng.choice((flushed, 0))
+        self.store.lose_synced(retained)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 from zlib import crc32
 
-from raftcore.core.membership import decode_membership, everybody
+from raftcore.core.membership import all_members, decode_membership
 from raftcore.core.messages import AppendReply, Message, PreVote, PreVoteReply, Vote, VoteReply
 from raftcore.core.ready import WriteSet
 from raftcore.core.state import RaftState
@@ -49,7 +49,7 @@ class Committed:
 
 
 @dataclass(slots=True)
-class _Seen:
+class _PreviousState:
     """A host's Raft state at the previous check, used to detect values that decrease without a restart."""
 
     life: int
@@ -85,7 +85,7 @@ class Invariants:
         self._entries: dict[tuple[int, int], tuple[Term, int]] = {}
         self._leaders: dict[Term, NodeId] = {}
         self._votes: dict[tuple[NodeId, Term], NodeId] = {}
-        self._seen: dict[NodeId, _Seen] = {}
+        self._seen: dict[NodeId, _PreviousState] = {}
         self._durable_terms: dict[NodeId, Term] = {}
         self._members: frozenset[NodeId] = frozenset()
         self._removed: set[NodeId] = set()
@@ -102,7 +102,7 @@ class Invariants:
         The earlier indexes belong to another shard, and are filled with placeholders.
         """
         self.truth += [Committed(behind.term, 0, behind.term)] * behind.index
-        self._members = everybody(behind.membership)
+        self._members = all_members(behind.membership)
 
     @property
     def commit(self) -> Index:
@@ -133,7 +133,7 @@ class Invariants:
             vote=raft.vote,
             cast=voted_for,
         )
-        seen = self._seen[host.node] = _Seen(host.life)
+        seen = self._seen[host.node] = _PreviousState(host.life)
         seen.term = raft.term
 
     def damaging(self, host: CheckedHost) -> None:
@@ -147,7 +147,7 @@ class Invariants:
     def writing(self, host: CheckedHost, image: LogImage, write: WriteSet) -> None:
         """Check that applying ``write`` to the log ``image`` is safe. Call this before the write."""
         if write.truncate_from:
-            self._keeps_committed(host.node, image, write.truncate_from, "truncation")
+            self._check_committed_retained(host.node, image, write.truncate_from, "truncation")
         state = write.hard_state
         if state is not None:
             before = image.hard_state
@@ -165,9 +165,9 @@ class Invariants:
             demand(previous is not None, "a log is written without gaps", node=host.node, first=first)
             self._match_entries(host.node, previous or Term(0), write.entries)
         if write.configs:
-            kept = [index for index, _ in image.configs if not 0 < write.truncate_from <= index]
+            retained = [index for index, _ in image.configs if not 0 < write.truncate_from <= index]
             new = [index for index, _ in write.configs]
-            in_flight = [index for index in kept + new if index > self.commit]
+            in_flight = [index for index in retained + new if index > self.commit]
             demand(
                 len(in_flight) <= 1,
                 "at most one membership change may be in flight",
@@ -179,14 +179,14 @@ class Invariants:
         """Check that any vote or acknowledgement in an outgoing message is already durable. Thesis §3.8."""
         durable = host.store.durable_image(host.shard, host.node)
         if host.node in self._lost:
-            self._abstains(host, message)
+            self._check_abstention(host, message)
         match message:
             case VoteReply(granted=True, term=term, dst=candidate):
                 self._vote(host.node, term, candidate)
-                self._vote_is_durable(host.node, durable.hard_state, term, candidate)
+                self._check_vote_durable(host.node, durable.hard_state, term, candidate)
             case Vote(term=term):
                 self._vote(host.node, term, host.node)
-                self._vote_is_durable(host.node, durable.hard_state, term, host.node)
+                self._check_vote_durable(host.node, durable.hard_state, term, host.node)
             case AppendReply(rejected=False, match=match):
                 # One write may add an entry and replace it with a later leader's. No majority depended on the
                 # replaced entry.
@@ -212,7 +212,7 @@ class Invariants:
             meta=meta,
         )
         if not keeps_log:
-            self._keeps_committed(host.node, image, Index(meta.index + 1), "an installed snapshot")
+            self._check_committed_retained(host.node, image, Index(meta.index + 1), "an installed snapshot")
         demand(
             meta.index <= self.commit and self.truth[meta.index - 1].term == meta.term,
             "a snapshot must match the committed log",
@@ -247,10 +247,10 @@ class Invariants:
         """Check a host's Raft state after it has handled an event and performed the resulting actions."""
         seen = self._seen[host.node]
         image = host.store.image(host.shard, host.node)
-        self._pointers(host, raft, seen, image)
+        self._check_indexes(host, raft, seen, image)
         if raft.role is _LEADER:
             if seen.role is not Role.LEADER or seen.term != raft.term:
-                self._elected(host, raft, image)
+                self._check_election(host, raft, image)
                 seen.match = {}
             elif raft.commit > seen.commit:
                 demand(
@@ -261,7 +261,7 @@ class Invariants:
                     commit=raft.commit,
                     term=raft.term,
                 )
-            self._progress(host, raft, seen, image)
+            self._check_progress(host, raft, seen, image)
         if raft.commit > seen.commit:
             self._committed(host, raft, seen.commit, image)
         log = raft.log
@@ -276,7 +276,7 @@ class Invariants:
 
     # Individual rules
 
-    def _abstains(self, host: CheckedHost, message: Message) -> None:
+    def _check_abstention(self, host: CheckedHost, message: Message) -> None:
         is_granted = isinstance(message, VoteReply | PreVoteReply) and message.granted
         if is_granted or isinstance(message, Vote | PreVote):
             end, lost = host.store.image(host.shard, host.node).end, self._lost[host.node]
@@ -288,7 +288,9 @@ class Invariants:
                 acknowledged=lost,
             )
 
-    def _pointers(self, host: CheckedHost, raft: RaftState, seen: _Seen, image: LogImage) -> None:
+    def _check_indexes(
+        self, host: CheckedHost, raft: RaftState, seen: _PreviousState, image: LogImage
+    ) -> None:
         """Check that a host's term and log indexes are consistent and do not move backward.
 
         This runs after every event, so the details for the message are collected only on a failure.
@@ -334,7 +336,7 @@ class Invariants:
             or durable.term_at(index) == image.term_at(index)
         )
 
-    def _elected(self, host: CheckedHost, raft: RaftState, image: LogImage) -> None:
+    def _check_election(self, host: CheckedHost, raft: RaftState, image: LogImage) -> None:
         leader = self._leaders.setdefault(raft.term, host.node)
         demand(
             leader == host.node,
@@ -369,7 +371,9 @@ class Invariants:
                 last=image.last_index,
             )
 
-    def _progress(self, host: CheckedHost, raft: RaftState, seen: _Seen, image: LogImage) -> None:
+    def _check_progress(
+        self, host: CheckedHost, raft: RaftState, seen: _PreviousState, image: LogImage
+    ) -> None:
         for peer, progress in raft.progress.items():
             match = progress.match
             before = seen.match.get(peer, 0)
@@ -424,12 +428,12 @@ class Invariants:
                 node=host.node,
                 index=index,
             )
-            self._on_a_quorum(host.node, Index(index), entry.term, image)
+            self._check_durable_on_quorum(host.node, Index(index), entry.term, image)
             self.truth.append(Committed(entry.term, _digest(entry), raft.term))
-            self._names_are_new(Index(index), entry)
+            self._check_ids_not_reused(Index(index), entry)
             self._on_committed(Index(index), entry)
 
-    def _names_are_new(self, index: Index, entry: Entry) -> None:
+    def _check_ids_not_reused(self, index: Index, entry: Entry) -> None:
         """Check that a committed membership does not reuse the id of a removed replica.
 
         A new replica with that id would be credited with the old replica's data. Thesis §4.1.
@@ -443,7 +447,7 @@ class Invariants:
         demand(not again, "replica IDs must not be reused", index=index, again=sorted(again))
         self._members = members
 
-    def _on_a_quorum(self, leader: NodeId, index: Index, term: Term, image: LogImage) -> None:
+    def _check_durable_on_quorum(self, leader: NodeId, index: Index, term: Term, image: LogImage) -> None:
         """Check that a committed entry is durable on a quorum of a membership the leader may have used."""
         configs = [membership for at, membership in image.configs if at >= index]
         in_force = image.membership_at(index)
@@ -465,7 +469,9 @@ class Invariants:
         images = (host.store.durable_image(host.shard, node), *self._before_damage.get(node, ()))
         return any(index < image.first_index or image.term_at(index) == term for image in images)
 
-    def _keeps_committed(self, node: NodeId, image: LogImage, lost_from: Index, what: str) -> None:
+    def _check_committed_retained(
+        self, node: NodeId, image: LogImage, lost_from: Index, description: str
+    ) -> None:
         """Check that deleting the entries from ``lost_from`` on loses no committed entry.
 
         By the Log Matching property, it is enough to check the first of them.
@@ -473,7 +479,7 @@ class Invariants:
         if image.first_index <= lost_from <= min(image.last_index, len(self.truth)):
             demand(
                 image.term_at(lost_from) != self.truth[lost_from - 1].term,
-                f"{what} loses no committed entry",
+                f"{description} loses no committed entry",
                 node=node,
                 lost_from=lost_from,
                 last=image.last_index,
@@ -500,7 +506,7 @@ class Invariants:
         demand(first == candidate, "one vote per term", voter=voter, term=term, first=first, second=candidate)
 
     @staticmethod
-    def _vote_is_durable(node: NodeId, state: HardState, term: Term, candidate: NodeId) -> None:
+    def _check_vote_durable(node: NodeId, state: HardState, term: Term, candidate: NodeId) -> None:
         demand(
             state.term > term or (state.term == term and state.vote == candidate),
             "a vote must be durable before it is sent",

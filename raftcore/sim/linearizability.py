@@ -21,12 +21,12 @@ from enum import StrEnum
 from itertools import pairwise
 from typing import NamedTuple, assert_never
 
-STEPS_MAX = 2_000_000
+MAX_STEPS = 2_000_000
 """The maximum number of configurations that one check visits, which takes up to a minute.
 
 Unlike a timeout, a step limit gives the same result on every machine.
 """
-_EXPLAINED_STEPS_MAX = 20_000
+_MAX_EXPLANATION_STEPS = 20_000
 """The maximum number of configurations visited to explain a violation that is already known."""
 
 _ILLEGAL = object()
@@ -100,19 +100,19 @@ class Undecided(Exception):
     """The check reached its step limit, because one key has too many concurrent or unknown calls."""
 
 
-def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> NotLinearizable | None:
+def check(history: Iterable[Operation], max_steps: int = MAX_STEPS) -> NotLinearizable | None:
     """Check whether a history of calls is linearizable.
 
     Args:
         history: The calls, in any order.
-        steps_max: The maximum number of configurations that the search may visit.
+        max_steps: The maximum number of configurations that the search may visit.
 
     Returns:
         None if each key's calls have an order that respects real time and explains every result. Otherwise, a
         report on the first key that has no such order.
 
     Raises:
-        Undecided: If the search exceeds ``steps_max``.
+        Undecided: If the search exceeds ``max_steps``.
     """
     by_key: dict[Hashable, list[Operation]] = {}
     for operation in history:
@@ -123,11 +123,11 @@ def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> NotLinear
             if violation is not None:
                 return violation
             continue
-        search = _Search(key, operations, steps_max)
+        search = _Search(key, operations, max_steps)
         violation = search.run()
         if violation is not None:
             return violation
-        steps_max -= search.steps
+        max_steps -= search.steps
     return None
 
 
@@ -154,7 +154,7 @@ def _register_violation(key: Hashable, operations: list[Operation]) -> NotLinear
     if found is None:
         return None
     try:
-        explained = _Search(key, operations, _EXPLAINED_STEPS_MAX).run()
+        explained = _Search(key, operations, _MAX_EXPLANATION_STEPS).run()
     except Undecided:
         explained = None
     return explained or NotLinearizable(key, (), None, tuple(operations[access.position] for access in found))
@@ -207,30 +207,30 @@ class _Configuration:
 
 
 class _Search:
-    def __init__(self, key: Hashable, operations: list[Operation], steps_max: int) -> None:
-        answered = [operation for operation in operations if operation.returned_at is not None]
+    def __init__(self, key: Hashable, operations: list[Operation], max_steps: int) -> None:
+        completed = [operation for operation in operations if operation.returned_at is not None]
         self.steps = 0
         self._key = key
-        self._answered = sorted(answered, key=lambda operation: operation.invoked_at)
-        self._unknown = _telling(operations)
-        self._steps_max = steps_max
+        self._completed = sorted(completed, key=lambda operation: operation.invoked_at)
+        self._unknown = _is_informative(operations)
+        self._max_steps = max_steps
 
     def run(self) -> NotLinearizable | None:
         """Search depth-first for a valid order. Return None if one exists, or else a report."""
-        answered = self._answered
+        completed = self._completed
         start = self._settle(_Configuration(0, 0, 0, None, None, 0))
         best = start
         stack, met = [start], set[tuple[int, int, int, Hashable]]()
         while stack:
             at = stack.pop()
-            if at.low == len(answered):
+            if at.low == len(completed):
                 return None
             if at.length > best.length:
                 best = at
             self.steps += 1
-            if self.steps > self._steps_max:
+            if self.steps > self._max_steps:
                 raise Undecided(
-                    f"search limit exceeded for key {self._key!r}: {len(answered)} completed calls, "
+                    f"search limit exceeded for key {self._key!r}: {len(completed)} completed calls, "
                     f"{len(self._unknown)} with unknown outcome"
                 )
             for after in self._next(at):
@@ -239,7 +239,7 @@ class _Search:
                     met.add(mark)
                     stack.append(after)
         candidates, unknown = self._candidates(best)
-        stuck = [answered[index] for index in candidates] + [self._unknown[index] for index in unknown]
+        stuck = [completed[index] for index in candidates] + [self._unknown[index] for index in unknown]
         return NotLinearizable(self._key, _listed(best.order), best.value, tuple(stuck))
 
     def _candidates(self, at: _Configuration) -> tuple[list[int], list[int]]:
@@ -247,11 +247,11 @@ class _Search:
 
         A call qualifies unless another call that is not yet linearized returned before it was invoked.
         """
-        answered, first_return = self._answered, float("inf")
+        completed, first_return = self._completed, float("inf")
         candidates = []
         done, index = at.done, at.low
-        while index < len(answered):
-            operation = answered[index]
+        while index < len(completed):
+            operation = completed[index]
             if operation.invoked_at > first_return:
                 break
             if not done & 1:
@@ -260,7 +260,7 @@ class _Search:
                     first_return = operation.returned_at
             done >>= 1
             index += 1
-        may_come = [index for index in candidates if answered[index].invoked_at <= first_return]
+        may_come = [index for index in candidates if completed[index].invoked_at <= first_return]
         unknown = [
             index
             for index, operation in enumerate(self._unknown)
@@ -282,10 +282,10 @@ class _Search:
                 order = (operation, at.order)
                 after = _Configuration(at.low, at.done, at.taken | 1 << index, value, order, at.length + 1)
                 following.append(self._settle(after))
-        answered = self._answered
-        candidates.sort(key=lambda index: answered[index].returned_at or 0.0, reverse=True)
+        completed = self._completed
+        candidates.sort(key=lambda index: completed[index].returned_at or 0.0, reverse=True)
         for index in candidates:
-            value = _value_after(answered[index], at.value)
+            value = _value_after(completed[index], at.value)
             if value is not _ILLEGAL:
                 following.append(self._settle(self._with(at, index, value)))
         return following
@@ -297,7 +297,7 @@ class _Search:
         """
         while True:
             for index in self._candidates(at)[0]:
-                if _value_after(self._answered[index], at.value) == at.value:
+                if _value_after(self._completed[index], at.value) == at.value:
                     at = self._with(at, index, at.value)
                     break
             else:
@@ -308,29 +308,29 @@ class _Search:
         while done & 1:
             done >>= 1
             low += 1
-        return _Configuration(low, done, at.taken, value, (self._answered[index], at.order), at.length + 1)
+        return _Configuration(low, done, at.taken, value, (self._completed[index], at.order), at.length + 1)
 
 
-def _telling(operations: list[Operation]) -> list[Operation]:
+def _is_informative(operations: list[Operation]) -> list[Operation]:
     """Return the calls with an unknown outcome that the search has to consider.
 
     A plain write whose value was never read can be assumed not to have happened. That does not hold if the
     history has creates, swaps or deletes, because their results can reveal a value that was never read.
     """
     seen: set[Hashable] = set()
-    is_told = False
+    is_informative = False
     for operation in operations:
         if operation.kind is CallKind.READ:
             if operation.returned_at is not None:
                 seen.add(operation.result)
         elif operation.kind in (CallKind.CREATE, CallKind.SWAP, CallKind.DELETE):
-            is_told = True
+            is_informative = True
     return [
         operation
         for operation in operations
         if operation.returned_at is None
         and operation.kind is not CallKind.READ
-        and (is_told or operation.kind is not CallKind.WRITE or operation.value in seen)
+        and (is_informative or operation.kind is not CallKind.WRITE or operation.value in seen)
     ]
 
 

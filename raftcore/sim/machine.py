@@ -34,7 +34,7 @@ def decode_command(command: bytes | memoryview) -> tuple[int, int]:
     return value, key
 
 
-def naming_a_shard(command: bytes, membership: Membership) -> bytes:
+def encode_shard_creation(command: bytes, membership: Membership) -> bytes:
     """Extend ``command`` so that it also creates a new shard with the given initial membership."""
     return command + _CREATION + encode_membership(membership)
 

@@ -32,7 +32,7 @@ from raftcore.cluster.placement import (
 )
 from raftcore.core import types
 from raftcore.core.errors import RaftError
-from raftcore.core.membership import everybody
+from raftcore.core.membership import all_members
 from raftcore.core.types import ConfigChange, Membership, NodeId
 from raftcore.host.context import FIRST_SHARD
 from raftcore.host.shard_creation import CreatedShard
@@ -48,7 +48,7 @@ _REPLACE_AFTER_US: Final = 8 * ELECTION_TIMEOUT_US
 _POLL_US: Final = ELECTION_TIMEOUT_US // 4
 _REST_US: Final = 10 * ELECTION_TIMEOUT_US
 _RESTS_WITHIN_US: Final = 100 * ELECTION_TIMEOUT_US
-_MEMBERS_MAX: Final = 6
+_MAX_MEMBERS: Final = 6
 _COPIES: Final = (0, 3, 2, 0, 1)
 """The replica counts of the second shard that a seed can select. 0 means a replica on every host."""
 
@@ -79,15 +79,15 @@ class PlacementWorld(ParentWorld):
         observed = self._observe(host)
         if not self.copies or observed is None:
             return first
-        step = next_step(self.desired, replace(observed, created=(), may_create=True), host.replica.state.now)
+        step = next_step(self.desired, replace(observed, created=(), can_create=True), host.replica.state.now)
         if not isinstance(step, CreateShard):
             step = CreateShard(NEW_SHARD, (observed.leader,))
         return founders(step, first)
 
-    def is_founded_well(self, members: Membership) -> bool:
+    def has_valid_founders(self, members: Membership) -> bool:
         if not self.copies:
-            return super().is_founded_well(members)
-        return members.voters <= everybody(self._membership) and 0 < len(members.voters) <= self.copies
+            return super().has_valid_founders(members)
+        return members.voters <= all_members(self._membership) and 0 < len(members.voters) <= self.copies
 
     def _child_world(self, created: CreatedShard) -> ChildWorld:
         return _ChildPlacementWorld(self, created)
@@ -103,7 +103,7 @@ class PlacementWorld(ParentWorld):
                 self._change_host(name)
             case 2:
                 self.desired = replace(self.desired, voters=self.rng.choice((0, 1, 2, 3, 3, 4)))
-            case _ if len(names) < _MEMBERS_MAX:
+            case _ if len(names) < _MAX_MEMBERS:
                 name = f"{READER if len(names) % 2 else 'joined'}{len(names)}"
                 self._change_host(name)
                 for host in self._leaders():
@@ -157,23 +157,23 @@ class PlacementWorld(ParentWorld):
         names = {member.id: member.name for member in raft.membership.members}
         if host.node not in names:
             return None
-        heard_us = {names[node]: each.contact for node, each in raft.progress.items() if node in names}
-        heard_us[names[host.node]] = raft.now
-        other = self._leader_of_copies() if self.copies else self._other(names[host.node])
+        last_contact_us = {names[node]: each.contact for node, each in raft.progress.items() if node in names}
+        last_contact_us[names[host.node]] = raft.now
+        other = self._partial_shard_leader() if self.copies else self._other(names[host.node])
         return ObservedState(
             first=raft.membership,
             leader=names[host.node],
-            present=[name for name, at_us in heard_us.items() if raft.now - at_us <= _PRESENT_US],
-            heard_us=heard_us,
+            present=[name for name, at_us in last_contact_us.items() if raft.now - at_us <= _PRESENT_US],
+            last_contact_us=last_contact_us,
             created=() if self.child is None else (NEW_SHARD,),
-            may_create=False,
+            can_create=False,
             others={}
             if other is None or other.replica is None
             else {NEW_SHARD: other.replica.state.membership},
             leaders={} if other is None else {NEW_SHARD: _name(other)},
         )
 
-    def _leader_of_copies(self) -> SimHost | None:
+    def _partial_shard_leader(self) -> SimHost | None:
         """Return the second shard's running leader with the highest term, or None if there is none."""
         hosts = () if self.child is None else self.child.hosts.values()
         leaders = [
@@ -214,7 +214,7 @@ class PlacementWorld(ParentWorld):
     def _take(self, host: SimHost, step: Step) -> None:
         assert host.replica is not None
         if step.shard != FIRST_SHARD:
-            other = self._leader_of_copies() if self.copies else self._other(_name(host))
+            other = self._partial_shard_leader() if self.copies else self._other(_name(host))
             if other is None or other.replica is None:
                 return
             host = other
@@ -238,12 +238,12 @@ class PlacementWorld(ParentWorld):
         Raises:
             Violation: If the steps do not stop, the desired state is not reached or a final check fails.
         """
-        deadline, rests_since, look_at = self.now + _RESTS_WITHIN_US, self.now, self.now
+        deadline, rests_since, next_check_at = self.now + _RESTS_WITHIN_US, self.now, self.now
         while self.now - rests_since < _REST_US:
             demand(self.now < deadline, "placement must converge", steps=self.steps[-6:])
             self._step()
-            if self.now >= look_at:
-                look_at = self.now + _POLL_US
+            if self.now >= next_check_at:
+                next_check_at = self.now + _POLL_US
                 if not self.reconcile():
                     rests_since = self.now
         self._check_placement()
@@ -253,7 +253,7 @@ class PlacementWorld(ParentWorld):
     def _check_placement(self) -> None:
         assert self.child is not None
         if self.copies:
-            self._check_copies(self.child._membership)
+            self._check_replicas(self.child._membership)
         for membership in (self._membership, *(() if self.copies else (self.child._membership,))):
             voting = {member.name for member in membership.members if member.id in membership.voters}
             demand(
@@ -275,7 +275,7 @@ class PlacementWorld(ParentWorld):
                 desired=self.desired,
             )
 
-    def _check_copies(self, membership: Membership) -> None:
+    def _check_replicas(self, membership: Membership) -> None:
         voting = {member.name for member in membership.members if member.id in membership.voters}
         fit = {
             member.name

@@ -12,13 +12,13 @@ from dataclasses import replace
 from functools import partial
 
 from raftcore.core.errors import RaftError
-from raftcore.core.membership import everybody
+from raftcore.core.membership import all_members
 from raftcore.core.types import Entry, Index, Membership, NodeId, SnapshotMeta
 from raftcore.host.shard_creation import CreatedShard, is_due, with_replica
 from raftcore.replica import Replica
-from raftcore.sim.host import SimHost, Surroundings
+from raftcore.sim.host import Environment, SimHost
 from raftcore.sim.linearizability import CallKind
-from raftcore.sim.machine import NEW_SHARD, MachineState, created_shard_in, naming_a_shard
+from raftcore.sim.machine import NEW_SHARD, MachineState, created_shard_in, encode_shard_creation
 from raftcore.sim.swarm import ELECTION_TIMEOUT_US, Swarm
 from raftcore.sim.trace import demand
 from raftcore.sim.world import DURATION_US, World
@@ -29,7 +29,7 @@ _CREATED_WITHIN_US = 100 * ELECTION_TIMEOUT_US
 class ParentHost(SimHost):
     """A host of the parent shard that creates its replica of a new shard once its state machine lists one."""
 
-    def __init__(self, world: Surroundings, node: NodeId, membership: Membership | None) -> None:
+    def __init__(self, world: Environment, node: NodeId, membership: Membership | None) -> None:
         super().__init__(world, node, membership)
         assert isinstance(world, ParentWorld)
         self._parent_world = world
@@ -48,7 +48,7 @@ class ParentHost(SimHost):
         identity = self.store.identity()
         if identity is not None and NEW_SHARD in dict(identity.replicas):
             self._parent_world.replica_created(self)
-        self.look_for_created_shards()
+        self.check_created_shards()
 
     def crash(self) -> None:
         super().crash()
@@ -67,15 +67,15 @@ class ParentHost(SimHost):
 
     def _apply(self) -> None:
         super()._apply()
-        self.look_for_created_shards()
+        self.check_created_shards()
 
     def _install(self, replica: Replica, meta: SnapshotMeta, state: MachineState) -> bool:
         installed = super()._install(replica, meta, state)
         if installed:
-            self.look_for_created_shards()
+            self.check_created_shards()
         return installed
 
-    def look_for_created_shards(self) -> None:
+    def check_created_shards(self) -> None:
         """Create a log for each new shard in the state machine that should have a replica on this host."""
         identity = self.store.identity()
         if self.replica is None or identity is None:
@@ -93,9 +93,9 @@ class ParentHost(SimHost):
             self.store.sync_to(written_count)
             self._parent_world.replica_created(self)
 
-        self._in_this_life(self.disk.sync_duration_us(), synced)
+        self._schedule_unless_crashed(self.disk.sync_duration_us(), synced)
 
-    def may_change_members(self) -> bool:
+    def can_change_members(self) -> bool:
         """Return True if this host may change the parent shard's membership.
 
         It must have applied an entry of its current term, so that it knows of every earlier shard creation.
@@ -138,13 +138,13 @@ class ParentWorld(World):
             if host.is_creating or replica.state.membership_index > replica.state.commit:
                 continue
             call = self.oracle.begin(host.node, host.life, CallKind.WRITE)
-            command = naming_a_shard(self.oracle.command(call, 0), self.founders(host))
+            command = encode_shard_creation(self.oracle.command(call, 0), self.founders(host))
             host.is_creating = True
             try:
                 replica.propose(command, partial(self._creation_ended, host, call))
             except RaftError:
                 host.is_creating = False
-                self.oracle.refused(call)
+                self.oracle.on_rejected(call)
             host.need_turn()
 
     def founders(self, host: SimHost) -> Membership:
@@ -154,10 +154,10 @@ class ParentWorld(World):
 
     def _creation_ended(self, host: ParentHost, call: int, outcome: bytes | RaftError) -> None:
         host.is_creating = False
-        self.oracle.write_ended(call, outcome)
+        self.oracle.on_write_done(call, outcome)
 
-    def _schedule_troubles(self) -> None:
-        super()._schedule_troubles()
+    def _schedule_faults(self) -> None:
+        super()._schedule_faults()
         self.schedule(self.rng.randint(0, self.swarm.duration_us // 2), self._keep_creating)
 
     def _keep_creating(self) -> None:
@@ -167,7 +167,7 @@ class ParentWorld(World):
 
     def _change_members(self) -> None:
         hosts = [
-            host for host in self._all_hosts() if isinstance(host, ParentHost) and host.may_change_members()
+            host for host in self._all_hosts() if isinstance(host, ParentHost) and host.can_change_members()
         ]
         self._operate(lambda _: self._clients.operate(list(hosts)), "change")
 
@@ -176,28 +176,28 @@ class ParentWorld(World):
         created = created_shard_in(entry)
         if created is not None and self.child is None:
             demand(
-                self.is_founded_well(created.membership),
+                self.has_valid_founders(created.membership),
                 "a new shard must start with the current members",
                 members=created.membership,
                 there=self._membership,
             )
             self.child = self._child_world(created)
 
-    def is_founded_well(self, members: Membership) -> bool:
+    def has_valid_founders(self, members: Membership) -> bool:
         """Return True if ``members`` is a valid initial membership for the child shard."""
         return members == self._membership
 
     def _child_world(self, created: CreatedShard) -> ChildWorld:
         return ChildWorld(self, created)
 
-    def _calm_down(self) -> None:
-        super()._calm_down()
+    def _stop_faults(self) -> None:
+        super()._stop_faults()
         if self.child is not None:
             self.child.calm_down()
 
     def _choose_dead(self) -> set[NodeId]:
         """Restart all hosts and return an empty set, because the two shards tolerate different failures."""
-        self._bring_up()
+        self._start_all()
         return set()
 
     def _converge(self, dead: set[NodeId]) -> None:
@@ -229,7 +229,7 @@ class ChildWorld(World):
         self.trace = parent.trace
         self._events = parent._events
         self.invariants.begin(created.behind)
-        self._schedule_troubles()
+        self._schedule_faults()
 
     def choose(self, duration_us: int) -> Swarm:
         """Return the parent's configuration and faults, with the child's shard id."""
@@ -266,7 +266,7 @@ class ChildWorld(World):
 
     def calm_down(self) -> None:
         self.now = self._parent.now
-        self._calm_down()
+        self._stop_faults()
 
     def converge(self) -> None:
         """Run until every initial member has its replica and the child shard serves requests.
@@ -278,7 +278,7 @@ class ChildWorld(World):
         for host in self._all_hosts():
             if not self._is_founder(host.node):
                 self._restart(host)
-        while missing := everybody(self._created.membership) - self.hosts.keys():
+        while missing := all_members(self._created.membership) - self.hosts.keys():
             demand(self._parent.now < deadline, "every member must have a replica", missing=sorted(missing))
             self._step()
         self._converge(set())
@@ -299,9 +299,9 @@ class ChildWorld(World):
             super()._invite(node)
 
     def _is_founder(self, node: NodeId) -> bool:
-        return node in everybody(self._created.membership)
+        return node in all_members(self._created.membership)
 
-    def _schedule_troubles(self) -> None:
+    def _schedule_faults(self) -> None:
         """Schedule client calls and faults, except for crashes and pauses, which the parent injects."""
         faults = self.swarm.faults
         self._repeat(self.swarm.command_interval_us, lambda: self._clients.call(self._all_hosts()))

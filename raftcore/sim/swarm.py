@@ -112,33 +112,33 @@ def choose(rng: Random, duration_us: int, *, damages_logs: bool = False) -> Swar
         damages_logs: Whether faults may damage the synced part of logs.
     """
 
-    def perhaps(chance: float) -> bool:
+    def maybe(chance: float) -> bool:
         return rng.random() < chance
 
     faults = Faults(
-        loss=rng.uniform(0.005, 0.2) if perhaps(0.4) else 0.0,
-        duplication=rng.uniform(0.01, 0.3) if perhaps(0.4) else 0.0,
-        reordering=perhaps(0.5),
+        loss=rng.uniform(0.005, 0.2) if maybe(0.4) else 0.0,
+        duplication=rng.uniform(0.01, 0.3) if maybe(0.4) else 0.0,
+        reordering=maybe(0.5),
         delay_us=rng.choice((100, 300, 1_000, 5_000, 15_000)),
-        slow_links=rng.uniform(0.1, 0.4) if perhaps(0.2) else 0.0,
-        one_frame_per_message=perhaps(0.3),
-        partition_interval_us=rng.choice((300_000, 800_000)) if perhaps(0.5) else 0,
-        one_way=perhaps(0.5),
-        crash_interval_us=rng.choice((150_000, 500_000, 1_500_000)) if perhaps(0.5) else 0,
-        crash_all=perhaps(0.3),
-        pause_interval_us=rng.choice((300_000, 1_000_000)) if perhaps(0.3) else 0,
+        slow_links=rng.uniform(0.1, 0.4) if maybe(0.2) else 0.0,
+        one_frame_per_message=maybe(0.3),
+        partition_interval_us=rng.choice((300_000, 800_000)) if maybe(0.5) else 0,
+        one_way=maybe(0.5),
+        crash_interval_us=rng.choice((150_000, 500_000, 1_500_000)) if maybe(0.5) else 0,
+        crash_all=maybe(0.3),
+        pause_interval_us=rng.choice((300_000, 1_000_000)) if maybe(0.3) else 0,
         sync_us=rng.choice((50, 300, 2_000, 10_000)),
-        slow_sync=rng.uniform(0.01, 0.1) if perhaps(0.3) else 0.0,
-        clock_skew=perhaps(0.3),
+        slow_sync=rng.uniform(0.01, 0.1) if maybe(0.3) else 0.0,
+        clock_skew=maybe(0.3),
         membership_interval_us=rng.choice((100_000, 300_000, 800_000)),
-        transfer_interval_us=rng.choice((200_000, 800_000)) if perhaps(0.3) else 0,
+        transfer_interval_us=rng.choice((200_000, 800_000)) if maybe(0.3) else 0,
         compaction_interval_us=rng.choice((50_000, 300_000)),
-        snapshot_loss=rng.uniform(0.05, 0.5) if perhaps(0.4) else 0.0,
-        small_limits=perhaps(0.4),
-        slow_apply=perhaps(0.3),
-        sync_failure=rng.uniform(0.0005, 0.01) if perhaps(0.3) else 0.0,
-        install_crash=0.3 if perhaps(0.5) else 0.0,
-        single_turns=perhaps(0.3),
+        snapshot_loss=rng.uniform(0.05, 0.5) if maybe(0.4) else 0.0,
+        small_limits=maybe(0.4),
+        slow_apply=maybe(0.3),
+        sync_failure=rng.uniform(0.0005, 0.01) if maybe(0.3) else 0.0,
+        install_crash=0.3 if maybe(0.5) else 0.0,
+        single_turns=maybe(0.3),
     )
     if damages_logs:
         faults.bit_flip_interval_us = rng.choice((0, 300_000, 1_500_000))
@@ -148,20 +148,20 @@ def choose(rng: Random, duration_us: int, *, damages_logs: bool = False) -> Swar
     core = CoreConfig(
         election_timeout_us=ELECTION_TIMEOUT_US,
         heartbeat_interval_us=HEARTBEAT_INTERVAL_US,
-        inflight_messages_max=rng.choice((1, 2, 8)) if small else 64,
-        inflight_bytes_max=rng.choice((200, 2_000, 1 << 20)) if small else 8 << 20,
-        append_bytes_max=rng.choice((1, 200, 2_000)) if small else 1 << 20,
-        uncommitted_bytes_max=rng.choice((50, 500, 5_000)) if small else 64 << 20,
-        tail_bytes_max=rng.choice((1, 300, 3_000)) if small else 64 << 20,
-        committed_bytes_max=rng.choice((1, 300, 3_000)) if small else 8 << 20,
-        promote_lag_max=rng.choice((1, 20)),
+        max_inflight_messages=rng.choice((1, 2, 8)) if small else 64,
+        max_inflight_bytes=rng.choice((200, 2_000, 1 << 20)) if small else 8 << 20,
+        max_append_bytes=rng.choice((1, 200, 2_000)) if small else 1 << 20,
+        max_uncommitted_bytes=rng.choice((50, 500, 5_000)) if small else 64 << 20,
+        max_tail_bytes=rng.choice((1, 300, 3_000)) if small else 64 << 20,
+        max_committed_bytes=rng.choice((1, 300, 3_000)) if small else 8 << 20,
+        max_promote_lag=rng.choice((1, 20)),
     )
     limits = ReplicaLimits(
         max_queued_commands=20 if small else 100_000,
-        group_commands_max=rng.choice((1, 3, 50)),
-        rounds_in_flight_max=rng.choice((1, 2, 4)),
-        unapplied_bytes_max=rng.choice((1, 1_000)) if small else 64 << 20,
-        apply_bytes_max=rng.choice((1, 500)) if small else 8 << 20,
+        max_group_commands=rng.choice((1, 3, 50)),
+        max_rounds_in_flight=rng.choice((1, 2, 4)),
+        max_unapplied_bytes=rng.choice((1, 1_000)) if small else 64 << 20,
+        max_apply_bytes=rng.choice((1, 500)) if small else 8 << 20,
         undecided_wait_us=3 * ELECTION_TIMEOUT_US,
     )
     return Swarm(

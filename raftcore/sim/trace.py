@@ -18,10 +18,10 @@ class Violation(AssertionError):
     """A checker found a violated property. The message has the property and the relevant values."""
 
 
-def demand(condition: object, what: str, **facts: object) -> None:
-    """Raise `Violation` if ``condition`` is false, with ``what`` and ``facts`` as its message."""
+def demand(condition: object, description: str, **facts: object) -> None:
+    """Raise `Violation` if ``condition`` is false, with ``description`` and ``facts`` as its message."""
     if not condition:
-        raise Violation(what + "".join(f" {name}={value!r}" for name, value in facts.items()))
+        raise Violation(description + "".join(f" {name}={value!r}" for name, value in facts.items()))
 
 
 class Trace:

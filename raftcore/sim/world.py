@@ -21,7 +21,7 @@ from heapq import heappop, heappush
 from random import Random
 
 from raftcore.core.errors import InvariantViolation, RaftError
-from raftcore.core.membership import everybody
+from raftcore.core.membership import all_members
 from raftcore.core.types import NO_LOG, Entry, Index, Member, Membership, NodeId
 from raftcore.sim.clients import Clients, Oracle, propose, read
 from raftcore.sim.host import Damage, SimHost
@@ -50,7 +50,7 @@ class Summary:
     commit: Index
     term: int
     acknowledged_count: int
-    refused_count: int
+    rejected_count: int
     unknown_count: int
     read_count: int
     change_count: int
@@ -125,12 +125,12 @@ class World:
         try:
             for node in list(self.hosts):
                 self.hosts[node].start()
-            self._schedule_troubles()
+            self._schedule_faults()
             while self._events and self._events[0][0] < self.swarm.duration_us:
                 self._step()
-            self._calm_down()
+            self._stop_faults()
             self._converge(self._choose_dead())
-            self._bring_up()
+            self._start_all()
             self._converge(set())
             self._finish()
         except (Violation, InvariantViolation, RaftError) as error:
@@ -143,7 +143,7 @@ class World:
             commit=self.invariants.commit,
             term=max(self._written_term(host) for host in self._all_hosts()),
             acknowledged_count=self.oracle.acknowledged_count,
-            refused_count=self.oracle.refused_count,
+            rejected_count=self.oracle.rejected_count,
             unknown_count=self.oracle.unknown_count,
             read_count=self.oracle.read_count,
             change_count=self.oracle.change_count,
@@ -218,7 +218,7 @@ class World:
         host = self.hosts.get(source)
         return host.snapshots.get(id) if host is not None and host.replica is not None else None
 
-    def forget_snapshot(self, source: NodeId, id: str) -> None:
+    def delete_snapshot(self, source: NodeId, id: str) -> None:
         self.hosts[source].snapshots.pop(id, None)
 
     def snapshot_pulled(self, source: NodeId, peer: NodeId, *, ok: bool) -> None:
@@ -240,7 +240,7 @@ class World:
 
     # Fault injection
 
-    def _schedule_troubles(self) -> None:
+    def _schedule_faults(self) -> None:
         faults = self.swarm.faults
         self._repeat(self.swarm.command_interval_us, lambda: self._clients.call(self._all_hosts()))
         self._repeat(faults.crash_interval_us, self._crash)
@@ -272,8 +272,8 @@ class World:
         up = [host for host in self._all_hosts() if host.replica is not None]
         if not up:
             return
-        everybody = self.swarm.faults.crash_all and self.rng.random() < 0.2
-        for host in up if everybody else [self.rng.choice(up)]:
+        all_members = self.swarm.faults.crash_all and self.rng.random() < 0.2
+        for host in up if all_members else [self.rng.choice(up)]:
             if self.rng.random() < 0.2:
                 host.stop()
                 self.oracle.stopped(host.node, host.life)
@@ -294,7 +294,7 @@ class World:
             is_intact = host.store.durable_image(host.shard, node).repair_target == NO_LOG
             if host.replica is not None and is_intact and not host.replica.state.is_repairing:
                 self._damaged.remove(node)
-        return self._damaged & everybody(self._membership)
+        return self._damaged & all_members(self._membership)
 
     def _can_spare(self, nodes: set[NodeId]) -> bool:
         """Return True if every membership that may be in force has a majority without ``nodes``."""
@@ -344,7 +344,7 @@ class World:
 
     # Liveness
 
-    def _calm_down(self) -> None:
+    def _stop_faults(self) -> None:
         self._is_calm = True
         self.swarm.faults.calm()
         self.network.heal()
@@ -372,7 +372,7 @@ class World:
                 host.crash()
         return dead
 
-    def _bring_up(self) -> None:
+    def _start_all(self) -> None:
         self.trace.note(self.now, "everybody", 0)
         for host in self._all_hosts():
             self._restart(host)
@@ -441,7 +441,7 @@ class World:
         for host in self._all_hosts():
             if host.replica is not None:
                 host.replica.stop()
-        self.oracle.all_ended()
+        self.oracle.check_all_done()
         self.oracle.linearizable()
 
     def _state_text(self) -> str:
@@ -484,7 +484,7 @@ class Job:
 
     def __call__(self, seed: int) -> Result:
         world = self.world(seed, duration_us=self.duration_us, without=self.without, echo=self.echo)
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         try:
             summary = world.run()
         except SimulationFailed as failure:
@@ -492,7 +492,7 @@ class Job:
             if self.shrinks:
                 text += f"\nneeded: {shrink(seed, self.duration_us, self.world)}"
             return Result(seed, False, text)
-        pace = summary.event_count / max(1e-9, time.perf_counter() - began_s)
+        pace = summary.event_count / max(1e-9, time.perf_counter() - started_s)
         return Result(seed, True, f"{summary} {pace:.0f} events/s; {world.faults_text}")
 
 

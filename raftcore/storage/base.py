@@ -99,14 +99,14 @@ class LogStore(Protocol):
         """
         ...
 
-    def recover(self, shard: ShardId, node: NodeId, applied: Index, tail_bytes_max: int) -> Recovered:
+    def recover(self, shard: ShardId, node: NodeId, applied: Index, max_tail_bytes: int) -> Recovered:
         """Read the stored state of a replica, from which the Raft core is initialized.
 
         Args:
             shard: The shard's id.
             node: The replica's id.
             applied: The state machine's durable applied index.
-            tail_bytes_max: How many bytes of the newest entries to return.
+            max_tail_bytes: How many bytes of the newest entries to return.
 
         Raises:
             Corrupt: If a stored entry fails its checksum.
@@ -143,11 +143,11 @@ class LogStore(Protocol):
         ...
 
     def entries(
-        self, shard: ShardId, node: NodeId, lo: Index, hi: Index, bytes_max: int
+        self, shard: ShardId, node: NodeId, lo: Index, hi: Index, max_bytes: int
     ) -> list[Entry] | None:
         """Return the entries in ``[lo, hi)``, or None if the entry at ``lo`` has been compacted.
 
-        The result is cut off at ``bytes_max``, but always includes the first entry.
+        The result is cut off at ``max_bytes``, but always includes the first entry.
         """
         ...
 
@@ -203,7 +203,7 @@ def first_entry(membership: Membership) -> tuple[Entry, HardState]:
     return entry, HardState(Term(1), NO_NODE, Index(1))
 
 
-def hard_state_behind(meta: SnapshotMeta, state: HardState) -> HardState:
+def hard_state_after(meta: SnapshotMeta, state: HardState) -> HardState:
     """Return the hard state after installing a snapshot. The term and commit index never decrease.
 
     The vote is cleared only if the term increases. Thesis §5.

@@ -9,7 +9,7 @@ from typing import Final
 
 PRIVATE: Final = 0o700
 """The permission mode for a host's data directories, which denies access to other users."""
-_FORMER = ".former"
+_BACKUP_SUFFIX = ".former"
 
 
 def sync_directory(path: Path) -> None:
@@ -48,7 +48,7 @@ def sync_tree(path: Path) -> None:
 def replace_directory(source: Path, target: Path) -> None:
     """Durably replace the directory ``target`` with ``source``.
 
-    After a crash, call `settle_directory`, which leaves ``target`` with either the old or the new content.
+    After a crash, call `recover_directory`, which leaves ``target`` with either the old or the new content.
     ``source`` disappears only when ``target`` has the new content.
 
     Args:
@@ -58,7 +58,7 @@ def replace_directory(source: Path, target: Path) -> None:
     Raises:
         OSError: If the directories are on different file systems, or the disk failed.
     """
-    former = _former(target)
+    former = _backup_path(target)
     if target.exists():
         shutil.rmtree(former, ignore_errors=True)
         os.rename(target, former)
@@ -69,7 +69,7 @@ def replace_directory(source: Path, target: Path) -> None:
     shutil.rmtree(former, ignore_errors=True)
 
 
-def settle_directory(target: Path) -> None:
+def recover_directory(target: Path) -> None:
     """Clean up after a crash that interrupted `replace_directory`. Call this before using ``target``.
 
     If the new directory was not yet in place, the old one is restored. Otherwise the old one is deleted.
@@ -80,7 +80,7 @@ def settle_directory(target: Path) -> None:
     Raises:
         OSError: If the old directory cannot be restored.
     """
-    former = _former(target)
+    former = _backup_path(target)
     if not former.exists():
         return
     if target.exists():
@@ -110,5 +110,5 @@ def directory_bytes(path: Path) -> int:
     return total
 
 
-def _former(target: Path) -> Path:
-    return target.with_name(target.name + _FORMER)
+def _backup_path(target: Path) -> Path:
+    return target.with_name(target.name + _BACKUP_SUFFIX)

@@ -44,7 +44,7 @@ _Origin = tuple["Store", Any, int]
 """The store of a scan, its database, and the sequence number at which the scan started."""
 
 _LOCK_PAUSE_S = 0.01
-_REOPEN_PATIENCE_S = 2.0
+_REOPEN_TIMEOUT_S = 2.0
 _FULL = ("No space left", "quota exceeded", "Space limit", "Writer has previous error")
 """Substrings of RocksDB error messages that indicate a full disk.
 
@@ -53,11 +53,11 @@ write had failed for another reason, its error would already have stopped the pr
 """
 _CLOSING = "Already mutably borrowed"
 """The binding's error message for a store that another thread is closing."""
-_GONE = ("No such file", "existing log file", "file size mismatch")
+_MISSING_FILE = ("No such file", "existing log file", "file size mismatch")
 """Substrings of RocksDB errors that indicate a missing or truncated file, often reported as corruption."""
 _WRITE_BUFFER_BYTES = 16 << 20
 """The maximum memtable size. Inserts into a 64 MiB memtable cost 50% more and touch fresh memory pages."""
-_WRITE_BUFFER_BYTES_MIN = 1 << 20
+_MIN_WRITE_BUFFER_BYTES = 1 << 20
 _BUFFERS_PER_DISK = 64
 """The minimum ratio of disk size to memtable size.
 
@@ -72,11 +72,11 @@ _RECOVERY_S = 7.0
 RocksDB checks the free space every 5 s, and recovers only if no other flush is being attempted.
 """
 _WRITE_BUFFERS = 16
-_WAL_BYTES_MAX = 512 << 20
-_INFO_LOG_BYTES_MAX = 4 << 20
+_MAX_WAL_BYTES = 512 << 20
+_MAX_INFO_LOG_BYTES = 4 << 20
 _RUNS = 8
 """The number of sorted runs at which compaction starts."""
-_RUNS_SLOW, _RUNS_MAX = 40, 56
+_RUNS_SLOW, _MAX_RUNS = 40, 56
 """The numbers of sorted runs at which RocksDB slows down and stops writes, which then raise `Stalled`.
 
 RocksDB's default of 20 is too low, because a single long compaction lets that many runs accumulate.
@@ -84,11 +84,11 @@ RocksDB's default of 20 is too low, because a single long compaction lets that m
 _RUN_SIZE_RATIO_PERCENT = 20
 """The percentage by which a sorted run may exceed the total of all newer runs and still be merged with them.
 """
-_RECLAIMED_SHARE_MIN = 0.1
+_MIN_RECLAIM_FRACTION = 0.1
 _OPENING_BYTES = 512 << 10
 _VERIFY_STEP_ROWS = 256
 _VERIFY_READAHEAD_BYTES = 1 << 20
-_GARBAGE_PERCENT_MAX = 100
+_MAX_GARBAGE_PERCENT = 100
 """The total size of the newer runs, as a percentage of the oldest, above which a full compaction runs.
 
 A full compaction reclaims the space of deleted rows.
@@ -146,7 +146,7 @@ class Batch:
         return int(self._batch.size_in_bytes())
 
 
-class _Walk(Iterator[_Row]):
+class _RangeIterator(Iterator[_Row]):
     """An iterator over a key range that sees the store as it was when the iterator was created.
 
     Looping over it with ``for`` or ``iter()`` is faster than calling ``next()`` on it directly.
@@ -168,13 +168,13 @@ class _Walk(Iterator[_Row]):
         self._rows.close()
 
 
-class Scan(_Walk[Item]):
+class Scan(_RangeIterator[Item]):
     """An iterator over the (key, value) pairs in a key range, as returned by `Store.scan`."""
 
     __slots__ = ()
 
 
-class Keys(_Walk[bytes]):
+class Keys(_RangeIterator[bytes]):
     """An iterator over the keys in a key range, as returned by `Store.keys`."""
 
     __slots__ = ()
@@ -250,7 +250,7 @@ class StoreCursor:
                 return self._iterator.key(), self._iterator.value()
             self._iterator.status()
         except Exception as error:
-            raise self._store._note_error(error) from error
+            raise self._store._record_error(error) from error
         return None
 
 
@@ -284,7 +284,7 @@ class StoreSnapshot:
         except Exception as error:
             if "key not found" in str(error):
                 return None
-            raise self._store._note_error(error) from error
+            raise self._store._record_error(error) from error
         return value
 
 
@@ -374,7 +374,7 @@ class Store:
                     raise storage_error(error, opening=_damaged_file(path, error)) from error
             time.sleep(_LOCK_PAUSE_S)
 
-    def _note_error(self, error: Exception) -> StorageError:
+    def _record_error(self, error: Exception) -> StorageError:
         """Return the typed form of an exception of the binding, and record it if it indicates damage."""
         problem = storage_error(error)
         if self.damage is None and isinstance(problem, Corrupt | DataLost):
@@ -396,7 +396,7 @@ class Store:
             if self._wal:
                 self._cancel_merges()
             self.close()
-        fresh = Store.open(self.path, wal=self._wal, options=self._options, patience_s=_REOPEN_PATIENCE_S)
+        fresh = Store.open(self.path, wal=self._wal, options=self._options, patience_s=_REOPEN_TIMEOUT_S)
         self._database, self._get = fresh._database, fresh._get
 
     def _cancel_merges(self) -> None:
@@ -407,7 +407,7 @@ class Store:
         try:
             self._database.cancel_all_background(False)
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
 
     def get(self, key: bytes) -> bytes | None:
         """Look up a key.
@@ -424,7 +424,7 @@ class Store:
         try:
             value: bytes | None = self._get(key)
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
         return value
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
@@ -442,7 +442,7 @@ class Store:
         try:
             values: list[bytes | None] = self._get(list(keys))
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
         return values
 
     def write(self, batch: Batch) -> None:
@@ -460,7 +460,7 @@ class Store:
         try:
             self._database.write(batch._batch, self._write_options)
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
         self._flush_at_s = 0.0
 
     def sync_wal(self) -> None:
@@ -473,7 +473,7 @@ class Store:
         try:
             self._database.flush_wal(True)
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
 
     def flush(self) -> None:
         """Write the memtables to table files and fsync them. Releases the GIL.
@@ -484,18 +484,18 @@ class Store:
                 seconds later.
             StorageError: If the flush failed for another reason.
         """
-        self._check_room_to_flush()
+        self._check_space_to_flush()
         if time.monotonic() < self._flush_at_s:
             raise DiskFull(f"{self.path}: the last flush failed because the disk is full; flushing is paused")
         try:
             self._database.flush()
         except Exception as error:
-            problem = self._note_error(error)
+            problem = self._record_error(error)
             if isinstance(problem, DiskFull):
                 self._flush_at_s = time.monotonic() + _RECOVERY_S
             raise problem from error
 
-    def _check_room_to_flush(self) -> None:
+    def _check_space_to_flush(self) -> None:
         """Raise `DiskFull` if the disk has less free space than the memtables occupy in memory.
 
         That size is an upper bound, and after a purge a flush needs far less. One attempt is therefore
@@ -530,7 +530,7 @@ class Store:
         try:
             self._database.compact_range(lo, hi)
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
 
     def deleted_share(self) -> float:
         """Estimate the fraction of the rows on disk that are deleted, and that `compact` would reclaim.
@@ -542,10 +542,10 @@ class Store:
             StorageError: If the store's statistics cannot be read.
         """
         try:
-            told = str(self._database.property_value("rocksdb.aggregated-table-properties"))
+            reported = str(self._database.property_value("rocksdb.aggregated-table-properties"))
         except Exception as error:
-            raise self._note_error(error) from error
-        counted = {name: int(count) for name, count in re.findall(r"# (entries|deletions)=(\d+)", told)}
+            raise self._record_error(error) from error
+        counted = {name: int(count) for name, count in re.findall(r"# (entries|deletions)=(\d+)", reported)}
         deletions = counted.get("deletions", 0)
         return min(1.0, deletions / max(1, counted.get("entries", 0) - deletions))
 
@@ -560,8 +560,8 @@ class Store:
             StorageError: If the store cannot be reopened.
         """
         has_failed = self.property_int("rocksdb.background-errors")
-        if has_failed and self.deleted_share() >= _RECLAIMED_SHARE_MIN:
-            self._check_room(_OPENING_BYTES)
+        if has_failed and self.deleted_share() >= _MIN_RECLAIM_FRACTION:
+            self._check_free_space(_OPENING_BYTES)
             self.reopen()
 
     def reclaim(self) -> bool:
@@ -575,10 +575,10 @@ class Store:
             StorageError: If the store is closed or RocksDB reports an error.
         """
         share = self.deleted_share()
-        if share < _RECLAIMED_SHARE_MIN:
+        if share < _MIN_RECLAIM_FRACTION:
             return False
         stored_bytes = self.property_int("rocksdb.total-sst-files-size") or 0
-        self._check_room(int((1 - share) * stored_bytes))
+        self._check_free_space(int((1 - share) * stored_bytes))
         self.compact(b"", b"\xff")
         return True
 
@@ -589,7 +589,7 @@ class Store:
             Stalled: If the compaction failed, for example because the disk has no space for a second copy.
             StorageError: If the store cannot be read or written.
         """
-        self._check_room(self.property_int("rocksdb.total-sst-files-size") or 0)
+        self._check_free_space(self.property_int("rocksdb.total-sst-files-size") or 0)
         options = CompactOptions()
         options.set_exclusive_manual_compaction(False)
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
@@ -597,7 +597,7 @@ class Store:
         try:
             self._database.compact_range(b"", b"\xff", options)
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
         # The binding drops the status of a compaction. After a corruption, the next flush returns it.
         if self.property_int("rocksdb.background-errors") != errors:
             self.flush()
@@ -627,11 +627,11 @@ class Store:
                 yield
             rows.status()
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
         if unlisted := sorted({file.name for file in self.path.glob("*.sst")} - listed):
             raise DataLost(f"{self.path}: the MANIFEST is incomplete and does not list {unlisted[0]}")
 
-    def _check_room(self, needed_bytes: int) -> None:
+    def _check_free_space(self, needed_bytes: int) -> None:
         """Raise `DiskFull` if the disk has fewer than ``needed_bytes`` free."""
         free_bytes = shutil.disk_usage(self.path).free
         if needed_bytes > free_bytes:
@@ -656,7 +656,7 @@ class Store:
         try:
             Checkpoint(self._database).create_checkpoint(str(path))
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
 
     def snapshot(self) -> StoreSnapshot:
         """Take a snapshot for point lookups.
@@ -670,7 +670,7 @@ class Store:
         try:
             return StoreSnapshot(self)
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
 
     def scan(self, lo: bytes, hi: bytes, *, backwards: bool = False) -> Scan:
         """Iterate over the rows in a key range, as they are at the time of this call.
@@ -718,7 +718,7 @@ class Store:
         try:
             return StoreCursor(self)
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
 
     def property_int(self, name: str) -> int | None:
         """Read an integer property of RocksDB.
@@ -735,7 +735,7 @@ class Store:
         try:
             value: int | None = self._database.property_int_value(name)
         except Exception as error:
-            raise self._note_error(error) from error
+            raise self._record_error(error) from error
         return value
 
     def close(self) -> None:
@@ -766,11 +766,11 @@ def storage_error(error: Exception, *, opening: Path | None = None) -> StorageEr
     text = str(error) if opening is None else f"{opening}: {error}"
     if "While lock file" in text:
         return StoreInUse(f"{opening}: another process has it open")
-    if any(said in text for said in _FULL):
+    if any(message in text for message in _FULL):
         return DiskFull(text)
     if "Write stall" in text:
         return Stalled(text)
-    if any(said in text for said in _GONE):
+    if any(message in text for message in _MISSING_FILE):
         return DataLost(text)
     if "Corruption" in text or "checksum mismatch" in text:
         return Corrupt(text)
@@ -785,10 +785,10 @@ def _damaged_file(path: Path, error: Exception) -> Path:
     if "Corruption" not in str(error):
         return path
     try:
-        said = (path / "LOG").read_text(errors="replace")
+        message = (path / "LOG").read_text(errors="replace")
     except OSError:
         return path
-    named: list[str] = re.findall(r"/([0-9]+\.log): dropping ", said)
+    named: list[str] = re.findall(r"/([0-9]+\.log): dropping ", message)
     return path / named[-1] if named else path
 
 
@@ -798,7 +798,7 @@ def _items(store: Store, lo: bytes, hi: bytes, backwards: bool) -> Generator[Ite
         sequence = source.latest_sequence_number()
         rows = source.items(backwards=backwards, from_key=None if backwards else lo, read_opt=options)
     except Exception as error:
-        raise store._note_error(error) from error
+        raise store._record_error(error) from error
     return _walk_items(rows, options, (store, source, sequence), lo, hi, backwards=backwards)
 
 
@@ -824,7 +824,7 @@ def _keys(store: Store, lo: bytes, hi: bytes, backwards: bool) -> Generator[byte
         sequence = source.latest_sequence_number()
         rows = source.keys(backwards=backwards, from_key=None if backwards else lo, read_opt=options)
     except Exception as error:
-        raise store._note_error(error) from error
+        raise store._record_error(error) from error
     return _walk_keys(rows, options, (store, source, sequence), lo, hi, backwards=backwards)
 
 
@@ -865,7 +865,7 @@ def _require_end(origin: _Origin, lo: bytes, hi: bytes, last: bytes | None, back
                 probe.next()
         probe.status()
     except Exception as error:
-        raise store._note_error(error) from error
+        raise store._record_error(error) from error
     finally:
         del options
     if has_skipped_rows:
@@ -883,9 +883,11 @@ def _up_to(hi: bytes) -> Any:
 
 
 def _write_buffer_bytes(path: Path) -> int:
-    place = path if path.exists() else path.parent
-    share = shutil.disk_usage(place).total // _BUFFERS_PER_DISK if place.exists() else _WRITE_BUFFER_BYTES
-    return max(_WRITE_BUFFER_BYTES_MIN, min(_WRITE_BUFFER_BYTES, share))
+    location = path if path.exists() else path.parent
+    share = (
+        shutil.disk_usage(location).total // _BUFFERS_PER_DISK if location.exists() else _WRITE_BUFFER_BYTES
+    )
+    return max(_MIN_WRITE_BUFFER_BYTES, min(_WRITE_BUFFER_BYTES, share))
 
 
 def _open_options(options: StoreOptions, path: Path, *, create: bool) -> Any:
@@ -915,8 +917,8 @@ def _open_options(options: StoreOptions, path: Path, *, create: bool) -> Any:
     else:
         opened.set_disable_auto_compactions(True)
         opened.set_max_background_jobs(2)
-    opened.set_max_total_wal_size(_WAL_BYTES_MAX)
-    opened.set_max_log_file_size(_INFO_LOG_BYTES_MAX)
+    opened.set_max_total_wal_size(_MAX_WAL_BYTES)
+    opened.set_max_log_file_size(_MAX_INFO_LOG_BYTES)
     opened.set_keep_log_file_num(2)
     return opened
 
@@ -929,12 +931,12 @@ def _merge_by_size(opened: Any) -> None:
     """
     by_size = UniversalCompactOptions()
     by_size.size_ratio = _RUN_SIZE_RATIO_PERCENT
-    by_size.max_size_amplification_percent = _GARBAGE_PERCENT_MAX
+    by_size.max_size_amplification_percent = _MAX_GARBAGE_PERCENT
     opened.set_compaction_style(DBCompactionStyle.universal())
     opened.set_universal_compaction_options(by_size)
     opened.set_level_zero_file_num_compaction_trigger(_RUNS)
     opened.set_level_zero_slowdown_writes_trigger(_RUNS_SLOW)
-    opened.set_level_zero_stop_writes_trigger(_RUNS_MAX)
+    opened.set_level_zero_stop_writes_trigger(_MAX_RUNS)
     # Allow a flush, a compaction, and a second compaction if many runs are waiting. Full compactions run in a
     # dedicated thread.
     opened.set_max_background_jobs(3)

@@ -28,7 +28,15 @@ from pathlib import Path
 from zlib import crc32
 
 from raftcore.core.codec import decode_entry, encode_entry
-from raftcore.core.errors import BadFrame, Corrupt, DataLost, DiskFull, OtherFormat, StorageError, require
+from raftcore.core.errors import (
+    BadFrame,
+    Corrupt,
+    DataLost,
+    DiskFull,
+    StorageError,
+    UnsupportedFormat,
+    require,
+)
 from raftcore.core.membership import decode_membership, encode_membership
 from raftcore.core.ready import WriteSet
 from raftcore.core.types import (
@@ -52,7 +60,7 @@ from raftcore.storage.base import (
     decode_identity,
     encode_identity,
     first_entry,
-    hard_state_behind,
+    hard_state_after,
 )
 from raftcore.storage.kv import Batch, Store, StoreOptions
 from raftcore.storage.watermark import Repair, ReplicaId, Watermark, Watermarks, make_watermark
@@ -124,7 +132,7 @@ class RocksLogStore:
         self._opened = Store.open(path, wal=True, options=options)
         self._header: tuple[int, HostIdentity | None] | None = None
         """The cached generation and identity, or None if they must be read from the store."""
-        self._is_away = False
+        self._needs_reopen = False
         """Whether the store is closed because reopening it failed, for example on a full disk."""
         self._logs: dict[tuple[int, int], _Log] = {}
         self._syncing, self._reclaiming = threading.Lock(), threading.Lock()
@@ -134,13 +142,13 @@ class RocksLogStore:
     @property
     def _store(self) -> Store:
         """The open store. Raises `DiskFull` if a reopen has failed and `mend` has not succeeded since."""
-        if self._is_away:
+        if self._needs_reopen:
             raise DiskFull(f"cannot reopen {self.path} until there is free disk space")
         return self._opened
 
     def identity(self) -> HostIdentity | None:
         stored = self._store.get(_IDENTITY_KEY)
-        return None if stored is None else decode_identity(_checked(stored, "host identity"))
+        return None if stored is None else decode_identity(_verify_checksum(stored, "host identity"))
 
     def set_identity(
         self, identity: HostIdentity, writes: Sequence[tuple[ShardId, NodeId, WriteSet]] = ()
@@ -162,8 +170,8 @@ class RocksLogStore:
         if behind is not None:
             first_index, previous_term = behind.index + 1, behind.term
             self._put_entries(batch, log, [], [(behind.membership_index, behind.membership)])
-            _put_hard_state(batch, log, hard_state_behind(behind, EMPTY))
-        batch.put(log.bounds_key, _summed(_BOUNDS.pack(first_index, previous_term)))
+            _put_hard_state(batch, log, hard_state_after(behind, EMPTY))
+        batch.put(log.bounds_key, _with_checksum(_BOUNDS.pack(first_index, previous_term)))
         self._commit(batch)
         log.first_index, log.last_index, log.previous_term = first_index, first_index - 1, previous_term
         log.watermark = None
@@ -173,13 +181,13 @@ class RocksLogStore:
         stored = self._store.get(_SEED_KEY)
         if stored is None:
             return None
-        fields = json.loads(_checked(stored, "cluster seed"))
+        fields = json.loads(_verify_checksum(stored, "cluster seed"))
         return Seed(fields["index"], fields["term"], tuple(fields["former_cluster_ids"]))
 
     def set_seed(self, seed: Seed) -> None:
         """Record the imported state from which this host will form a cluster. Durable on return."""
         batch = Batch()
-        batch.put(_SEED_KEY, _summed(json.dumps(asdict(seed)).encode()))
+        batch.put(_SEED_KEY, _with_checksum(json.dumps(asdict(seed)).encode()))
         self._commit(batch)
         self._store.sync_wal()
 
@@ -193,7 +201,7 @@ class RocksLogStore:
         if log.last_index >= log.first_index or log.first_index > 1 or self._store.get(log.hard_state_key):
             raise StorageError(f"cannot bootstrap replica {node} of shard {shard}: it already has a log")
         batch = Batch()
-        batch.put(log.bounds_key, _summed(_BOUNDS.pack(1, 0)))
+        batch.put(log.bounds_key, _with_checksum(_BOUNDS.pack(1, 0)))
         if membership is not None:
             first, hard_state = first_entry(membership)
             self._put_entries(batch, log, [first], [(first.index, membership)])
@@ -224,19 +232,19 @@ class RocksLogStore:
             if (shard, node) not in replicas:
                 self.discard(ShardId(shard), NodeId(node))
 
-    def recover(self, shard: ShardId, node: NodeId, applied: Index, tail_bytes_max: int) -> Recovered:
+    def recover(self, shard: ShardId, node: NodeId, applied: Index, max_tail_bytes: int) -> Recovered:
         """Read and verify a replica's whole log, and return the state from which the Raft core starts.
 
         Raises:
             Corrupt: If a record fails its checksum.
-            OtherFormat: If a record was written by an incompatible version.
+            UnsupportedFormat: If a record was written by an incompatible version.
             DataLost: If an entry is missing, or if ``applied`` is inconsistent with the log's bounds.
         """
         log = self._log(shard, node)
         hard_state = self._hard_state(log)
         repair_target = self.watermark(shard, node).repair_target
         check_applied(node, applied, log.first_index, log.last_index, repair_target)
-        term_runs, tail = self._read_log(log, tail_bytes_max)
+        term_runs, tail = self._read_log(log, max_tail_bytes)
         configs = self._read_configs(log)
         return Recovered(
             node=node,
@@ -292,8 +300,8 @@ class RocksLogStore:
             if repair.truncate_from:
                 self._truncate(batch, log, repair.truncate_from, log.last_index)
             if repair.target != NO_LOG:
-                batch.put(log.repair_key, _summed(_LOG_END.pack(*repair.target)))
-            batch.put(log.bounds_key, _summed(_BOUNDS.pack(log.first_index, log.previous_term)))
+                batch.put(log.repair_key, _with_checksum(_LOG_END.pack(*repair.target)))
+            batch.put(log.bounds_key, _with_checksum(_BOUNDS.pack(log.first_index, log.previous_term)))
             _put_hard_state(batch, log, repair.hard_state)
         self._put_generation(batch, generation)
         self._commit(batch)
@@ -366,7 +374,7 @@ class RocksLogStore:
         """
         if not self._is_full:
             return
-        with _at_once(self._syncing), _at_once(self._reclaiming):
+        with _acquire_nowait(self._syncing), _acquire_nowait(self._reclaiming):
             self._reopen()
         self._is_full = False
 
@@ -379,9 +387,9 @@ class RocksLogStore:
                 "available"
             )
         # The reopen can still fail, because another writer may use up the free space in the meantime.
-        self._is_away = True
+        self._needs_reopen = True
         self._opened.reopen()
-        self._is_away = False
+        self._needs_reopen = False
         for (shard, node), log in self._logs.items():
             found = self._open_log(ShardId(shard), NodeId(node))
             if found.last_index < log.last_index:
@@ -390,11 +398,11 @@ class RocksLogStore:
                 )
 
     def entries(
-        self, shard: ShardId, node: NodeId, lo: Index, hi: Index, bytes_max: int
+        self, shard: ShardId, node: NodeId, lo: Index, hi: Index, max_bytes: int
     ) -> list[Entry] | None:
         """Return the entries in ``[lo, hi)``, or None if the entry at ``lo`` has been compacted.
 
-        The result is cut off at ``bytes_max``, but always includes the first entry.
+        The result is cut off at ``max_bytes``, but always includes the first entry.
 
         Raises:
             Corrupt: If an entry fails its checksum.
@@ -410,7 +418,7 @@ class RocksLogStore:
         scan = self._store.scan(log.entry_prefix + _INDEX.pack(lo), log.entry_prefix + _INDEX.pack(hi))
         for _, encoded in scan:
             size += len(encoded)
-            if entries and size > bytes_max:
+            if entries and size > max_bytes:
                 return entries
             entries.append(_stored_entry(encoded, wanted))
             wanted += 1
@@ -443,7 +451,7 @@ class RocksLogStore:
         in_force.close()
         if newest is not None:
             batch.delete_range(log.config_prefix, newest)
-        batch.put(log.bounds_key, _summed(_BOUNDS.pack(first_index, previous_term)))
+        batch.put(log.bounds_key, _with_checksum(_BOUNDS.pack(first_index, previous_term)))
         self._commit(batch)
         log.first_index = first_index
         log.previous_term = previous_term
@@ -451,12 +459,12 @@ class RocksLogStore:
 
     def begin_install(self, shard: ShardId, node: NodeId, meta: SnapshotMeta) -> None:
         batch = Batch()
-        batch.put(self._log(shard, node).pending_key, _summed(_encode_meta(meta)))
+        batch.put(self._log(shard, node).pending_key, _with_checksum(_encode_meta(meta)))
         self._commit(batch)
 
     def pending_install(self, shard: ShardId, node: NodeId) -> SnapshotMeta | None:
         stored = self._store.get(self._log(shard, node).pending_key)
-        return None if stored is None else _decode_meta(_checked(stored, "snapshot being installed"))
+        return None if stored is None else _decode_meta(_verify_checksum(stored, "snapshot being installed"))
 
     def cancel_install(self, shard: ShardId, node: NodeId) -> None:
         batch = Batch()
@@ -465,24 +473,24 @@ class RocksLogStore:
 
     def install(self, shard: ShardId, node: NodeId, meta: SnapshotMeta) -> bool:
         log = self._log(shard, node)
-        kept = self._term_at(log, meta.index) == meta.term
+        retained = self._term_at(log, meta.index) == meta.term
         batch = Batch()
         first_index = meta.index + 1
-        last_index = max(log.last_index, meta.index) if kept else meta.index
-        gone = _INDEX.pack(first_index if kept else _INDEX_END)
-        batch.delete_range(log.entry_prefix, log.entry_prefix + gone)
-        batch.delete_range(log.config_prefix, log.config_prefix + gone)
+        last_index = max(log.last_index, meta.index) if retained else meta.index
+        removed = _INDEX.pack(first_index if retained else _INDEX_END)
+        batch.delete_range(log.entry_prefix, log.entry_prefix + removed)
+        batch.delete_range(log.config_prefix, log.config_prefix + removed)
         if meta.membership_index:
             self._put_entries(batch, log, [], [(meta.membership_index, meta.membership)])
-        batch.put(log.bounds_key, _summed(_BOUNDS.pack(first_index, meta.term)))
-        _put_hard_state(batch, log, hard_state_behind(meta, self._hard_state(log)))
+        batch.put(log.bounds_key, _with_checksum(_BOUNDS.pack(first_index, meta.term)))
+        _put_hard_state(batch, log, hard_state_after(meta, self._hard_state(log)))
         batch.delete(log.pending_key)
         self._put_generation(batch, self._generation() + 1)
         self._finish_repair(batch, log, LogEnd(meta.term, meta.index))
         self._commit(batch)
         log.watermark = None
         log.first_index, log.last_index, log.previous_term = first_index, last_index, meta.term
-        return kept
+        return retained
 
     def describe(self, shard: ShardId, node: NodeId, index: Index, id: str) -> SnapshotMeta:
         """Return the metadata for a snapshot that is named ``id`` and includes the entries up to ``index``.
@@ -527,7 +535,7 @@ class RocksLogStore:
         )
         stored = self._store.get(log.bounds_key)
         if stored is not None:
-            log.first_index, log.previous_term = _BOUNDS.unpack(_checked(stored, "bounds of the log"))
+            log.first_index, log.previous_term = _BOUNDS.unpack(_verify_checksum(stored, "bounds of the log"))
         log.last_index = log.first_index - 1
         newest = next(
             self._store.keys(
@@ -543,20 +551,22 @@ class RocksLogStore:
 
     def _generation(self) -> int:
         stored = self._store.get(_GENERATION_KEY)
-        return 0 if stored is None else int(_INDEX.unpack(_checked(stored, "generation"))[0])
+        return 0 if stored is None else int(_INDEX.unpack(_verify_checksum(stored, "generation"))[0])
 
     def _put_generation(self, batch: Batch, generation: int) -> None:
-        batch.put(_GENERATION_KEY, _summed(_INDEX.pack(generation)))
+        batch.put(_GENERATION_KEY, _with_checksum(_INDEX.pack(generation)))
         self._header = None
 
     def _put_identity(self, batch: Batch, identity: HostIdentity) -> None:
-        batch.put(_IDENTITY_KEY, _summed(encode_identity(identity)))
+        batch.put(_IDENTITY_KEY, _with_checksum(encode_identity(identity)))
         batch.delete(_SEED_KEY)
         self._put_generation(batch, self._generation() + 1)
 
     def _repair_target(self, log: _Log) -> LogEnd:
         stored = self._store.get(log.repair_key)
-        return NO_LOG if stored is None else LogEnd(*_LOG_END.unpack(_checked(stored, "repair target")))
+        return (
+            NO_LOG if stored is None else LogEnd(*_LOG_END.unpack(_verify_checksum(stored, "repair target")))
+        )
 
     def _finish_repair(self, batch: Batch, log: _Log, end: LogEnd) -> None:
         """Delete the repair target in the same batch as the entries that reach it."""
@@ -579,7 +589,7 @@ class RocksLogStore:
         stored = self._store.get(log.hard_state_key)
         if stored is None:
             return EMPTY
-        term, vote, commit = _HARD_STATE.unpack(_checked(stored, "hard state"))
+        term, vote, commit = _HARD_STATE.unpack(_verify_checksum(stored, "hard state"))
         return HardState(Term(term), NodeId(vote), Index(commit))
 
     def _term_at(self, log: _Log, index: Index) -> int | None:
@@ -593,7 +603,7 @@ class RocksLogStore:
             raise DataLost(f"entry {index} is missing from the log")
         return _stored_entry(stored, index).term
 
-    def _read_log(self, log: _Log, tail_bytes_max: int) -> tuple[list[tuple[Index, Term]], list[Entry]]:
+    def _read_log(self, log: _Log, max_tail_bytes: int) -> tuple[list[tuple[Index, Term]], list[Entry]]:
         """Verify every entry, and return the (first index, term) of each term and the newest entries."""
         term_runs: list[tuple[Index, Term]] = []
         tail: deque[Entry] = deque()
@@ -612,7 +622,7 @@ class RocksLogStore:
                 term = entry.term
             tail.append(entry)
             tail_bytes += len(encoded)
-            while tail_bytes > tail_bytes_max and len(tail) > 1:
+            while tail_bytes > max_tail_bytes and len(tail) > 1:
                 tail_bytes -= len(encode_entry(tail.popleft()))
             wanted += 1
         if wanted != log.last_index + 1:
@@ -624,13 +634,13 @@ class RocksLogStore:
         prefix = log.config_prefix
         for key, value in self._store.scan(prefix, prefix + _INDEX.pack(_INDEX_END)):
             (index,) = _INDEX.unpack_from(key, len(prefix))
-            what = f"membership at {index}"
+            description = f"membership at {index}"
             try:
-                encoded = _checked(value, what)
+                encoded = _verify_checksum(value, description)
             except Corrupt:
-                _require_summed(value, what)
+                _require_checksum(value, description)
                 raise
-            configs.append((Index(index), _known_membership(encoded, what)))
+            configs.append((Index(index), _known_membership(encoded, description)))
         return configs
 
     def _truncate(self, batch: Batch, log: _Log, truncate_from: Index, last_index: int) -> int:
@@ -655,11 +665,11 @@ class RocksLogStore:
         for entry in entries:
             put(prefix + _INDEX.pack(entry.index), entry.encoded or encode_entry(entry))
         for index, membership in configs:
-            put(log.config_prefix + _INDEX.pack(index), _summed(encode_membership(membership)))
+            put(log.config_prefix + _INDEX.pack(index), _with_checksum(encode_membership(membership)))
 
 
 @contextmanager
-def _at_once(lock: threading.Lock) -> Iterator[None]:
+def _acquire_nowait(lock: threading.Lock) -> Iterator[None]:
     """Hold ``lock`` without waiting for it. Raise `DiskFull` if another thread holds it."""
     if not lock.acquire(blocking=False):
         raise DiskFull("the store is still in use by another thread")
@@ -678,7 +688,7 @@ def _advance(watermark: Watermark | None, write: WriteSet) -> Watermark | None:
 
 
 def _put_hard_state(batch: Batch, log: _Log, state: HardState) -> None:
-    batch.put(log.hard_state_key, _summed(_HARD_STATE.pack(state.term, state.vote, state.commit)))
+    batch.put(log.hard_state_key, _with_checksum(_HARD_STATE.pack(state.term, state.vote, state.commit)))
 
 
 def _encode_meta(meta: SnapshotMeta) -> bytes:
@@ -699,38 +709,38 @@ def _stored_entry(encoded: bytes, index: int) -> Entry:
     try:
         entry = decode_entry(encoded)
     except BadFrame as error:
-        what = f"log at {index}"
-        _checked(encoded, what)
-        raise OtherFormat(f"{what}: {error}") from error
+        description = f"log at {index}"
+        _verify_checksum(encoded, description)
+        raise UnsupportedFormat(f"{description}: {error}") from error
     if entry.index != index:
         raise DataLost(f"log at {index} holds entry {entry.index}")
     return entry
 
 
-def _known_membership(encoded: bytes, what: str) -> Membership:
-    """Decode a membership that passed its checksum. Raise `OtherFormat` if it cannot be decoded."""
+def _known_membership(encoded: bytes, description: str) -> Membership:
+    """Decode a membership that passed its checksum. Raise `UnsupportedFormat` if it cannot be decoded."""
     try:
         return decode_membership(encoded)
     except BadFrame as error:
-        raise OtherFormat(f"{what}: {error}") from error
+        raise UnsupportedFormat(f"{description}: {error}") from error
 
 
-def _require_summed(stored: bytes, what: str) -> None:
-    """Raise `OtherFormat` if ``stored`` is a membership in the old format, which had no checksum."""
+def _require_checksum(stored: bytes, description: str) -> None:
+    """Raise `UnsupportedFormat` if ``stored`` is a membership in the old format, which had no checksum."""
     with suppress(BadFrame):
         decode_membership(stored)
-        raise OtherFormat(
-            f"{what} has no checksum: it was written by a release before 0.1.0, and only that release "
+        raise UnsupportedFormat(
+            f"{description} has no checksum: it was written by a release before 0.1.0, and only that release "
             "can read it"
         )
 
 
-def _summed(value: bytes) -> bytes:
+def _with_checksum(value: bytes) -> bytes:
     return _CRC.pack(crc32(value)) + value
 
 
-def _checked(stored: bytes, what: str) -> bytes:
+def _verify_checksum(stored: bytes, description: str) -> bytes:
     value = stored[_CRC.size :]
     if _CRC.pack(crc32(value)) != stored[: _CRC.size]:
-        raise Corrupt(f"checksum mismatch in {what}")
+        raise Corrupt(f"checksum mismatch in {description}")
     return value

@@ -27,7 +27,7 @@ from raftcore.core.types import (
     SnapshotMeta,
     Term,
 )
-from raftcore.storage.base import EMPTY, HostIdentity, check_applied, first_entry, hard_state_behind
+from raftcore.storage.base import EMPTY, HostIdentity, check_applied, first_entry, hard_state_after
 from raftcore.storage.watermark import Repair, ReplicaId, Watermark, Watermarks, make_watermark
 
 _ENTRY_OVERHEAD_BYTES = 25
@@ -129,7 +129,7 @@ class LogImage:
             self.previous_term = meta.term
         later = [config for config in self.configs if config[0] > meta.index]
         self.configs[:] = [(meta.membership_index, meta.membership), *later]
-        self.hard_state = hard_state_behind(meta, self.hard_state)
+        self.hard_state = hard_state_after(meta, self.hard_state)
         self.pending = None
 
     def copy(self) -> LogImage:
@@ -188,11 +188,15 @@ class MemoryLogStore:
     def begin(
         self, identity: HostIdentity, shard: ShardId, node: NodeId, behind: SnapshotMeta | None
     ) -> None:
-        place = shard, node
-        require(self.image(*place) == LogImage.empty(), "the log of a new replica must be empty", place=place)
+        location = shard, node
+        require(
+            self.image(*location) == LogImage.empty(),
+            "the log of a new replica must be empty",
+            place=location,
+        )
         changes: list[_Change] = [identity] if behind is None else [identity, behind]
         self._identity = identity
-        self._append([(place, change) for change in changes])
+        self._append([(location, change) for change in changes])
 
     def bootstrap(self, shard: ShardId, node: NodeId, membership: Membership | None) -> None:
         image = LogImage.empty()
@@ -206,7 +210,7 @@ class MemoryLogStore:
         self._durable[shard, node] = image.copy()
         self._history.insert(0, ([((shard, node), image.copy())], 0))
 
-    def recover(self, shard: ShardId, node: NodeId, applied: Index, tail_bytes_max: int) -> Recovered:
+    def recover(self, shard: ShardId, node: NodeId, applied: Index, max_tail_bytes: int) -> Recovered:
         image = self.image(shard, node)
         repair_target = self.watermark(shard, node).repair_target
         check_applied(node, applied, image.first_index, image.last_index, repair_target)
@@ -221,7 +225,7 @@ class MemoryLogStore:
             last_index=image.last_index,
             previous_term=image.previous_term,
             term_runs=term_runs,
-            tail=_newest(image.entries, tail_bytes_max),
+            tail=_newest(image.entries, max_tail_bytes),
             configs=list(image.configs),
             applied=applied,
             repair_target=repair_target,
@@ -260,7 +264,7 @@ class MemoryLogStore:
         """Do nothing, because the simulated disk is never full."""
 
     def entries(
-        self, shard: ShardId, node: NodeId, lo: Index, hi: Index, bytes_max: int
+        self, shard: ShardId, node: NodeId, lo: Index, hi: Index, max_bytes: int
     ) -> list[Entry] | None:
         image = self.image(shard, node)
         if lo < image.first_index:
@@ -269,7 +273,7 @@ class MemoryLogStore:
         size = 0
         for entry in image.entries[lo - image.first_index : max(0, hi - image.first_index)]:
             size += len(entry.data) + _ENTRY_OVERHEAD_BYTES
-            if entries and size > bytes_max:
+            if entries and size > max_bytes:
                 break
             entries.append(entry)
         return entries
@@ -295,10 +299,10 @@ class MemoryLogStore:
         Returns:
             True if the log had the snapshot's last entry, in which case the later entries are retained.
         """
-        kept = self.image(shard, node).term_at(meta.index) == meta.term
+        retained = self.image(shard, node).term_at(meta.index) == meta.term
         self._append([((shard, node), meta)])
         self.sync()
-        return kept
+        return retained
 
     # The simulated disk
 
@@ -314,19 +318,19 @@ class MemoryLogStore:
     def sync_to(self, count: int) -> None:
         """Make the first ``count`` batches durable, like a sync that started when that many were written."""
         while self._synced_count < count and self._unsynced:
-            for place, change in self._unsynced.popleft():
-                _change(self._image(self._durable, place), change)
+            for location, change in self._unsynced.popleft():
+                _change(self._image(self._durable, location), change)
                 if isinstance(change, HostIdentity):
                     self._durable_identity = change
             self._synced_count += 1
 
-    def crash(self, kept_count: int) -> None:
-        """Simulate a crash that loses the unsynced batches after the first ``kept_count`` batches."""
-        self.sync_to(kept_count)
+    def crash(self, retained_count: int) -> None:
+        """Simulate a crash that loses the unsynced batches after the first ``retained_count`` batches."""
+        self.sync_to(retained_count)
         del self._history[len(self._history) - len(self._unsynced) :]
         self._generation = self._history[-1][1] if self._history else 0
         self._unsynced.clear()
-        self._current = {place: image.copy() for place, image in self._durable.items()}
+        self._current = {location: image.copy() for location, image in self._durable.items()}
         self._identity = self._durable_identity
 
     @property
@@ -334,16 +338,16 @@ class MemoryLogStore:
         """The number of batches on the disk."""
         return len(self._history)
 
-    def lose_synced(self, kept_count: int) -> None:
-        """Simulate disk damage that loses all but the first ``kept_count`` batches. Call `crash` first."""
-        del self._history[kept_count:]
-        self._durable = {place: LogImage.empty() for place in self._durable}
+    def lose_synced(self, retained_count: int) -> None:
+        """Simulate damage that retains only the first ``retained_count`` batches. Call `crash` first."""
+        del self._history[retained_count:]
+        self._durable = {location: LogImage.empty() for location in self._durable}
         for batch, _ in self._history:
-            for place, change in batch:
+            for location, change in batch:
                 if isinstance(change, LogImage):
-                    self._durable[place] = change.copy()
+                    self._durable[location] = change.copy()
                 else:
-                    _change(self._image(self._durable, place), change)
+                    _change(self._image(self._durable, location), change)
         self.crash(0)
 
     def image(self, shard: ShardId, node: NodeId) -> LogImage:
@@ -355,18 +359,18 @@ class MemoryLogStore:
         return self._image(self._durable, (shard, node))
 
     def _append(self, batch: _Batch) -> None:
-        for place, change in batch:
-            _change(self._image(self._current, place), change)
+        for location, change in batch:
+            _change(self._image(self._current, location), change)
             if isinstance(change, SnapshotMeta) or (isinstance(change, WriteSet) and change.truncate_from):
                 self._generation += 1
         self._unsynced.append(batch)
         self._history.append((batch, self._generation))
 
     @staticmethod
-    def _image(images: dict[tuple[ShardId, NodeId], LogImage], place: tuple[ShardId, NodeId]) -> LogImage:
-        image = images.get(place)
+    def _image(images: dict[tuple[ShardId, NodeId], LogImage], location: tuple[ShardId, NodeId]) -> LogImage:
+        image = images.get(location)
         if image is None:
-            image = images[place] = LogImage.empty()
+            image = images[location] = LogImage.empty()
         return image
 
 
@@ -388,11 +392,11 @@ def _change(image: LogImage, change: _Change) -> None:
         image.repair_target = NO_LOG
 
 
-def _newest(entries: list[Entry], bytes_max: int) -> list[Entry]:
-    """Return the newest entries that fit in ``bytes_max``, and at least one unless there are none."""
+def _newest(entries: list[Entry], max_bytes: int) -> list[Entry]:
+    """Return the newest entries that fit in ``max_bytes``, and at least one unless there are none."""
     size = 0
     for count, entry in enumerate(reversed(entries)):
         size += len(entry.data) + _ENTRY_OVERHEAD_BYTES
-        if count and size > bytes_max:
+        if count and size > max_bytes:
             return entries[-count:]
     return list(entries)

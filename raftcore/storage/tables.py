@@ -15,7 +15,7 @@ from heapq import merge
 from pathlib import Path
 
 from raftcore.core.errors import require
-from raftcore.storage.directory import replace_directory, settle_directory
+from raftcore.storage.directory import recover_directory, replace_directory
 from raftcore.storage.kv import Batch, Store
 
 Row = tuple[bytes, bytes]
@@ -32,7 +32,7 @@ class RocksTable:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._place = directory / "store"
+        self._directory_path = directory / "store"
         self._store: Store | None = None
         self._changed: dict[bytes, bytes | None] = {}
 
@@ -43,9 +43,9 @@ class RocksTable:
             StorageError: If the existing store cannot be opened.
         """
         self.directory.mkdir(parents=True, exist_ok=True)
-        settle_directory(self._place)
-        if self._place.exists():
-            self._store = Store.open(self._place, wal=False)
+        recover_directory(self._directory_path)
+        if self._directory_path.exists():
+            self._store = Store.open(self._directory_path, wal=False)
 
     @property
     def open_store(self) -> Store | None:
@@ -156,7 +156,7 @@ class RocksTable:
         if not self._changed:
             return
         if self._store is None:
-            self._store = Store.open(self._place, wal=False)
+            self._store = Store.open(self._directory_path, wal=False)
         batch = Batch()
         for key, value in self._changed.items():
             if value is None:
@@ -190,7 +190,7 @@ class RocksTable:
             StorageError: If the checkpoint cannot be opened.
         """
         self.close()
-        replace_directory(path, self._place)
+        replace_directory(path, self._directory_path)
         self.open()
 
     def close(self) -> None:

@@ -15,7 +15,7 @@ from zlib import crc32
 
 import structlog
 
-from raftcore.core.errors import Corrupt, DataLost, OnlyCopyDamaged
+from raftcore.core.errors import Corrupt, DataLost, OnlyReplicaDamaged
 from raftcore.core.types import NO_LOG, HardState, Index, LogEnd
 from raftcore.storage.base import HostIdentity, decode_identity, encode_identity
 from raftcore.storage.directory import PRIVATE, sync_directory
@@ -108,7 +108,7 @@ def open_log_store(path: Path, recorded: Watermarks | None, *, accept_loss: bool
         accept_loss: Open the store even if no other replica can repair it. For disaster recovery.
 
     Raises:
-        OnlyCopyDamaged: The only voter of a shard has lost entries, and ``accept_loss`` is false.
+        OnlyReplicaDamaged: The only voter of a shard has lost entries, and ``accept_loss`` is false.
         Corrupt: The store is damaged, and there are no watermarks.
         StorageError: The store cannot be opened for another reason.
     """
@@ -133,7 +133,7 @@ def open_log_store(path: Path, recorded: Watermarks | None, *, accept_loss: bool
         damaged = {key: each for key, each in store.watermarks().logs.items() if each.repair_target != NO_LOG}
         for replica in sorted(damaged.keys() & irreplaceable):
             _, end, target, _ = damaged[replica]
-            raise OnlyCopyDamaged(
+            raise OnlyReplicaDamaged(
                 f"{path}: the log of shard {replica[0]} ends at entry {end.last_index}, but it was synced "
                 f"up to entry {target.last_index}, and no other peer can repair it"
             )
@@ -166,7 +166,7 @@ def _salvage(path: Path, *, may_discard: bool) -> RocksLogStore:
         return _open_verified(path, stop_at_damage=True)
     except (Corrupt, DataLost) as error:
         if not may_discard:
-            raise OnlyCopyDamaged(f"{error}, and no other peer can repair the log") from error
+            raise OnlyReplicaDamaged(f"{error}, and no other peer can repair the log") from error
     for file in _list_store_files(path):
         file.unlink()
     return RocksLogStore(path)
@@ -184,11 +184,11 @@ def _open_verified(path: Path, *, stop_at_damage: bool) -> RocksLogStore:
 
 def _preserve_files(path: Path) -> None:
     """Hard-link the files of a damaged store into `DAMAGED`, before salvaging deletes them."""
-    place = path / DAMAGED
-    place.mkdir(mode=PRIVATE, exist_ok=True)
+    location = path / DAMAGED
+    location.mkdir(mode=PRIVATE, exist_ok=True)
     for file in _list_store_files(path):
         # The suffix hides the file from tools that search the directory for RocksDB's files.
-        link = place / f"{file.name}.{DAMAGED}"
+        link = location / f"{file.name}.{DAMAGED}"
         # Linking fails if an earlier attempt already created the link, which is then retained.
         with suppress(OSError):
             os.link(file, link)

@@ -112,7 +112,7 @@ class PeerAuthenticator:
             proofs = _proofs(connection, _LISTENER, self._proven.get(connection, ()))
             call.answer(json.dumps({"name": self._name, "proofs": proofs}).encode())
 
-        return UnaryCall(connection, number, headers, ended, begin=respond, message_bytes_max=_MAX_NAME_BYTES)
+        return UnaryCall(connection, number, headers, ended, begin=respond, max_message_bytes=_MAX_NAME_BYTES)
 
     def credentials(self, connection: Http2Connection) -> Metadata:
         """Build the metadata that authenticates an outgoing request.
@@ -210,10 +210,10 @@ class AuthenticatedChannel(Channel):
         address: str,
         tls: Tls | None,
         limits: ConnectionLimits,
-        message_bytes_max: int,
+        max_message_bytes: int,
         authenticator: PeerAuthenticator,
     ) -> None:
-        super().__init__(address, tls, limits, message_bytes_max)
+        super().__init__(address, tls, limits, max_message_bytes)
         self._authenticator = authenticator
 
     async def _connect(self) -> Http2Connection:

@@ -17,7 +17,7 @@ class Unreachable(RaftError):
     """The error for a host that could not be reached at its address, or did not respond in time."""
 
 
-class PeerRefused(RaftError):
+class PeerRejected(RaftError):
     """The error for a request that another host received and rejected. The message gives the reason."""
 
 
@@ -64,7 +64,7 @@ class HostInfo:
     has_namesake: bool = False
     """Whether the host is trying to join, and has recently found a running member with its own name."""
 
-    def knows_removed(self, replica: NodeId) -> bool:
+    def proves_removal(self, replica: NodeId) -> bool:
         """Return True if this host's committed membership proves that ``replica`` has been removed.
 
         A replica's ID is the index of the entry that added it, and is never reused. If a later committed
@@ -88,8 +88,8 @@ class JoinRequest:
 
     def signed(self, secret: str) -> JoinRequest:
         """Return a copy of this request with ``proof`` set. The proof does not reveal ``secret``."""
-        said = json.dumps([self.name, self.address, self.process, self.node])
-        return replace(self, proof=hmac.new(secret.encode(), said.encode(), "sha256").hexdigest())
+        signed_text = json.dumps([self.name, self.address, self.process, self.node])
+        return replace(self, proof=hmac.new(secret.encode(), signed_text.encode(), "sha256").hexdigest())
 
 
 @dataclass(slots=True, frozen=True)
@@ -124,8 +124,8 @@ class TransportCounts:
     frames_received: int = 0
     bytes_received: int = 0
     messages_dropped: int = 0
-    streams_refused: int = 0
-    frames_refused: int = 0
+    streams_rejected: int = 0
+    frames_rejected: int = 0
 
 
 class Receiver(Protocol):
@@ -153,7 +153,7 @@ class Receiver(Protocol):
         """Handle a rejected connection from another cluster that considers this host one of its members."""
         ...
 
-    def time_asked(self, question: bytes) -> bytes:
+    def on_time_request(self, question: bytes) -> bytes:
         """Return the encoded response to another host's request for this host's clocks.
 
         Raises:
@@ -165,7 +165,7 @@ class Receiver(Protocol):
         """Handle an application call from another host of the cluster, and return the response.
 
         Raises:
-            PeerRefused: If the call is rejected. The message gives the reason.
+            PeerRejected: If the call is rejected. The message gives the reason.
         """
         ...
 
@@ -173,14 +173,14 @@ class Receiver(Protocol):
         """Accept an invitation to a shard, and return once the new replica is durable.
 
         Raises:
-            PeerRefused: If the invitation is rejected. The message gives the reason.
+            PeerRejected: If the invitation is rejected. The message gives the reason.
         """
         ...
 
-    async def asked_to_join(self, request: JoinRequest) -> None:
+    async def on_join_request(self, request: JoinRequest) -> None:
         """Start or continue the admission of the requesting host to the cluster.
 
         Raises:
-            PeerRefused: If the request is rejected. The message gives the reason.
+            PeerRejected: If the request is rejected. The message gives the reason.
         """
         ...

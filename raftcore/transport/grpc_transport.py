@@ -27,7 +27,7 @@ from typing import Any
 import grpc
 import structlog
 
-from h2rpc.certificates import problem_at
+from h2rpc.certificates import describe_remote_validity_problem
 from h2rpc.connection import ConnectionLimits, Http2Connection
 from h2rpc.engine import Headers
 from h2rpc.grpc_app import GrpcApp
@@ -50,7 +50,7 @@ from raftcore.transport.base import (
     Invitation,
     JoinRequest,
     MembershipClaim,
-    PeerRefused,
+    PeerRejected,
     Receiver,
     TransportCounts,
     Unreachable,
@@ -71,18 +71,20 @@ _VERSION = "raftcore-version"
 _METHOD = "raftcore-method"
 _NO_PEER = "is not a peer address: the server there does not provide the peer service"
 _NOT_TLS = "the remote peer does not use TLS, but this peer does"
-_PERHAPS_TLS = "the remote peer closed the connection; it may require TLS, which this peer does not use"
+_TLS_MAY_BE_REQUIRED = (
+    "the remote peer closed the connection; it may require TLS, which this peer does not use"
+)
 
 _REJECTED = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.UNAUTHENTICATED)
 
 _HEAD_BYTES = 96
 
-_LIMITS = ConnectionLimits(stream_unread_bytes_max=4 << 20, stream_unsent_bytes_max=1 << 20, ping_s=3.0)
+_LIMITS = ConnectionLimits(max_stream_unread_bytes=4 << 20, max_stream_unsent_bytes=1 << 20, ping_s=3.0)
 _NAME_PAUSE_S = 0.6
 """The retry delay after a DNS, certificate or authentication failure, in seconds."""
-_CONNECT_S = 1.0
+_CONNECT_TIMEOUT_S = 1.0
 """The timeout of one connection attempt, in seconds."""
-_CALLS_KEPT_S = 30.0
+_IDLE_CALL_CHANNEL_S = 30.0
 """How long an idle connection for application calls stays open, in seconds."""
 
 _REVOCATION_CHECK_S = 1.0
@@ -90,15 +92,15 @@ _REVOCATION_CHECK_S = 1.0
 
 _STEADY_S = 1.0
 """The seconds for which a stream must stay open before it counts as accepted by the peer."""
-_LOG_AGAIN_S = 60.0
+_LOG_INTERVAL_S = 60.0
 
-_REQUEST_BYTES_MAX = 64 << 10
+_MAX_REQUEST_BYTES = 64 << 10
 _REQUEST_TIMEOUT_S = 2.0
 """How long a caller may take to send its request, in seconds. Other callers are blocked meanwhile."""
 
 _BULK = (Append, AppendReply, Snapshot)
 
-_NOWHERE = "127.0.0.1:0"
+_UNREACHABLE_ADDRESS = "127.0.0.1:0"
 """An address to which connections fail immediately. It is used to simulate a cut link."""
 
 
@@ -113,15 +115,15 @@ class GrpcTransportConfig:
     name: str
     address: str
     listen: str
-    outbox_bytes_max: int = 32 << 20
-    frame_bytes_max: int = 4 << 20
+    max_outbox_bytes: int = 32 << 20
+    max_frame_bytes: int = 4 << 20
     """The size in bytes at which a frame is full. Its last message may extend beyond this size."""
-    message_bytes_max: int = 28 << 20
-    """The size limit of one message, in bytes. A received frame may add ``frame_bytes_max`` to it."""
+    max_message_bytes: int = 28 << 20
+    """The size limit of one message, in bytes. A received frame may add ``max_frame_bytes`` to it."""
     linger_s: float = 0.005
     """How long a non-urgent message waits to share a frame with others to the same peer, in seconds."""
-    backoff_first_s: float = 0.02
-    backoff_max_s: float = 0.5
+    initial_backoff_s: float = 0.02
+    max_backoff_s: float = 0.5
     """The maximum delay between attempts to reconnect to a host, in seconds."""
     retain_s: float = 10.0
     silence_s: float = 10.0
@@ -150,10 +152,10 @@ class GrpcTransport:
         self._lingering: set[_PeerStream] = set()
         self._linger_timer: asyncio.TimerHandle | None = None
         self._closing: dict[str, asyncio.TimerHandle] = {}
-        self._calling: dict[str, tuple[Channel, asyncio.TimerHandle]] = {}
+        self._call_channels: dict[str, tuple[Channel, asyncio.TimerHandle]] = {}
         self._snapshots = SnapshotService(self._admit)
         self._reading_request = asyncio.Lock()
-        self._refusals = Reminders()
+        self._rejection_log = Reminders()
 
     async def start(self, receiver: Receiver) -> None:
         """Start listening, and pass incoming messages and requests to ``receiver``.
@@ -162,7 +164,7 @@ class GrpcTransport:
             CannotListen: If the address cannot be bound.
         """
         self._receiver = receiver
-        application = GrpcApp(self._message_bytes_max)
+        application = GrpcApp(self._max_message_bytes)
         handlers = {
             # Use streaming handlers, which control when a request is read. A unary one is read immediately.
             "Hello": grpc.stream_unary_rpc_method_handler(self._serve_hello),
@@ -232,25 +234,25 @@ class GrpcTransport:
 
         They stay open for ``retain_s`` seconds, so that a removed member still receives its last messages.
         """
-        kept = set(addresses)
+        retained = set(addresses)
         loop = asyncio.get_running_loop()
         for address in self._peers:
             closing = self._closing.get(address)
-            if address in kept:
+            if address in retained:
                 if closing is not None:
                     self._closing.pop(address).cancel()
             elif closing is None:
-                self._closing[address] = loop.call_later(self._config.retain_s, self._hang_up, address)
+                self._closing[address] = loop.call_later(self._config.retain_s, self._disconnect, address)
 
     async def hello(self, address: str, timeout_s: float) -> HostInfo:
         """Return the description of the host at ``address``. A started transport also identifies itself.
 
         Raises:
             Unreachable: If no host responds within ``timeout_s`` seconds.
-            PeerRefused: If the host rejects the request.
+            PeerRejected: If the host rejects the request.
         """
-        shown = () if self._listener is None else self.metadata(address)
-        reply = await self._ask(address, "Hello", b"{}", timeout_s, shown)
+        own_metadata = () if self._listener is None else self.metadata(address)
+        reply = await self._request(address, "Hello", b"{}", timeout_s, own_metadata)
         try:
             return _host_info(json.loads(reply))
         except (ValueError, KeyError, TypeError) as error:
@@ -261,69 +263,71 @@ class GrpcTransport:
 
         Raises:
             Unreachable: If there is no response. The invitation may still have arrived.
-            PeerRefused: If the host rejects the invitation.
+            PeerRejected: If the host rejects the invitation.
         """
-        await self._ask(address, "Join", json.dumps(asdict(invitation)).encode(), timeout_s)
+        await self._request(address, "Join", json.dumps(asdict(invitation)).encode(), timeout_s)
 
-    async def ask_to_join(self, address: str, request: JoinRequest, timeout_s: float) -> None:
+    async def request_join(self, address: str, request: JoinRequest, timeout_s: float) -> None:
         """Send a join request to the leader at ``address``. The admission may continue after this returns.
 
         Raises:
             Unreachable: If there is no response. The admission may still be in progress.
-            PeerRefused: If the leader rejects the request.
+            PeerRejected: If the leader rejects the request.
         """
-        await self._ask(address, "AskToJoin", json.dumps(asdict(request)).encode(), timeout_s)
+        await self._request(address, "AskToJoin", json.dumps(asdict(request)).encode(), timeout_s)
 
-    async def ask_time(self, address: str, question: Callable[[], bytes], timeout_s: float) -> bytes:
+    async def request_time(self, address: str, question: Callable[[], bytes], timeout_s: float) -> bytes:
         """Request the clocks of another host of the cluster, and return the encoded response.
 
         ``question`` builds the request just before it is sent, so that its timestamp is current.
 
         Raises:
             Unreachable: If there is no response within ``timeout_s`` seconds.
-            PeerRefused: If the host rejects the request.
+            PeerRejected: If the host rejects the request.
         """
-        return await self._ask(address, "Time", question, timeout_s, self.metadata(address))
+        return await self._request(address, "Time", question, timeout_s, self.metadata(address))
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
         """Send an application request to another host of the cluster, and return the response.
 
         Raises:
             Unreachable: If no connection could be established. The request was not sent.
-            PeerRefused: If the host rejected the request.
+            PeerRejected: If the host rejected the request.
             OutcomeUnknown: If no response arrived. The request may have been executed, or may be executed
                 later.
         """
-        channel, timer = self._calling.pop(address, (None, None))
+        channel, timer = self._call_channels.pop(address, (None, None))
         if timer is not None:
             timer.cancel()
         channel = channel or self.client(address)
-        hang_up = asyncio.get_running_loop().call_later(_CALLS_KEPT_S, self._end_calls, address)
-        self._calling[address] = channel, hang_up
+        close_timer = asyncio.get_running_loop().call_later(
+            _IDLE_CALL_CHANNEL_S, self._close_call_channel, address
+        )
+        self._call_channels[address] = channel, close_timer
         metadata = (*self.metadata(address), (_METHOD, method))
         try:
-            async with asyncio.timeout(min(timeout_s, _CONNECT_S)):
+            async with asyncio.timeout(min(timeout_s, _CONNECT_TIMEOUT_S)):
                 call = await channel.call(f"/{SERVICE}/Call", metadata)
         except (OSError, ValueError) as error:
             raise Unreachable(f"{address} cannot be reached: {str(error) or 'timed out'}") from error
         try:
             async with asyncio.timeout(timeout_s):
                 call.write(request, last=True)
-                answer = await call.read()
+                response = await call.read()
         except CallEnded as error:
             if error.code in _REJECTED:
-                raise PeerRefused(f"{address}: {error.details}") from error
+                raise PeerRejected(f"{address}: {error.details}") from error
             raise OutcomeUnknown(f"the call to {address} failed: {error.code.name}") from error
         except TimeoutError:
             raise OutcomeUnknown(f"the call to {address} timed out after {timeout_s} s") from None
         finally:
             call.cancel()
-        if answer is None:
+        if response is None:
             raise OutcomeUnknown(f"{address} returned no response")
-        return answer
+        return response
 
-    def _end_calls(self, address: str) -> None:
-        channel, _ = self._calling.pop(address)
+    def _close_call_channel(self, address: str) -> None:
+        channel, _ = self._call_channels.pop(address)
         channel.close()
 
     def serve_snapshots(self, source: SnapshotSource) -> None:
@@ -344,10 +348,10 @@ class GrpcTransport:
         for timer in self._closing.values():
             timer.cancel()
         self._closing.clear()
-        for channel, timer in self._calling.values():
+        for channel, timer in self._call_channels.values():
             timer.cancel()
             channel.close()
-        self._calling.clear()
+        self._call_channels.clear()
         for pending in (self._linger_timer, self._revocation_timer):
             if pending is not None:
                 pending.cancel()
@@ -372,17 +376,17 @@ class GrpcTransport:
 
         The caller closes it.
         """
-        place = _NOWHERE if self.faults.is_cut(address) else address
+        target = _UNREACHABLE_ADDRESS if self.faults.is_cut(address) else address
         return AuthenticatedChannel(
-            place, self._config.client_tls, _LIMITS, self._message_bytes_max, self.authenticator
+            target, self._config.client_tls, _LIMITS, self._max_message_bytes, self.authenticator
         )
 
     @property
-    def _message_bytes_max(self) -> int:
-        return self._config.frame_bytes_max + self._config.message_bytes_max
+    def _max_message_bytes(self) -> int:
+        return self._config.max_frame_bytes + self._config.max_message_bytes
 
     def _dial(self, address: str) -> tuple[_PeerStream, _PeerStream]:
-        contact = _Contact(address)
+        contact = _ConnectionLogger(address)
         streams = (
             _PeerStream(self, contact, "Control", self._config, self._receiver),
             _PeerStream(self, contact, "Bulk", self._config, self._receiver),
@@ -390,14 +394,14 @@ class GrpcTransport:
         self._peers[address] = streams
         return streams
 
-    def _hang_up(self, address: str) -> None:
+    def _disconnect(self, address: str) -> None:
         self._closing.pop(address, None)
         for stream in self._peers.pop(address, ()):
             self._urgent.discard(stream)
             self._lingering.discard(stream)
             stream.cancel()
 
-    async def _ask(
+    async def _request(
         self,
         address: str,
         method: str,
@@ -414,15 +418,19 @@ class GrpcTransport:
                     except OSError as error:
                         # Retry, because the host may still be starting or its name may not resolve yet.
                         problem = _NOT_TLS if "WRONG_VERSION_NUMBER" in str(error) else str(error)
-                        takes_time = isinstance(error, (gaierror, SSLCertVerificationError, PermissionError))
-                        await asyncio.sleep(_NAME_PAUSE_S if takes_time else self._config.backoff_first_s)
+                        is_slow_to_fix = isinstance(
+                            error, (gaierror, SSLCertVerificationError, PermissionError)
+                        )
+                        await asyncio.sleep(
+                            _NAME_PAUSE_S if is_slow_to_fix else self._config.initial_backoff_s
+                        )
         except CallEnded as error:
             if error.code in _REJECTED:
-                raise PeerRefused(f"{address}: {error.details}") from error
+                raise PeerRejected(f"{address}: {error.details}") from error
             if error.code is grpc.StatusCode.UNIMPLEMENTED:
                 raise Unreachable(f"{address} {_NO_PEER}") from error
             is_lost = error.code is grpc.StatusCode.UNAVAILABLE and self._config.client_tls is None
-            problem = _PERHAPS_TLS if is_lost else error.code.name
+            problem = _TLS_MAY_BE_REQUIRED if is_lost else error.code.name
             raise Unreachable(f"{address} cannot be reached: {problem}") from error
         except TimeoutError:
             raise Unreachable(f"{address} cannot be reached: {problem}") from None
@@ -444,25 +452,27 @@ class GrpcTransport:
         if self._config.services:
             return True
         own = self._receiver.hello().cluster_id.encode()
-        told = (each for each in headers if each[0] == _CLUSTER.encode())
+        fields_sent = (each for each in headers if each[0] == _CLUSTER.encode())
         with suppress(ValueError):
-            return own != b"" and metadata_of(told) == ((_CLUSTER, own),)
+            return own != b"" and metadata_of(fields_sent) == ((_CLUSTER, own),)
         return False
 
-    def _source(self, shaken: dict[str, Any]) -> str:
+    def _source(self, handshake: dict[str, Any]) -> str:
         """Validate a caller's handshake metadata, and return its advertised address.
 
         Raises:
             CallEnded: If the caller is not in this cluster, uses another protocol version, or its link is
                 cut.
         """
-        source, cluster_id, name, expected = _texts(shaken, _ADDRESS, _CLUSTER, _NAME, _EXPECTED)
+        source, cluster_id, name, expected = _metadata_strings(
+            handshake, _ADDRESS, _CLUSTER, _NAME, _EXPECTED
+        )
         own = self._receiver.hello().cluster_id
-        if shaken.get(_VERSION) != str(VERSION) or not own or cluster_id != own or not source:
-            self.counts.streams_refused += 1
-            if self._refusals.is_due(f"{source} {cluster_id}"):
+        if handshake.get(_VERSION) != str(VERSION) or not own or cluster_id != own or not source:
+            self.counts.streams_rejected += 1
+            if self._rejection_log.is_due(f"{source} {cluster_id}"):
                 log.warning(
-                    "stream_rejected", source=source, cluster=cluster_id, version=shaken.get(_VERSION)
+                    "stream_rejected", source=source, cluster=cluster_id, version=handshake.get(_VERSION)
                 )
             if cluster_id not in ("", own) and expected == self._config.name:
                 self._receiver.claimed(MembershipClaim(cluster_id, name, source))
@@ -483,12 +493,12 @@ class GrpcTransport:
     def _accept_frames(
         self, connection: Http2Connection, number: int, headers: Headers, ended: bool
     ) -> SinkCall:
-        def admit(shaken: dict[str, Any]) -> Callable[[bytes], None]:
-            source = self._source(shaken)
+        def admit(handshake: dict[str, Any]) -> Callable[[bytes], None]:
+            source = self._source(handshake)
             return lambda frame: self.faults.deliver(source, partial(self._receive, frame, source))
 
         return SinkCall(
-            connection, number, headers, ended, admit=admit, message_bytes_max=self._message_bytes_max
+            connection, number, headers, ended, admit=admit, max_message_bytes=self._max_message_bytes
         )
 
     def _receive(self, frame: bytes, source: str) -> None:
@@ -498,14 +508,16 @@ class GrpcTransport:
         try:
             messages = decode_frame(frame)
         except BadFrame as error:
-            self.counts.frames_refused += 1
+            self.counts.frames_rejected += 1
             log.warning("frame_rejected", source=source, error=str(error))
             raise CallEnded(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from None
         self._receiver.receive(messages, source)
 
     async def _serve_hello(self, _requests: Any, context: Any) -> bytes:
         own = self._receiver.hello()
-        source, cluster_id, name = _texts(dict(context.invocation_metadata()), _ADDRESS, _CLUSTER, _NAME)
+        source, cluster_id, name = _metadata_strings(
+            dict(context.invocation_metadata()), _ADDRESS, _CLUSTER, _NAME
+        )
         self._check_link(source)
         if own.cluster_id and cluster_id == own.cluster_id:
             self._receiver.met(name, source)
@@ -514,7 +526,7 @@ class GrpcTransport:
     async def _serve_time(self, _requests: Any, context: Any) -> bytes:
         await self._admit(context)
         try:
-            return self._receiver.time_asked(await self._read_request(context))
+            return self._receiver.on_time_request(await self._read_request(context))
         except ValueError as error:
             problem = f"invalid clock request: {error}"
             raise CallEnded(grpc.StatusCode.INVALID_ARGUMENT, problem) from None
@@ -534,7 +546,7 @@ class GrpcTransport:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid invitation: {error}")
         try:
             await self._receiver.invited(invitation)
-        except PeerRefused as error:
+        except PeerRejected as error:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
         return b"{}"
 
@@ -551,8 +563,8 @@ class GrpcTransport:
         except (ValueError, KeyError, TypeError) as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid join request: {error}")
         try:
-            await self._receiver.asked_to_join(request)
-        except PeerRefused as error:
+            await self._receiver.on_join_request(request)
+        except PeerRejected as error:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
         return b"{}"
 
@@ -562,7 +574,7 @@ class GrpcTransport:
         request = await context.read()
         try:
             return await self._receiver.called(method, b"" if request is grpc.aio.EOF else bytes(request))
-        except PeerRefused as error:
+        except PeerRejected as error:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
             raise
 
@@ -580,16 +592,16 @@ class GrpcTransport:
                 raise ValueError(f"the request was not received within {_REQUEST_TIMEOUT_S} s") from None
         if request is grpc.aio.EOF:
             raise ValueError("the request is empty")
-        if len(request) > _REQUEST_BYTES_MAX:
+        if len(request) > _MAX_REQUEST_BYTES:
             raise ValueError(
-                f"the request has {len(request)} bytes, which exceeds the limit of {_REQUEST_BYTES_MAX}"
+                f"the request has {len(request)} bytes, which exceeds the limit of {_MAX_REQUEST_BYTES}"
             )
         return bytes(request)
 
 
-def _texts(shaken: dict[str, Any], *keys: str) -> tuple[str, ...]:
+def _metadata_strings(handshake: dict[str, Any], *keys: str) -> tuple[str, ...]:
     """Return the values of ``keys`` in the handshake metadata as strings, with "" for a missing key."""
-    return tuple(bytes(shaken.get(key, b"")).decode(errors="replace") for key in keys)
+    return tuple(bytes(handshake.get(key, b"")).decode(errors="replace") for key in keys)
 
 
 def _host_info(fields: Any) -> HostInfo:
@@ -629,47 +641,54 @@ class Reminders:
     """A rate limiter that allows each distinct log message at most once a minute."""
 
     def __init__(self) -> None:
-        self._said_s: dict[str, float] = {}
+        self._logged_s: dict[str, float] = {}
 
     def is_due(self, text: str) -> bool:
         """Return True if ``text`` should be logged now, and if so, record it as logged."""
         now_s = asyncio.get_running_loop().time()
-        self._said_s = {said: at_s for said, at_s in self._said_s.items() if now_s - at_s < _LOG_AGAIN_S}
-        return self._said_s.setdefault(text, now_s) == now_s
+        self._logged_s = {
+            signed_text: at_s
+            for signed_text, at_s in self._logged_s.items()
+            if now_s - at_s < _LOG_INTERVAL_S
+        }
+        return self._logged_s.setdefault(text, now_s) == now_s
 
 
-class _Contact:
+class _ConnectionLogger:
     """The logger of one peer's connection status. It reports an outage once a minute, and the recovery."""
 
     def __init__(self, address: str) -> None:
         self.address = address
         self._lost_s: float | None = None
         self._logged_s = 0.0
-        self._refused_s = -_LOG_AGAIN_S
+        self._rejected_s = -_LOG_INTERVAL_S
 
-    async def refused(self, error: SSLCertVerificationError) -> None:
+    async def on_certificate_rejected(self, error: SSLCertVerificationError) -> None:
         """Log that the peer's certificate failed verification, at most once a minute."""
         now_s = asyncio.get_running_loop().time()
-        if now_s - self._refused_s >= _LOG_AGAIN_S:
-            self._refused_s = now_s
-            reason = await asyncio.to_thread(problem_at, self.address) or error.verify_message
+        if now_s - self._rejected_s >= _LOG_INTERVAL_S:
+            self._rejected_s = now_s
+            reason = (
+                await asyncio.to_thread(describe_remote_validity_problem, self.address)
+                or error.verify_message
+            )
             log.error("certificate_rejected", address=self.address, reason=reason)
 
-    def lost(self, reason: str) -> None:
+    def on_lost(self, reason: str) -> None:
         """Log that the connection has failed, and repeat that at most once a minute."""
         now_s = asyncio.get_running_loop().time()
         if self._lost_s is None:
             self._lost_s = now_s
-        elif now_s - self._logged_s < _LOG_AGAIN_S:
+        elif now_s - self._logged_s < _LOG_INTERVAL_S:
             return
         self._logged_s = now_s
         log.info("peer_unreachable", address=self.address, since_s=int(now_s - self._lost_s), reason=reason)
 
-    def steady(self) -> None:
+    def on_stable(self) -> None:
         """Log the recovery of the connection if it had failed before."""
         if self._lost_s is not None:
-            away_s = int(asyncio.get_running_loop().time() - self._lost_s)
-            log.info("peer_reconnected", address=self.address, away_s=away_s)
+            outage_s = int(asyncio.get_running_loop().time() - self._lost_s)
+            log.info("peer_reconnected", address=self.address, outage_s=outage_s)
             self._lost_s = None
 
 
@@ -679,7 +698,7 @@ class _PeerStream:
     def __init__(
         self,
         transport: GrpcTransport,
-        contact: _Contact,
+        contact: _ConnectionLogger,
         method: str,
         config: GrpcTransportConfig,
         receiver: Receiver,
@@ -703,7 +722,7 @@ class _PeerStream:
         if isinstance(message, Append):
             for entry in message.entries:
                 size += len(entry.data) + ENTRY_HEADER_BYTES
-        if self._outbox and self._outbox_bytes + size > self._config.outbox_bytes_max:
+        if self._outbox and self._outbox_bytes + size > self._config.max_outbox_bytes:
             self._counts.messages_dropped += 1
             self._receiver.unreachable(self._address)
             return
@@ -731,46 +750,46 @@ class _PeerStream:
 
     async def _run(self) -> None:
         config, loop = self._config, asyncio.get_running_loop()
-        backoff_s = config.backoff_first_s
+        backoff_s = config.initial_backoff_s
         while True:
             await self._wanted.wait()
             client = self._transport.client(self._address)
-            begun_s = loop.time()
-            steady: asyncio.TimerHandle | None = None
+            started_s = loop.time()
+            on_stable: asyncio.TimerHandle | None = None
             try:
-                async with asyncio.timeout(_CONNECT_S):
+                async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                     call = await client.call(
                         f"/{SERVICE}/{self._method}", self._transport.metadata(self._address), self.write
                     )
                 self._call = call
-                steady = loop.call_later(_STEADY_S, self._contact.steady)
+                on_stable = loop.call_later(_STEADY_S, self._contact.on_stable)
                 self.write()
                 await call.ended.wait()
-                self._contact.lost("" if call.status is None else call.status.details)
+                self._contact.on_lost("" if call.status is None else call.status.details)
             except SSLCertVerificationError as error:
-                self._contact.lost(error.verify_message)
+                self._contact.on_lost(error.verify_message)
                 # The diagnosis of the certificate needs a thread, which may be unavailable.
                 with suppress(Exception):
-                    await self._contact.refused(error)
+                    await self._contact.on_certificate_rejected(error)
             except Exception as error:
                 # The stream must reconnect after any error.
-                self._contact.lost(repr(error))
+                self._contact.on_lost(repr(error))
             finally:
-                if steady is not None:
-                    steady.cancel()
+                if on_stable is not None:
+                    on_stable.cancel()
                 self._call = None
                 client.close()
             self._drop()
-            if loop.time() - begun_s > _CONNECT_S:
-                backoff_s = config.backoff_first_s
+            if loop.time() - started_s > _CONNECT_TIMEOUT_S:
+                backoff_s = config.initial_backoff_s
             await asyncio.sleep(backoff_s)
-            backoff_s = min(backoff_s * 2, config.backoff_max_s)
+            backoff_s = min(backoff_s * 2, config.max_backoff_s)
 
     def _take(self) -> list[Message]:
         outbox = self._outbox
         messages = []
         taken_bytes = 0
-        while outbox and taken_bytes < self._config.frame_bytes_max:
+        while outbox and taken_bytes < self._config.max_frame_bytes:
             message, size = outbox.popleft()
             messages.append(message)
             taken_bytes += size

@@ -22,7 +22,7 @@ from h2rpc.grpc_client import Channel
 from h2rpc.grpc_messages import CallEnded, Metadata
 from raftcore.core.errors import BadFrame
 from raftcore.core.types import NodeId
-from raftcore.transport.base import PeerRefused, Unreachable
+from raftcore.transport.base import PeerRejected, Unreachable
 
 CHUNK_BYTES = 256 << 10
 
@@ -36,7 +36,7 @@ class SnapshotSource(Protocol):
         """Return the encoded list of files in the snapshot ``id``, for the replica ``node``.
 
         Raises:
-            PeerRefused: If the snapshot is no longer offered to that replica.
+            PeerRejected: If the snapshot is no longer offered to that replica.
         """
         ...
 
@@ -44,7 +44,7 @@ class SnapshotSource(Protocol):
         """Yield the contents of the snapshot's file ``path`` in chunks, starting at byte ``offset``.
 
         Raises:
-            PeerRefused: If the snapshot is no longer offered to the replica ``node``, or has no such file.
+            PeerRejected: If the snapshot is no longer offered to the replica ``node``, or has no such file.
         """
         ...
 
@@ -73,7 +73,7 @@ class SnapshotService:
         source, fields = await self._open(context)
         try:
             return source.manifest(str(fields["id"]), NodeId(int(fields["node"])))
-        except PeerRefused as error:
+        except PeerRejected as error:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
             raise
 
@@ -85,7 +85,7 @@ class SnapshotService:
         try:
             async for chunk in chunks:
                 yield encode_chunk(chunk)
-        except PeerRefused as error:
+        except PeerRejected as error:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
 
     async def _serve_pulled(self, _requests: Any, context: Any) -> bytes:
@@ -133,25 +133,25 @@ class SnapshotPull:
 
         Raises:
             Unreachable: If the source does not respond.
-            PeerRefused: If the snapshot is no longer offered.
+            PeerRejected: If the snapshot is no longer offered.
         """
-        return await self._ask("SnapshotManifest", {"id": id, "node": node})
+        return await self._request("SnapshotManifest", {"id": id, "node": node})
 
     async def pulled(self, id: str, node: NodeId, ok: bool) -> None:
         """Report to the source whether the transfer succeeded (``ok``) or was abandoned.
 
         Raises:
             Unreachable: If the source does not respond.
-            PeerRefused: If the source rejects the request.
+            PeerRejected: If the source rejects the request.
         """
-        await self._ask("SnapshotPulled", {"id": id, "node": node, "ok": ok})
+        await self._request("SnapshotPulled", {"id": id, "node": node, "ok": ok})
 
     async def chunks(self, id: str, node: NodeId, path: str, offset: int) -> AsyncIterator[bytes]:
         """Yield the contents of the snapshot's file ``path`` in chunks, starting at byte ``offset``.
 
         Raises:
             Unreachable: If the connection fails or stalls.
-            PeerRefused: If the snapshot is no longer offered.
+            PeerRejected: If the snapshot is no longer offered.
             BadFrame: If a chunk fails its checksum.
         """
         request = json.dumps({"id": id, "node": node, "path": path, "offset": offset}).encode()
@@ -168,7 +168,7 @@ class SnapshotPull:
             finally:
                 call.cancel()
 
-    async def _ask(self, method: str, fields: dict[str, Any]) -> bytes:
+    async def _request(self, method: str, fields: dict[str, Any]) -> bytes:
         async with self._errors(), asyncio.timeout(self._silence_s):
             return await self._client.ask(
                 f"/{self._service}/{method}", json.dumps(fields).encode(), self._metadata
@@ -180,7 +180,7 @@ class SnapshotPull:
             yield
         except CallEnded as error:
             if error.code is grpc.StatusCode.FAILED_PRECONDITION:
-                raise PeerRefused(f"{self._address}: {error.details}") from error
+                raise PeerRejected(f"{self._address}: {error.details}") from error
             raise Unreachable(f"{self._address}: {error.code.name}") from error
         except TimeoutError as error:
             raise Unreachable(

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.fast
 class Follower:
     """A fake follower host that also acts as its leader, which reports that other peers have space."""
 
-    lacks_room = False
+    is_disk_full = False
     config = SimpleNamespace(name="peer2")
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class Follower:
     def damage(self) -> Any:
         return {}
 
-    def save_space(self, *, saving: bool) -> None: ...
+    def set_space_saving(self, *, saving: bool) -> None: ...
 
     def hold_log(self, *, held: bool) -> None:
         self.is_held = held
@@ -52,7 +52,7 @@ class Follower:
 class Leader(Follower):
     """A fake leader of three peers whose log cannot be written for lack of space."""
 
-    lacks_room = True
+    is_disk_full = True
     config = SimpleNamespace(name="peer1")
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ from structlog.testing import capture_logs
 
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
-from raftcore.host.cluster_time import ClockAnswer, ClusterTime, HostClocks
+from raftcore.host.cluster_time import ClockReading, ClusterTime, HostClocks
 from tests.samples import first_seed
 from tests.tasks.audit import audit
 from z4sql.cluster.clock_sync import ClockSynchronizer
@@ -151,7 +151,7 @@ class History:
             status=lambda: SimpleNamespace(
                 membership=SimpleNamespace(voters=frozenset(one.name for one in self.peers))
             ),
-            ask_clocks=self.ask_clocks,
+            request_clocks=self.request_clocks,
             apply=self.apply,
         )
         state = SimpleNamespace(machine=machine)
@@ -160,10 +160,10 @@ class History:
         # A single peer has no other clocks to query.
         self.is_compared = len(self.peers) == 1 and self.leadership.is_ready_leader
 
-    async def ask_clocks(
+    async def request_clocks(
         self, _timeout_s: float, *, telling: bool, urgent: bool = False
-    ) -> dict[str, ClockAnswer]:
-        """Simulate `raftcore.host.host.Host.ask_clocks`, with a network delay in each direction."""
+    ) -> dict[str, ClockReading]:
+        """Simulate `raftcore.host.host.Host.request_clocks`, with a network delay in each direction."""
         assert self.leader is not None
         self.is_compared = True
         own, answers = self.leader.time, {}
@@ -173,7 +173,7 @@ class History:
                 self.now_us += self.random.randrange(2 * MS)
                 response = peer.time.answer(question)
                 self.now_us += self.random.randrange(2 * MS)
-                answers[peer.name] = own.understood(response, asked_us)
+                answers[peer.name] = own.decode_response(response, asked_us)
         return answers
 
     async def apply(self, command: bytes, _timeout_s: float = 0) -> bytes:

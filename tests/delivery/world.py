@@ -38,7 +38,7 @@ from z4sql.tasks.record import FLAG_BY_CLOCK, read_header
 
 EPOCH_US = 1_700_000_000_000_000
 LEASE_MS = 3_000
-MAX_COMMAND_BYTES = ReplicaLimits().command_bytes_max
+MAX_COMMAND_BYTES = ReplicaLimits().max_command_bytes
 
 
 class _Selector(selectors.SelectSelector):

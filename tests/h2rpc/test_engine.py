@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from h2rpc.engine import PROTOCOL_ERROR, TAKEN_BYTES, Headers, Http2Engine
+from h2rpc.engine import MAX_OUTPUT_BYTES, PROTOCOL_ERROR, Headers, Http2Engine
 from tests.h2rpc.frames import (
     ACK,
     DATA,
@@ -46,14 +46,14 @@ class Requests:
 
     def on_pong(self) -> None: ...
 
-    def on_going_away(self) -> None: ...
+    def on_goaway(self) -> None: ...
 
 
 def engine_of(requests: Requests) -> Http2Engine:
     return Http2Engine(
         requests,
         client=False,
-        streams_max=10_000,
+        max_streams=10_000,
         stream_window_bytes=1 << 20,
         connection_window_bytes=8 << 20,
     )
@@ -87,7 +87,7 @@ def test_burst_of_requests_is_read_in_bounded_steps(block: bytes, body: bytes, a
 def test_bodies_are_read_in_large_chunks() -> None:
     requests = Requests()
     engine = engine_of(requests)
-    engine.widen()
+    engine.widen_window()
     engine.take()  # Flush the SETTINGS frame that announces the larger windows.
     data = OPENING + frame(SETTINGS, ACK, 0) + frame(HEADERS, END_HEADERS, 1, request(b"/a"))
     data += frame(DATA, 0, 1, bytes(16_000)) * 60
@@ -108,7 +108,7 @@ def test_malformed_requests_get_their_responses_in_one_write() -> None:
     data = b"".join(frame(HEADERS, END_HEADERS | END_STREAM, one, b"\x82") for one in numbers)
     while data:
         data = data[engine.receive(data) :]
-    said = engine.with_answers(engine.take(), requests.malformed, ANSWER)
+    said = engine.replace_resets(engine.take(), requests.malformed, ANSWER)
     block = b"".join(literal(*field) for field in ANSWER)
     assert said == b"".join(frame(HEADERS, END_HEADERS | END_STREAM, one, block) for one in numbers)
 
@@ -121,6 +121,6 @@ def test_output_is_taken_in_bounded_chunks_when_windows_are_large() -> None:
     engine.respond(1, ((b":status", b"200"),))
     engine.send(1, bytes(8 << 20), end_stream=True)
     sizes = [len(engine.take())]
-    while sizes[-1] == TAKEN_BYTES:
+    while sizes[-1] == MAX_OUTPUT_BYTES:
         sizes.append(len(engine.take()))
     assert sum(sizes) > 8 << 20

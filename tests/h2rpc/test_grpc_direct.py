@@ -55,7 +55,7 @@ def desk() -> Desk:
 
 @pytest.fixture
 async def listener(desk: Desk) -> AsyncIterator[Listener]:
-    direct = {b"/test.Service/Ask": partial(UnaryCall, begin=desk.begin, message_bytes_max=1 << 20)}
+    direct = {b"/test.Service/Ask": partial(UnaryCall, begin=desk.begin, max_message_bytes=1 << 20)}
     opened = Listener(told, "127.0.0.1", 0, direct=direct)
     await opened.start()
     yield opened
@@ -137,13 +137,13 @@ async def test_stopping_the_server_fails_pending_calls_with_unavailable(
 async def test_complete_messages_of_unfinished_requests_count_toward_the_memory_limit(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(grpc_messages, "INCOMPLETE_BYTES_MAX", 150_000)
-    whole = message(bytes(60_000))
+    monkeypatch.setattr(grpc_messages, "MAX_INCOMPLETE_BYTES", 150_000)
+    complete = message(bytes(60_000))
     async with conversation(listener.port) as client:
         for stream in (1, 3, 5):
             client.send(frame(HEADERS, END_HEADERS, stream, request(b"/test.Service/Ask")))
-            for at in range(0, len(whole), 16_000):
-                client.send(frame(DATA, 0, stream, whole[at : at + 16_000]))
+            for at in range(0, len(complete), 16_000):
+                client.send(frame(DATA, 0, stream, complete[at : at + 16_000]))
         assert (await client.until(HEADERS))[0] == 1, "the slowest gives way"
         client.send(frame(DATA, END_STREAM, 5))
         assert (await client.until(HEADERS))[0] == 5
@@ -170,7 +170,7 @@ async def test_multiple_messages_are_rejected_and_non_grpc_requests_reach_the_ap
 async def test_oldest_unread_response_is_dropped_at_the_memory_limit(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "UNSENT_ANSWERS_BYTES_MAX", 15_000)
+    monkeypatch.setattr(connection, "MAX_UNSENT_RESPONSE_BYTES", 15_000)
     async with conversation(listener.port) as first, conversation(listener.port) as second:
         for client in (first, second):
             client.send(windows(0) + frame(HEADERS, END_HEADERS, 1, request(b"/test.Service/Ask")))

@@ -14,7 +14,7 @@ import pytest
 from grpc import StatusCode
 
 from h2rpc import grpc_messages
-from h2rpc.grpc_messages import CallEnded, Messages, Packed
+from h2rpc.grpc_messages import CallEnded, CompressedMessage, MessageParser
 
 pytestmark = pytest.mark.fast
 
@@ -27,10 +27,10 @@ def ended(_status: CallEnded) -> None:
 
 
 def taken(packed: bytes) -> bytes:
-    messages = Messages(BYTES_MAX, b"gzip")
+    messages = MessageParser(BYTES_MAX, b"gzip")
     messages.take(b"\1" + len(packed).to_bytes(4, "big") + packed, ended)
-    (message,) = messages.whole
-    return message.unpack() if isinstance(message, Packed) else message
+    (message,) = messages.complete
+    return message.unpack() if isinstance(message, CompressedMessage) else message
 
 
 @pytest.mark.parametrize("pack", [gzip.compress, zlib.compress])
@@ -55,23 +55,23 @@ async def test_message_is_rejected_when_the_decompression_queue_is_too_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Every queued message is held in memory, so an unbounded queue would allow a flood to exhaust it."""
-    monkeypatch.setattr(grpc_messages, "_UNPACKING_S_MAX", 0.5)
+    monkeypatch.setattr(grpc_messages, "_MAX_DECOMPRESSION_WAIT_S", 0.5)
     go_on = threading.Event()
 
-    class Slow(Packed):
+    class Slow(CompressedMessage):
         def unpack(self) -> bytes:
             go_on.wait(20)
             return super().unpack()
 
     packed = gzip.compress(bytes(BYTES_MAX))
-    first = Slow(packed, BYTES_MAX).unpack_soon()
-    second = Packed(packed, BYTES_MAX).unpack_soon()
+    first = Slow(packed, BYTES_MAX).decompress_in_background()
+    second = CompressedMessage(packed, BYTES_MAX).decompress_in_background()
     await asyncio.sleep(0.6)
     with pytest.raises(CallEnded) as refused:
-        Packed(packed, BYTES_MAX).unpack_soon()
+        CompressedMessage(packed, BYTES_MAX).decompress_in_background()
     assert refused.value.code is StatusCode.RESOURCE_EXHAUSTED
     go_on.set()
     # Block the loop until both jobs finish, so that the queue is empty when it resumes.
     time.sleep(0.3)
     assert await first == await second == bytes(BYTES_MAX)
-    assert await Packed(packed, BYTES_MAX).unpack_soon() == bytes(BYTES_MAX)
+    assert await CompressedMessage(packed, BYTES_MAX).decompress_in_background() == bytes(BYTES_MAX)

@@ -132,7 +132,9 @@ async def test_thousand_open_connections_do_not_block_a_new_client(listener: Lis
 async def test_oldest_unauthenticated_connections_are_evicted_at_the_limit() -> None:
     """In this test, a client is unauthenticated unless it sends the token."""
     config = ListenerConfig(
-        is_known=lambda headers: (b"x-token", b"right") in headers, strangers_max=20, stranger_streams_max=3
+        is_known=lambda headers: (b"x-token", b"right") in headers,
+        max_unauthenticated_connections=20,
+        max_unauthenticated_streams=3,
     )
     async with serving(config) as listener, conversation(listener.port) as known:
         known.send(header(1, request(b"/test.Service/Echo", (b"x-token", b"right"))))
@@ -155,7 +157,7 @@ async def test_connection_limit_leaves_file_descriptors_free(monkeypatch: pytest
     async with serving() as listener:
         with tempfile.TemporaryFile() as file:
             room = file.fileno() + 60
-        monkeypatch.setattr(http2_listener, "connections_room", lambda: room)
+        monkeypatch.setattr(http2_listener, "connection_file_limit", lambda: room)
         async with AsyncExitStack() as opened:
             for _ in range(100):
                 await opened.enter_async_context(conversation(listener.port))
@@ -169,7 +171,7 @@ async def test_connection_limit_leaves_file_descriptors_free(monkeypatch: pytest
 
 
 async def test_unread_data_of_reset_streams_does_not_exhaust_the_connection_window() -> None:
-    limits = ConnectionLimits(stream_unread_bytes_max=60_000, unread_bytes_max=100_000)
+    limits = ConnectionLimits(max_stream_unread_bytes=60_000, max_unread_bytes=100_000)
     async with serving(ListenerConfig(limits=limits)) as listener, conversation(listener.port) as client:
         for stream in range(1, 41, 2):
             client.send(header(stream) + frame(DATA, 0, stream, b"x" * 10_000) * 6)
@@ -208,7 +210,7 @@ async def test_mass_cancellation_does_not_close_the_connection(
 async def test_incomplete_messages_are_evicted_at_the_memory_limit(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(grpc_messages, "INCOMPLETE_BYTES_MAX", 150_000)
+    monkeypatch.setattr(grpc_messages, "MAX_INCOMPLETE_BYTES", 150_000)
     begun = message(bytes(1 << 20))[:60_000]
     async with conversation(listener.port) as client:
         for stream in (1, 3, 5):
@@ -449,7 +451,7 @@ async def test_unparsed_body_buffer_stays_bounded(monkeypatch: pytest.MonkeyPatc
     """Each append copies the whole unparsed buffer, so that buffer must stay small."""
     # This exceeds what uvicorn buffers for the application.
     monkeypatch.setattr(http1, "_PART_BYTES", 70_000)
-    monkeypatch.setattr(read_scheduler, "_KNOWN_S", 1e-4)
+    monkeypatch.setattr(read_scheduler, "_AUTHENTICATED_BUDGET_S", 1e-4)
     waiting_bytes: list[int] = []
 
     async def application(_scope: Scope, receive: Receive, send: Send) -> None:
@@ -523,7 +525,7 @@ def windows(size: int) -> bytes:
 
 async def test_unread_responses_apply_backpressure_to_new_requests() -> None:
     pages = Pages()
-    limits = ConnectionLimits(unsent_answers_bytes_max=2 * Pages.SIZE)
+    limits = ConnectionLimits(max_unsent_response_bytes=2 * Pages.SIZE)
     listener = Listener(pages, "127.0.0.1", 0, config=ListenerConfig(limits=limits))
     await listener.start()
     async with conversation(listener.port) as client:
@@ -543,7 +545,7 @@ async def test_slowest_reader_is_disconnected_when_send_buffers_are_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """This applies when the unsent responses of all connections together exceed the memory limit."""
-    monkeypatch.setattr(connection, "UNSENT_ANSWERS_BYTES_MAX", 2 * Pages.SIZE)
+    monkeypatch.setattr(connection, "MAX_UNSENT_RESPONSE_BYTES", 2 * Pages.SIZE)
     pages = Pages()
     listener = Listener(pages, "127.0.0.1", 0)
     await listener.start()
@@ -563,7 +565,7 @@ async def test_stream_with_the_oldest_unread_body_is_reset_at_the_memory_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A handler may wait for a minute without reading while its client keeps sending."""
-    monkeypatch.setattr(asgi, "UNREAD_BYTES_MAX", 25_000)
+    monkeypatch.setattr(asgi, "MAX_UNREAD_BYTES", 25_000)
     read, cancelled = asyncio.Event(), asyncio.Event()
 
     async def application(scope: Scope, receive: Receive, _send: Send) -> None:
@@ -638,14 +640,14 @@ async def test_authenticated_requests_take_priority_over_an_unauthenticated_floo
     """This holds for HTTP/1.1 and HTTP/2, even on a new connection."""
     grpc_app = GrpcApp()
     grpc_app.add_generic_rpc_handlers((HANDLERS,))
-    answered: list[str] = []
+    mark_responded: list[str] = []
 
     async def application(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["http_version"] == "2":
             await grpc_app(scope, receive, send)
         else:
             await told(scope, receive, send)
-        answered.append(scope["path"])
+        mark_responded.append(scope["path"])
 
     def is_known(headers: Iterable[tuple[bytes, bytes]]) -> bool:
         return (b"authorization", b"Bearer right") in headers
@@ -662,7 +664,7 @@ async def test_authenticated_requests_take_priority_over_an_unauthenticated_floo
         )
         assert b"200" in await answer_to(listener.port, known)
         assert await calling == b"x"
-    assert answered.count("/crowd") < 800, "a few in each turn of the loop, and not all 8000 before"
+    assert mark_responded.count("/crowd") < 800, "a few in each turn of the loop, and not all 8000 before"
     for writer in crowd:
         writer.close()
     await listener.stop(0)

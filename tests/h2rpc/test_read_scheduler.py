@@ -29,7 +29,7 @@ class Clock:
 class Caller:
     """A fake connection whose pending input takes ``parts`` steps of ``part_s`` seconds to read."""
 
-    begins_requests = False
+    runs_application = False
 
     def __init__(
         self, clock: Clock, parts: int, *, is_known: bool, part_s: float = PART_S, share: Share | None = None
@@ -44,7 +44,7 @@ class Caller:
         self.parts -= 1
         return self.parts > 0
 
-    def all_read(self) -> None:
+    def on_input_drained(self) -> None:
         assert self.parts == 0
 
 
@@ -101,7 +101,7 @@ async def test_new_connections_are_accepted_fairly_by_address_during_a_request_f
     shared = ReadScheduler()
     for _ in range(300):
         shared.read(Caller(clock, 1_000, is_known=False))
-    flooding, other = Share(arrives=True), Share(arrives=True)
+    flooding, other = Share(is_new_connection=True), Share(is_new_connection=True)
     crowd = [Caller(clock, 1, is_known=False, share=flooding) for _ in range(200)]
     for caller in crowd:
         shared.read(caller)
@@ -147,7 +147,7 @@ async def test_slow_read_is_followed_by_iterations_without_reads(clock: Clock) -
 async def test_heavy_client_waits_behind_new_clients_but_does_not_starve(clock: Clock) -> None:
     shared = ReadScheduler()
     busy = Caller(clock, 1, is_known=True)
-    busy.share.taken_s = 0.1
+    busy.share.used_s = 0.1
     shared.read(Caller(clock, 100, is_known=True))
     assert not shared.read(busy)
     turns = 0
@@ -164,10 +164,10 @@ async def test_slow_request_starts_do_not_block_short_reads(clock: Clock) -> Non
     shared = ReadScheduler()
     for _ in range(100):
         page = Caller(clock, 1_000, is_known=True, part_s=0.1)
-        page.begins_requests = True
+        page.runs_application = True
         shared.read(page)
     creating = Caller(clock, 1, is_known=True)
-    creating.share.taken_s = 1.0
+    creating.share.used_s = 1.0
     assert shared.read(creating)
 
 
@@ -214,31 +214,31 @@ async def test_unexpectedly_slow_steps_do_not_run_in_one_iteration(clock: Clock)
 
 async def test_many_subtasks_of_one_call_do_not_block_a_new_call(clock: Clock) -> None:
     """This holds even if all the subtasks were queued before the new call."""
-    shared, answered = ReadScheduler(), 0
+    shared, mark_responded = ReadScheduler(), 0
 
     async def part() -> None:
-        nonlocal answered
+        nonlocal mark_responded
         clock.now_s += 20 * PART_S
-        answered += 1
+        mark_responded += 1
 
     async def answer() -> None:
         await asyncio.gather(*(call_task(part()) for _ in range(300)))
 
     flooding = asyncio.ensure_future(Metered(shared, Share(is_known=True), answer()))
-    while answered < 100:
+    while mark_responded < 100:
         await asyncio.sleep(0)
     await Metered(shared, Share(is_known=True), part())
-    assert answered < 110
+    assert mark_responded < 110
     flooding.cancel()
 
 
-@pytest.mark.parametrize(("is_ending", "told"), [(False, 1), (True, 3)])
+@pytest.mark.parametrize(("is_stopping", "told"), [(False, 1), (True, 3)])
 async def test_call_canceled_while_queued_does_not_start_unless_the_server_is_stopping(
-    clock: Clock, is_ending: bool, told: int
+    clock: Clock, is_stopping: bool, told: int
 ) -> None:
     """During a server shutdown, the handler must still run so that it can notify the client."""
     shared, seen = ReadScheduler(), []
-    shared.is_ending = is_ending
+    shared.is_stopping = is_stopping
 
     async def answer() -> None:
         clock.now_s += 1.0

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from h2rpc.grpc_app import GrpcApp
-from h2rpc.grpc_messages import Messages
+from h2rpc.grpc_messages import MessageParser
 from h2rpc.listener import Listener
 from tests.access.access_files import CONTENT, TOKEN, replace_file
 from z4sql.access.users import (
@@ -345,7 +345,7 @@ async def test_unauthenticated_request_is_not_decompressed(
     services.add_to(application)
     listener = Listener(application, "127.0.0.1", 0, direct=direct_calls(methods) if is_direct else {})
     await listener.start()
-    monkeypatch.setattr(Messages, "_inflated", lambda *_: pytest.fail("unpacked"))
+    monkeypatch.setattr(MessageParser, "_inflated", lambda *_: pytest.fail("unpacked"))
     packed = {"compression": grpc.Compression.Gzip, "timeout": 60}
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
         with pytest.raises(grpc.aio.AioRpcError) as rejection:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from h2rpc.grpc_messages import Messages, Packed
+from h2rpc.grpc_messages import CompressedMessage, MessageParser
 from h2rpc.pacer import Pacer
 from raftcore.core.codec import decode_group
 from raftcore.core.types import Index, NodeId, ShardId
@@ -282,7 +282,7 @@ async def test_watchers_share_one_message_and_wake_in_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, value_bytes: int
 ) -> None:
     monkeypatch.setattr(watches, "WAKEUPS_PER_ITERATION", 10)
-    monkeypatch.setattr(watches, "_WAITING_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(watches, "_MAX_WAITING_BYTES", 1 << 20)
     counter, total, ready = IterationCounter(), 50, asyncio.Semaphore(0)
 
     async def watch(prefix: bytes) -> kv.Changes:
@@ -342,7 +342,9 @@ def test_unread_watch_responses_take_turns_and_are_bounded() -> None:
 
 def test_highly_compressed_messages_are_not_all_inflated_on_the_loop() -> None:
     packed = gzip.compress(bytes(200_000))
-    messages = Messages(1 << 20, b"gzip")
+    messages = MessageParser(1 << 20, b"gzip")
     messages.take((b"\1" + len(packed).to_bytes(4, "big") + packed) * 100, Calls().done)
-    assert sum(isinstance(message, bytes) for message in messages.whole) == 1
-    assert {one.unpack() if isinstance(one, Packed) else one for one in messages.whole} == {bytes(200_000)}
+    assert sum(isinstance(message, bytes) for message in messages.complete) == 1
+    assert {one.unpack() if isinstance(one, CompressedMessage) else one for one in messages.complete} == {
+        bytes(200_000)
+    }

@@ -70,7 +70,7 @@ class TaskPeer:
             state_sync_interval_s=0.1,
             trailing_entries=0,
             trailing_bytes=0,
-            held_bytes_max=0,
+            max_held_bytes=0,
         )
         self.host = Host(config, self.state.machine_for)
         self.feed = ChangeFeed(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcore.core.errors import OtherFormat
+from raftcore.core.errors import UnsupportedFormat
 from raftcore.core.types import EntryKind
 from raftcore.storage.kv import Batch
 from raftcore.transport import frames
@@ -66,7 +66,7 @@ def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path
         batch.put(FORMAT_KEY, version)
         machine.store.write(batch)
         machine.close()
-        with pytest.raises(OtherFormat, match=wrote):
+        with pytest.raises(UnsupportedFormat, match=wrote):
             machine.open()
 
 

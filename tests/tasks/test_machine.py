@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.core.codec import encode_group
-from raftcore.core.errors import DiskFull, InvariantViolation, OtherFormat, Stalled, StoreClosed
+from raftcore.core.errors import DiskFull, InvariantViolation, Stalled, StoreClosed, UnsupportedFormat
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.storage.kv import Batch, Store
 from tests.system.disks import SmallDisk
@@ -263,7 +263,7 @@ def test_state_in_unsupported_format_is_rejected(machine: TaskMachine, log: Task
     batch.put(FORMAT_KEY, b"1")
     machine.store.write(batch)
     machine.close()
-    with pytest.raises(OtherFormat, match=r"a release older than 0\.1\.0"):
+    with pytest.raises(UnsupportedFormat, match=r"a release older than 0\.1\.0"):
         machine.open()
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final, ParamSpec, TypeVar
 
-from h2rpc.certificates import certificate_at
+from h2rpc.certificates import fetch_certificate
 from h2rpc.grpc_client import Tls
 from raftcore import (
     PRIVATE,
@@ -27,20 +27,20 @@ from raftcore import (
     Index,
     MemoryTable,
     NodeId,
-    OtherFormat,
     ShardId,
     StorageError,
     Term,
+    UnsupportedFormat,
     decode_group,
     state_directory,
     sync_directory,
 )
-from raftcore.cluster.registry import forgetting_hosts, shards_in
+from raftcore.cluster.registry import build_delete_hosts_command, shards_in
 from raftcore.core.codec import encode_group
-from raftcore.core.errors import DataLost, DiskFull, Diverged, OnlyCopyDamaged, StoreInUse
+from raftcore.core.errors import DataLost, DiskFull, Diverged, OnlyReplicaDamaged, StoreInUse
 from raftcore.core.types import NO_LOG
-from raftcore.host.joining import ask_who_is_there
-from raftcore.host.replicas import FIRST_NODE, begun, leave_others
+from raftcore.host.joining import probe_addresses
+from raftcore.host.replicas import FIRST_NODE, begun, force_new_cluster
 from raftcore.host.states import check_state
 from raftcore.kv.shard import KvShard
 from raftcore.storage.base import HostIdentity, Seed
@@ -85,13 +85,13 @@ def describe_remedy(problem: BaseException | None) -> str:
 
     The text starts with punctuation, so that it can be appended to the error message.
     """
-    if isinstance(problem, OtherFormat | UnsupportedCommand):
+    if isinstance(problem, UnsupportedFormat | UnsupportedCommand):
         return "; this peer's data is intact and was not modified"
     if isinstance(problem, DiskFull):
         return "; no data was lost. Free up space on the disk or enlarge it, then restart the peer"
     if isinstance(problem, StoreInUse):
         return "; stop the peer that is using this directory first"
-    if isinstance(problem, OnlyCopyDamaged):
+    if isinstance(problem, OnlyReplicaDamaged):
         return (
             "; acknowledged writes may be lost. Copy both data directories. If other peers have a majority, "
             "start this one with empty directories. Otherwise run `z4 recover` to "
@@ -306,7 +306,7 @@ def _install_backup(
             keys.install(copy)
             if shard == REGISTRY:
                 # A peer drained in the old cluster must not affect a new peer with the same name.
-                group = encode_group([forgetting_hosts(keys)])
+                group = encode_group([build_delete_hosts_command(keys)])
                 keys.apply([Entry(Term(1), Index(keys.applied + 1), EntryKind.COMMANDS, group)])
                 keys.sync()
             keys.close()
@@ -469,7 +469,7 @@ async def find_live_members(
     )
     # A response can only prevent the recovery, so one from a 0.2.0 peer counts too.
     transport.authenticator.allows_unauthenticated = True
-    responses = await ask_who_is_there(transport, dict.fromkeys((*found.addresses, *addresses)))
+    responses = await probe_addresses(transport, dict.fromkeys((*found.addresses, *addresses)))
     if rejecting := [response.address for response in responses if response.is_rejected]:
         raise RecoveryError(
             f"cannot authenticate to the running peer at {' and '.join(rejecting)}. Run this command with "
@@ -478,7 +478,7 @@ async def find_live_members(
     unreachable = [response.address for response in responses if response.host is None]
     if tls is None:
         certificates = await asyncio.gather(
-            *(asyncio.to_thread(certificate_at, address) for address in unreachable)
+            *(asyncio.to_thread(fetch_certificate, address) for address in unreachable)
         )
         if tls_addresses := [
             address for address, certificate in zip(unreachable, certificates, strict=True) if certificate
@@ -517,7 +517,7 @@ def create_single_peer_cluster(state_dir: Path, log_dir: Path, address: str) -> 
             other.close()
 
     try:
-        leave_others(store, applied, address)
+        force_new_cluster(store, applied, address)
     finally:
         machine.close()
         store.close()

@@ -14,7 +14,7 @@ from typing import Final
 
 import structlog
 
-from raftcore import STEP_US, ClockAnswer, Host, RaftError, agree
+from raftcore import STEP_US, ClockReading, Host, RaftError, agree
 from z4sql.cluster.peer_state import PeerState
 from z4sql.rpc.forwarding import Leadership
 from z4sql.tasks.commands import CommandBuilder
@@ -73,7 +73,7 @@ class ClockSynchronizer:
         if not self._leadership.is_caught_up:
             return
         self._compare_at_us = 0
-        if not time.is_in_doubt:
+        if not time.is_uncertain:
             self._begin()
         elif len(self._voters()) == 1 and not agree([time.own()], 0, machine.clock.offset_us).offset_us:
             self._apply_consensus({}, machine)
@@ -110,13 +110,15 @@ class ClockSynchronizer:
         if machine is not None and self._leadership.is_caught_up:
             time = self._host.time
             is_due = time.clocks.passed_us() >= self._compare_at_us
-            if is_due or time.is_in_doubt or self._voters() != self._compared_voters:
+            if is_due or time.is_uncertain or self._voters() != self._compared_voters:
                 await self._compare(machine)
 
     async def _compare(self, machine: TaskMachine) -> None:
         host = self._host
         was_synchronized, is_awaited = host.time.is_told, not self._leadership.is_ready_leader
-        responses = await host.ask_clocks(_RESPONSE_TIMEOUT_S, telling=was_synchronized, urgent=is_awaited)
+        responses = await host.request_clocks(
+            _RESPONSE_TIMEOUT_S, telling=was_synchronized, urgent=is_awaited
+        )
         until_us = host.time.clocks.passed_us() + _MAJORITY_US
         while not was_synchronized and 2 * (len(responses) + 1) <= len(self._voters()):
             if not self._leadership.is_caught_up:
@@ -124,7 +126,7 @@ class ClockSynchronizer:
             if host.time.clocks.passed_us() >= until_us:
                 _log.warning("clock_quorum_timed_out", responses=len(responses))
                 break
-            responses = await host.ask_clocks(_RESPONSE_TIMEOUT_S, telling=False, urgent=is_awaited)
+            responses = await host.request_clocks(_RESPONSE_TIMEOUT_S, telling=False, urgent=is_awaited)
         if not self._leadership.is_caught_up:
             return
         behind_us = -host.time.ahead_us()
@@ -143,9 +145,9 @@ class ClockSynchronizer:
         if not was_synchronized or behind_us > STEP_US:
             # Send the time to the followers, because the next leader continues from the time it last
             # received.
-            await host.ask_clocks(_RESPONSE_TIMEOUT_S, telling=True)
+            await host.request_clocks(_RESPONSE_TIMEOUT_S, telling=True)
 
-    def _apply_consensus(self, responses: dict[str, ClockAnswer], machine: TaskMachine) -> int:
+    def _apply_consensus(self, responses: dict[str, ClockReading], machine: TaskMachine) -> int:
         """Advance cluster time to the value that the voters agree on, and record which clocks deviate.
 
         Returns:
@@ -158,7 +160,7 @@ class ClockSynchronizer:
         if agreed.count_us > STEP_US and machine.clock_us:
             _log.info("clock_caught_up", by=_format_signed(agreed.count_us), by_s=agreed.count_us / 1e6)
         if self._leadership.is_ready_leader and agreed.count_us <= STEP_US:
-            time.make_up(agreed.count_us)
+            time.slew(agreed.count_us)
         else:
             time.at_least(time.count_us() + agreed.count_us)
         wall_clock_us = agreed.count_us + offset_us + agreed.offset_us

@@ -51,7 +51,7 @@ class KvStores:
         """Return the local `KvShard` for `shard`, creating it if needed. The replica need not exist yet."""
         store = self._stores.get(shard)
         if store is None:
-            store = self._stores[shard] = KvShard(self._host, shard, bytes_max=self._bytes_max)
+            store = self._stores[shard] = KvShard(self._host, shard, max_bytes=self._bytes_max)
             store.start()
             self._bus.serve(shard, store)
         return store

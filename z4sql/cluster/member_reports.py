@@ -23,7 +23,7 @@ import structlog
 from grpc import StatusCode
 
 from raftcore import Host, RaftError, ReplicaStatus, Role, ShardId
-from raftcore.cluster.copies import ShardPlace, place_of
+from raftcore.cluster.copies import ShardPlacement, placement_of
 from raftcore.cluster.registry import Registry
 from z4sql.cluster.disks import Disks, DiskSpace
 from z4sql.cluster.host_metrics import HostMonitor
@@ -162,8 +162,8 @@ class MemberReports:
         if not (low := self._low()):
             return ""
         status = self._host.status(shard)
-        known = self._registry.places().get(shard, ShardPlace())
-        voters = (known if status is None else place_of(status.membership)).voters
+        known = self._registry.places().get(shard, ShardPlacement())
+        voters = (known if status is None else placement_of(status.membership)).voters
         low = [item for item in low if item.member_id in voters]
         if 2 * (len(voters) - len(low)) > len(voters):
             return ""
@@ -209,7 +209,7 @@ class MemberReports:
         slack_bytes = space.reserve_bytes // _HYSTERESIS_DIVISOR if self._is_low else 0
         has_little = space.spare_bytes < slack_bytes
         # Some file system quotas can only be detected by a failed write.
-        was_low, self._is_low = self._is_low, has_little or self._host.lacks_room
+        was_low, self._is_low = self._is_low, has_little or self._host.is_disk_full
         self._disk_error = ""
         if self._is_low and (space.lacks_inodes or not has_little):
             self._disk_error = (
@@ -227,7 +227,7 @@ class MemberReports:
             )
         elif was_low and not self._is_low:
             _log.info("disk_space_recovered", directory=str(space.directory), free_bytes=space.free_bytes)
-        self._host.save_space(saving=self._is_low)
+        self._host.set_space_saving(saving=self._is_low)
         reading = self._host_monitor.latest
         # Give the state priority over the log, because entries must be applied before the log can be
         # truncated.
@@ -304,7 +304,7 @@ class MemberReports:
         majority.
         """
         low = {report.member_id for report in self._low()}
-        successors = set(place_of(store.membership).voters) - low - {self._name}
+        successors = set(placement_of(store.membership).voters) - low - {self._name}
         return successors if self._is_majority(store, successors) else set()
 
     async def _transfer_store_leadership(self) -> None:

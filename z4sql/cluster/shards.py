@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from raftcore import FIRST_SHARD, Host, NodeId, ReplicaStatus, ShardId
-from raftcore.cluster.copies import ShardPlace, place_of
+from raftcore.cluster.copies import ShardPlacement, placement_of
 from raftcore.cluster.registry import Registry
 from raftcore.kv.machine import KvMachine
 from raftcore.kv.shard import KvShard
@@ -35,7 +35,7 @@ class KnownShard:
     """The name, placement and replication progress of a shard, as seen by this peer."""
 
     name: str
-    place: ShardPlace
+    place: ShardPlacement
     applied: int = 0
     """The last log index applied on this peer, or 0 if it has no replica."""
     copies: int = 0
@@ -52,20 +52,20 @@ def known_shards(host: Host, registry: Registry) -> Iterator[KnownShard]:
     for shard, name in NAMES.items():
         status = host.status(shard)
         if status is not None or shard in created:
-            yield _known(name, status, ShardPlace())
+            yield _known(name, status, ShardPlacement())
     places = registry.places()
     for shard, wanted in registry.shards().items():
         status = host.status(shard)
         if status is not None or shard in places:
-            yield _known(wanted.name, status, places.get(shard, ShardPlace()), wanted.copies)
+            yield _known(wanted.name, status, places.get(shard, ShardPlacement()), wanted.copies)
 
 
-def _known(name: str, status: ReplicaStatus | None, place: ShardPlace, copies: int = 0) -> KnownShard:
+def _known(name: str, status: ReplicaStatus | None, place: ShardPlacement, copies: int = 0) -> KnownShard:
     """Describe a shard from its local replica, or from the registry's `place` if there is no replica."""
     if status is None:
         return KnownShard(name, place, copies=copies)
     leader = status.leader_member
-    place = place_of(status.membership, "" if leader is None else leader.name)
+    place = placement_of(status.membership, "" if leader is None else leader.name)
     return KnownShard(name, place, status.applied, copies)
 
 

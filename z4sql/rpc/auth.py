@@ -19,7 +19,7 @@ from grpc import StatusCode
 from starlette.requests import Request
 
 from h2rpc.sockets import address_text, host_of
-from raftcore.kv.shard import KEY_BYTES_MAX
+from raftcore.kv.shard import MAX_KEY_BYTES
 from z4sql.access.access_log import AccessLog
 from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.access.users import EVERYTHING, PEER, Grant, User, UserRole, UserStore
@@ -399,7 +399,7 @@ def token_required() -> CallError:
 
 def _describe_scope(name: str, *, of_keys: bool) -> str:
     """Describe the namespace, key or key prefix `name` for a PERMISSION_DENIED message."""
-    if len(name) > KEY_BYTES_MAX + len(_ALL):
+    if len(name) > MAX_KEY_BYTES + len(_ALL):
         return f"for a name of {len(name)} characters"
     prefix = name.removesuffix(_ALL)
     if of_keys:

@@ -12,7 +12,7 @@ from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
 from h2rpc.engine import Headers
-from h2rpc.grpc_app import MESSAGE_BYTES_MAX, GrpcApp
+from h2rpc.grpc_app import MAX_MESSAGE_BYTES, GrpcApp
 from h2rpc.grpc_direct import UnaryCall
 from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, status_fields
 from h2rpc.listener import Direct
@@ -91,7 +91,7 @@ def make_admission_check(methods: Methods) -> Callable[[str, Metadata, str], int
             is_large_allowed = methods.admit(path, metadata, address) and not path.startswith(
                 _STANDARD_SERVICES
             )
-            return MESSAGE_BYTES_MAX if is_large_allowed else _MAX_UNAUTHENTICATED_MESSAGE_BYTES
+            return MAX_MESSAGE_BYTES if is_large_allowed else _MAX_UNAUTHENTICATED_MESSAGE_BYTES
         except CallError as refusal:
             raise _end_with(refusal) from None
 
@@ -113,7 +113,7 @@ def direct_calls(methods: Methods) -> dict[bytes, Direct]:
         def take(data: bytes, call: UnaryCall) -> None:
             begin(data, call, partial(answer, call))
 
-        return partial(UnaryCall, begin=take, message_bytes_max=MESSAGE_BYTES_MAX, admit=partial(admit, path))
+        return partial(UnaryCall, begin=take, max_message_bytes=MAX_MESSAGE_BYTES, admit=partial(admit, path))
 
     return {path.encode(): handler(path, begin) for path, begin in methods.direct.items()}
 

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from raftcore.kv.shard import BATCH_BYTES_MAX, BATCH_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from raftcore.kv.shard import MAX_BATCH_BYTES, MAX_BATCH_SIZE, MAX_KEY_BYTES, MAX_VALUE_BYTES
 from z4sql.delivery.consumer import MAX_NAMESPACES
 from z4sql.rpc.errors import invalid
 from z4sql.tasks.model import (
@@ -60,8 +60,8 @@ _PAYLOAD: Final = Limit(MAX_PAYLOAD_BYTES)
 _CONSUMER: Final = Limit(MAX_LEASE_OWNER_BYTES)
 _LEASE_TOKENS: Final = Limit(max_items=50_000)
 _SETTLEMENTS: Final = dict.fromkeys(("acks", "nacks", "extensions"), Limit(max_items=MAX_SETTLEMENTS))
-_KEY: Final = Limit(KEY_BYTES_MAX)
-_VALUE: Final = Limit(VALUE_BYTES_MAX)
+_KEY: Final = Limit(MAX_KEY_BYTES)
+_VALUE: Final = Limit(MAX_VALUE_BYTES)
 _KEY_WRITE: Final = {"request_id": _TOKEN, "shard": _NAME}
 
 
@@ -80,7 +80,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "CreateShardRequest": {"name": _NAME, "spread": _NAME, "tags": Limit(MAX_NAME_BYTES, 64)},
     "DeleteShardRequest": {"name": _NAME},
     "PlaceReplicaRequest": {"shard": _NAME, "member_id": _NAME},
-    "ShardRequest": {"shard": _NAME, "data": Limit(BATCH_BYTES_MAX)},
+    "ShardRequest": {"shard": _NAME, "data": Limit(MAX_BATCH_BYTES)},
     "SetFaultsRequest": {"member_id": _NAME, "other_id": _NAME},
     "MemberAddresses": {
         "member_id": _NAME,
@@ -203,8 +203,8 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "DeleteKeyRequest": {**_KEY_WRITE, "key": _KEY, "expected_value": _VALUE},
     "WriteKeysRequest": {
         **_KEY_WRITE,
-        "operations": Limit(max_items=BATCH_MAX),
-        "conditions": Limit(max_items=BATCH_MAX),
+        "operations": Limit(max_items=MAX_BATCH_SIZE),
+        "conditions": Limit(max_items=MAX_BATCH_SIZE),
     },
     "KeySet": {"key": _KEY, "value": _VALUE, "lease": _KEY},
     "KeyDelete": {"key": _KEY},

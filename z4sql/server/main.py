@@ -13,7 +13,7 @@ from typing import Any
 import structlog
 import uvloop
 
-from h2rpc.sockets import allow_open_files
+from h2rpc.sockets import raise_open_file_limit
 from raftcore import FORMATION_WAIT_S, HostClocks, StorageError
 from z4sql.access.users import AccessFileError
 from z4sql.backup.restore import describe_remedy
@@ -48,7 +48,7 @@ def run(
     for variable, suggestion in unknown_variables(os.environ).items():
         _log.warning("unknown_environment_variable", variable=variable, suggestion=suggestion or None)
     tune_memory(middle_generation_threshold=3)
-    allow_open_files()
+    raise_open_file_limit()
     try:
         return uvloop.run(
             _serve(settings, read_settings or (lambda: settings), clocks or HostClocks(), formation_wait_s)

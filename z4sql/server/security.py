@@ -9,7 +9,7 @@ from ssl import SSLContext
 
 import structlog
 
-from h2rpc.certificates import problem_of
+from h2rpc.certificates import describe_validity_problem
 from h2rpc.listener import ALPN
 from z4sql.access.tls import TlsFiles, client_contexts, server_context
 from z4sql.access.users import AccessFileError, UserStore
@@ -105,12 +105,12 @@ class Security:
         return 0
 
     def certificate_problem(self) -> str:
-        """Return why clients would reject this peer's certificate, or an empty string. See `problem_of`."""
+        """Return why clients would reject this peer's certificate, or an empty string."""
         tls = self._settings.tls
         if tls is None:
             return ""
         with suppress(OSError, ValueError):
-            return problem_of(tls.certificate.read_bytes())
+            return describe_validity_problem(tls.certificate.read_bytes())
         return ""
 
     def service_tls(self) -> SSLContext | None:

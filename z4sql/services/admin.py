@@ -16,7 +16,7 @@ from raftcore import (
     Member,
     MembershipError,
     OutcomeUnknown,
-    PeerRefused,
+    PeerRejected,
     RaftError,
     UnknownMember,
     Unreachable,
@@ -249,7 +249,7 @@ class Admin:
             await change
         except UnknownMember as error:
             raise CallError(StatusCode.NOT_FOUND, f"member_id: {error}", reason="UNKNOWN_MEMBER") from None
-        except (Unreachable, PeerRefused) as error:
+        except (Unreachable, PeerRejected) as error:
             raise CallError(StatusCode.FAILED_PRECONDITION, f"member_address: {error}") from None
         except (MembershipError, OutcomeUnknown) as error:
             message = f"cannot {what}: {error}"

@@ -11,9 +11,9 @@ from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
 from raftcore import NotLeader, RaftError, ShardId
-from raftcore.cluster.bus import Bus, CommandRefused
-from raftcore.cluster.copies import ShardPlace
-from raftcore.cluster.placement import COPIES_MAX, READER, ZONE, DesiredHost, DesiredShard
+from raftcore.cluster.bus import Bus, CommandRejected
+from raftcore.cluster.copies import ShardPlacement
+from raftcore.cluster.placement import MAX_SHARDS_PER_HOST, READER, ZONE, DesiredHost, DesiredShard
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.kv._pb import kv_pb2 as kv
 from z4sql.cluster.kv_stores import KvStores
@@ -99,7 +99,7 @@ class ShardCalls:
             await self._registry.create_shard(desired, time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
-        self._reconciler.hurry()
+        self._reconciler.wake()
         return Empty().SerializeToString()
 
     async def _find_hosts(self, desired: DesiredShard) -> None:
@@ -109,7 +109,7 @@ class ShardCalls:
             CallError: FAILED_PRECONDITION if no peer is suitable.
         """
         for _ in range(_MAX_POLLS):
-            if self._reconciler.hosts_for(desired):
+            if self._reconciler.count_eligible_hosts(desired):
                 return
             await asyncio.sleep(_POLL_S)
         raise _no_eligible_peer(desired)
@@ -132,7 +132,7 @@ class ShardCalls:
             await self._registry.place_shard(shard, previous, desired, time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
-        self._reconciler.hurry()
+        self._reconciler.wake()
         return Empty().SerializeToString()
 
     async def delete_shard(self, data: bytes, context: Context) -> bytes:
@@ -149,7 +149,7 @@ class ShardCalls:
             await self._registry.delete_shard(shard, desired.name, time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
-        self._reconciler.hurry()
+        self._reconciler.wake()
         return Empty().SerializeToString()
 
     async def place_replica(self, data: bytes, context: Context) -> bytes:
@@ -168,7 +168,7 @@ class ShardCalls:
             raise CallError(
                 StatusCode.NOT_FOUND, f"member_id: unknown peer {name!r}", reason="UNKNOWN_MEMBER"
             )
-        previous, placement = desired, self._reconciler.places().get(shard, ShardPlace())
+        previous, placement = desired, self._reconciler.places().get(shard, ShardPlacement())
         if request.undo:
             desired = _remove_replica(previous, name, placement)
         else:
@@ -178,7 +178,7 @@ class ShardCalls:
             await self._registry.place_shard(shard, previous, desired, time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
-        self._reconciler.hurry()
+        self._reconciler.wake()
         return Empty().SerializeToString()
 
     async def propose(self, data: bytes, context: Context) -> bytes:
@@ -244,15 +244,15 @@ def _no_eligible_peer(desired: DesiredShard) -> CallError:
     )
     return CallError(
         StatusCode.FAILED_PRECONDITION,
-        f"{field}: no peer{tag_filter} is available for a replica. A peer can host at most {COPIES_MAX} "
-        "user-created shards",
+        f"{field}: no peer{tag_filter} is available for a replica. A peer can host at most "
+        f"{MAX_SHARDS_PER_HOST} user-created shards",
         reason="NO_ELIGIBLE_PEER",
         field=field,
     )
 
 
 def _add_replica(
-    desired: DesiredShard, name: str, host: DesiredHost, placement: ShardPlace, *, is_reader: bool
+    desired: DesiredShard, name: str, host: DesiredHost, placement: ShardPlacement, *, is_reader: bool
 ) -> DesiredShard:
     """Return `desired` with an additional replica on the peer `name`.
 
@@ -283,7 +283,7 @@ def _add_replica(
     )
 
 
-def _remove_replica(desired: DesiredShard, name: str, placement: ShardPlace) -> DesiredShard:
+def _remove_replica(desired: DesiredShard, name: str, placement: ShardPlacement) -> DesiredShard:
     """Return `desired` without the replica that `_add_replica` added on the peer `name`.
 
     Raises:
@@ -330,6 +330,6 @@ def _validate_sets(data: bytes) -> list[kv.Set]:
 
 def _convert_bus_error(error: RaftError) -> CallError:
     """Convert an error from the shard bus into the error for the client."""
-    if isinstance(error, CommandRefused) and not isinstance(error, NotLeader):
+    if isinstance(error, CommandRejected) and not isinstance(error, NotLeader):
         return invalid("data", str(error))
     return from_raft(error)

@@ -30,15 +30,15 @@ from raftcore import (
     Index,
     Membership,
     NodeId,
-    OtherFormat,
     ShardId,
     Stalled,
     Store,
+    UnsupportedFormat,
     decode_group,
     decode_membership,
+    recover_directory,
     replace_directory,
     require,
-    settle_directory,
 )
 from z4sql.tasks import requests
 from z4sql.tasks._pb import command_pb2 as pb
@@ -209,11 +209,11 @@ class TaskMachine:
         """Open the state and return its applied index. ``patience_s`` is passed to `Store.open`.
 
         Raises:
-            OtherFormat: If the state was written by an incompatible release.
+            UnsupportedFormat: If the state was written by an incompatible release.
             StorageError: If the store cannot be opened.
         """
         self.directory.parent.mkdir(parents=True, exist_ok=True)
-        settle_directory(self.directory)
+        recover_directory(self.directory)
         self._store = Store.open(self.directory, wal=False, patience_s=patience_s)
         self._read_position()
         return self.applied_index
@@ -326,12 +326,12 @@ class TaskMachine:
         """Return the cluster version that is recorded in the store.
 
         Raises:
-            OtherFormat: If this release does not support that version.
+            UnsupportedFormat: If this release does not support that version.
         """
         stored = self.store.get(FORMAT_KEY) or b"1"
         version = int(stored) if stored.isdigit() else NEWEST + 1
         if version and not OLDEST <= version <= NEWEST:
-            raise OtherFormat(
+            raise UnsupportedFormat(
                 f"{self.directory} has cluster version {version}; {describe_required_release(version)}"
             )
         return version

@@ -20,7 +20,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Match, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from h2rpc.grpc_app import MESSAGE_BYTES_MAX
+from h2rpc.grpc_app import MAX_MESSAGE_BYTES
 from h2rpc.grpc_messages import is_grpc
 from h2rpc.sockets import address_text
 from raftcore import RaftError
@@ -86,7 +86,7 @@ class ServiceApp:
         self._grpc = grpc
         self._guard = guard
         self._metrics_page = _metrics_page()
-        calls = JsonGateway(methods, pb.DESCRIPTOR, bodies, max_bytes=MESSAGE_BYTES_MAX)
+        calls = JsonGateway(methods, pb.DESCRIPTOR, bodies, max_bytes=MAX_MESSAGE_BYTES)
         pages = Starlette(
             routes=[
                 *Console(name, cluster_name, guard).routes(),

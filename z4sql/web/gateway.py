@@ -96,7 +96,7 @@ class _FairLock:
         try:
             yield
         finally:
-            share.taken_s += perf_counter() - started_s
+            share.used_s += perf_counter() - started_s
             self._wake_next()
 
     async def _wait(self, share: Share) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftcore.cluster.copies import HostReplicas, LedShard, RemoteHosts, gathered
+from raftcore.cluster.copies import HostReplicas, LeaderReport, RemoteHosts, merge_reports
 from raftcore.cluster.placement import RemoveReplica
 from raftcore.core.types import Index, Member, Membership, NodeId, ShardId, Term
 from raftcore.host.shard_creation import CreatedShard
-from raftcore.transport.base import PeerRefused
+from raftcore.transport.base import PeerRejected
 from tests.raftcore.host.parent_shard import CHILD, cluster, create
 
 pytestmark = pytest.mark.fast
@@ -25,8 +25,10 @@ FIRST = members(a=1, b=2, c=3, d=4)
 CREATED = CreatedShard(SHARD, Index(10), Term(1), members(a=1, b=2, c=3))
 
 
-def led(term: int, index: int, membership: Membership, *, committed: bool = True) -> dict[ShardId, LedShard]:
-    return {SHARD: LedShard(term, index, committed, membership, frozenset({"b"}))}
+def led(
+    term: int, index: int, membership: Membership, *, committed: bool = True
+) -> dict[ShardId, LeaderReport]:
+    return {SHARD: LeaderReport(term, index, committed, membership, frozenset({"b"}))}
 
 
 def test_host_replicas_encoding_round_trips() -> None:
@@ -35,25 +37,25 @@ def test_host_replicas_encoding_round_trips() -> None:
 
 
 def test_gathered_uses_the_newest_leader_and_finds_stray_and_lost_replicas() -> None:
-    answers = {
+    reports = {
         "a": HostReplicas({SHARD: NodeId(1)}, led(2, 10, CREATED.membership)),
         "b": HostReplicas({SHARD: NodeId(2)}, led(5, 20, members(b=2, c=3, d=18))),
         "c": HostReplicas({}, {}),
         "d": HostReplicas({SHARD: NodeId(25)}, {}),
     }
-    found = gathered(answers, [CREATED], (), FIRST)
+    found = merge_reports(reports, [CREATED], (), FIRST)
     assert found.leaders == {SHARD: "b"}
     assert found.strays == {SHARD: {"a": NodeId(1)}}, "d was added behind what b knows"
     assert found.lost == {SHARD: {"d"}}, "c is about to create its replica"
-    away = gathered(answers, [CREATED], (), members(a=1, b=2, c=30, d=4))
+    away = merge_reports(reports, [CREATED], (), members(a=1, b=2, c=30, d=4))
     assert away.lost == {SHARD: {"c", "d"}}, "c came back as another host, and was never to create one"
-    unsettled = {**answers, "b": HostReplicas({}, led(5, 20, members(b=2), committed=False))}
-    assert gathered(unsettled, [CREATED], (), FIRST).strays == {SHARD: {}}
+    unsettled = {**reports, "b": HostReplicas({}, led(5, 20, members(b=2), committed=False))}
+    assert merge_reports(unsettled, [CREATED], (), FIRST).strays == {SHARD: {}}
 
 
 def test_all_replicas_of_a_deleted_shard_are_strays() -> None:
-    answers = {"a": HostReplicas({SHARD: NodeId(1)}, led(2, 10, CREATED.membership))}
-    found = gathered(answers, [CREATED], {SHARD}, FIRST)
+    reports = {"a": HostReplicas({SHARD: NodeId(1)}, led(2, 10, CREATED.membership))}
+    found = merge_reports(reports, [CREATED], {SHARD}, FIRST)
     assert (found.leaders, found.strays) == ({}, {SHARD: {"a": NodeId(1)}})
 
 
@@ -66,8 +68,8 @@ async def test_step_is_rejected_when_the_membership_has_changed_since_planning(t
         members = {member.name: member for member in status.membership.members}
         step = RemoveReplica(CHILD, other.config.name)
         at = members[leader.config.name]
-        with pytest.raises(PeerRefused, match="changed after the step was planned"):
-            await remote[asking].take(step, at, status.membership_index - 1)
-        await remote[asking].take(step, at, status.membership_index)
-        with pytest.raises(PeerRefused, match=f"{other.config.name} is not the leader"):
-            await remote[asking].take(step, members[other.config.name], status.membership_index)
+        with pytest.raises(PeerRejected, match="changed after the step was planned"):
+            await remote[asking].execute(step, at, status.membership_index - 1)
+        await remote[asking].execute(step, at, status.membership_index)
+        with pytest.raises(PeerRejected, match=f"{other.config.name} is not the leader"):
+            await remote[asking].execute(step, members[other.config.name], status.membership_index)

@@ -25,9 +25,9 @@ from raftcore.cluster.placement import (
     RemoveReplica,
     Step,
     after,
+    has_other_leader_candidate,
     next_step,
     next_step_without,
-    others_can_lead,
     plan,
 )
 from raftcore.core.types import Member, Membership, NodeId, ShardId
@@ -38,7 +38,7 @@ NAMES = ("a", "b", "c", "d", "e", "f", "g")
 FIRST, KEYS, SESSIONS = ShardId(1), ShardId(3), ShardId(4)
 """Shard IDs: the task shard, another shard that every host has, and one that only some hosts have."""
 ZONES = (("a", "zone=1"), ("b", "zone=1"), ("c", "zone=2"), ("d", "zone=2"), ("e", "zone=3"))
-STEPS_MAX = 100
+MAX_STEPS = 100
 
 
 def membership(voters: str, listeners: str = "", ids: int = 1) -> Membership:
@@ -85,8 +85,8 @@ class Cluster:
     def look(self) -> None:
         """Update the observed state with the reachable hosts and their last contact times."""
         present = [name for name in self.names if name not in self.down]
-        heard_us = {name: self.down.get(name, self.now) for name in self.names}
-        self.observed = replace(self.observed, present=present, heard_us=heard_us)
+        last_contact_us = {name: self.down.get(name, self.now) for name in self.names}
+        self.observed = replace(self.observed, present=present, last_contact_us=last_contact_us)
 
     def spare(self, members: Membership) -> int:
         """Return how many more voters can fail without losing quorum. It is negative if quorum is lost."""
@@ -95,7 +95,7 @@ class Cluster:
 
     def settle(self) -> None:
         """Apply planned steps until none remain, checking that each preserves fault tolerance."""
-        for _ in range(STEPS_MAX):
+        for _ in range(MAX_STEPS):
             self.look()
             step = next_step(self.desired, self.observed, self.now)
             if step is None:
@@ -191,7 +191,7 @@ class Cluster:
 
     def drain(self, name: str) -> None:
         self.look()
-        if others_can_lead(self.desired, self.observed, self.now, name):
+        if has_other_leader_candidate(self.desired, self.observed, self.now, name):
             self._change_host(name, is_draining=True)
 
     def use_again(self, name: str) -> None:
@@ -199,7 +199,7 @@ class Cluster:
 
     def become_a_reader(self, name: str) -> None:
         self.look()
-        if others_can_lead(self.desired, self.observed, self.now, name):
+        if has_other_leader_candidate(self.desired, self.observed, self.now, name):
             self._change_host(name, tags=frozenset({"reader"}))
 
     def join(self, name: str) -> None:
@@ -293,50 +293,50 @@ def test_steps_reach_the_desired_state_and_terminate(
 
 def take_a_vote_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None:
     """Plant NATS #8258: demote a voter before its replacement is ready."""
-    original = placement._Votes.__init__
+    original = placement._VoterPlanner.__init__
 
-    def init(self: placement._Votes, *given: object) -> None:
+    def init(self: placement._VoterPlanner, *given: object) -> None:
         original(self, *given)
-        self._wanted_count -= len(self.voting - self._fit)
+        self._wanted_count -= len(self.voting - self._eligible)
 
-    patch.setattr(placement._Votes, "__init__", init)
+    patch.setattr(placement._VoterPlanner, "__init__", init)
 
 
 def spread_votes_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
     """Plant Cockroach #104292: keep moving votes for a negligible gain, so that steps never stop."""
-    original = placement._Votes.steps
+    original = placement._VoterPlanner.steps
 
-    def steps(self: placement._Votes) -> object:
+    def steps(self: placement._VoterPlanner) -> object:
         yield from original(self)
         for name in sorted(self._spare):
             yield PromoteReplica(FIRST, name)
 
-    patch.setattr(placement._Votes, "steps", steps)
+    patch.setattr(placement._VoterPlanner, "steps", steps)
 
 
 def remove_a_copy_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None:
     """Plant NATS #4420: remove a replica before its replacement exists."""
-    original = placement._Copies.steps
+    original = placement._ReplicaPlanner.steps
 
-    def steps(self: placement._Copies) -> object:
-        for name in sorted(self._voting - self._fit - {self._leader}):
+    def steps(self: placement._ReplicaPlanner) -> object:
+        for name in sorted(self._voting - self._eligible - {self._leader}):
             yield RemoveReplica(self._shard, name)
         yield from original(self)
 
-    patch.setattr(placement._Copies, "steps", steps)
+    patch.setattr(placement._ReplicaPlanner, "steps", steps)
 
 
 def move_copies_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
     """Plant Cockroach #51867: keep adding replicas to hosts that have fewer, so that they oscillate."""
-    original = placement._Copies.steps
+    original = placement._ReplicaPlanner.steps
 
-    def steps(self: placement._Copies) -> object:
+    def steps(self: placement._ReplicaPlanner) -> object:
         yield from original(self)
-        others = self._hosts.in_use & self._hosts.present - self._voting - self._listening
+        others = self._hosts.in_use & self._hosts.present - self._voting - self._learners
         for name in sorted(others):
             yield AddReplica(self._shard, self._hosts.members[name], voter=False)
 
-    patch.setattr(placement._Copies, "steps", steps)
+    patch.setattr(placement._ReplicaPlanner, "steps", steps)
 
 
 @pytest.mark.parametrize(

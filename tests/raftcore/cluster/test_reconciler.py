@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.cluster.bus import Bus
-from raftcore.cluster.copies import ShardPlace
+from raftcore.cluster.copies import ShardPlacement
 from raftcore.cluster.placement import DesiredHost, DesiredShard, DesiredState
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.core.errors import MembershipError
@@ -43,7 +43,7 @@ from z4sql.testing.ports import free_address
 async def reconciling(
     hosts: list[Host],
     desired: Callable[[], DesiredState] = DesiredState,
-    recorded: Callable[[], Mapping[ShardId, ShardPlace]] = dict,
+    recorded: Callable[[], Mapping[ShardId, ShardPlacement]] = dict,
 ):
     """Run a reconciler on every host, and yield them by host. Only the leader's takes action."""
     shards = {host: create_reconciler(host, desired, recorded) for host in hosts}
@@ -276,7 +276,7 @@ async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(t
     sessions = ShardId(4)
     calm = {f"peer{number}": DesiredHost() for number in range(1, 5)}
     desired = DesiredState(calm, shards={sessions: DesiredShard("sessions", copies=2)})
-    recorded: Mapping[ShardId, ShardPlace] = {}
+    recorded: Mapping[ShardId, ShardPlacement] = {}
 
     def having() -> set[str]:
         return next((voters(host, sessions) for host in hosts if leads(host, sessions)), set())
@@ -291,7 +291,7 @@ async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(t
         desired = replace(desired, hosts=calm)
         last = next(host for host in hosts if host.config.name == silent)
         others = [host for host in hosts if host is not last]
-        place = ShardPlace(silent, tuple(sorted((heir, silent))))
+        place = ShardPlacement(silent, tuple(sorted((heir, silent))))
         recorded = {sessions: place}
         # Wait until former leaders have discarded the placement that they observed.
         while shards[last].places().get(sessions) != place or any(shards[host].places() for host in others):

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from raftcore.cluster.bus import Bus
-from raftcore.cluster.copies import ShardPlace
+from raftcore.cluster.copies import ShardPlacement
 from raftcore.cluster.placement import DesiredHost, DesiredShard, DesiredState
-from raftcore.cluster.registry import HostRecord, Registry, forgetting_hosts
+from raftcore.cluster.registry import HostRecord, Registry, build_delete_hosts_command
 from raftcore.core.errors import NotAccepted
 from raftcore.core.types import ShardId
 from raftcore.host.host import Host
@@ -37,7 +37,7 @@ async def test_registry_stores_desired_state_and_drops_non_members_and_restored_
         await registry.drain(name, is_draining=True, timeout_s=5)
         await registry.place(voters=3, replace_after_us=7, timeout_s=5)
         assert registry.draining() == {"stranger", name}
-        await registry.keep(own, {})
+        await registry.update_records(own, {})
         assert registry.hosts() == {name: own}
         assert "zone=a" in registry.hosts()[name].tags and registry.draining() == {name}
         assert registry.desired_state() == DesiredState(
@@ -45,8 +45,8 @@ async def test_registry_stores_desired_state_and_drops_non_members_and_restored_
         )
         wanted = DesiredShard("sessions", 2, "rack", frozenset({"ssd"}), frozenset({name}), frozenset({"b"}))
         sessions = await registry.create_shard(wanted, 5, shard=ShardId(7))
-        place = ShardPlace(name, (name,), ("b",))
-        await registry.keep(own, {sessions: place, ShardId(9): place})
+        place = ShardPlacement(name, (name,), ("b",))
+        await registry.update_records(own, {sessions: place, ShardId(9): place})
         assert (registry.shards(), registry.shard("sessions")) == ({sessions: wanted}, sessions)
         assert registry.places() == {sessions: place}
         with pytest.raises(NotAccepted, match="created concurrently"):
@@ -59,7 +59,7 @@ async def test_registry_stores_desired_state_and_drops_non_members_and_restored_
         assert registry.places() == {}
         machine = host.machine()
         assert isinstance(machine, KvMachine)
-        await host.apply(forgetting_hosts(machine), 5)
+        await host.apply(build_delete_hosts_command(machine), 5)
         assert registry.desired_state() == DesiredState(
             {}, 3, 7, {sessions: DesiredShard("sessions", is_deleted=True)}
         )

@@ -14,7 +14,7 @@ from raftcore.core.config import CoreConfig
 from raftcore.core.membership import decode_membership, encode_membership
 from raftcore.core.messages import AppendReply, HeartbeatReply, Message, PreVoteReply, VoteReply
 from raftcore.core.raft import RaftCore
-from raftcore.core.ready import InstallSnapshot, LoadEntries, Ready, SnapshotWanted, WriteSet
+from raftcore.core.ready import CreateSnapshot, InstallSnapshot, LoadEntries, Ready, WriteSet
 from raftcore.core.types import (
     Entry,
     EntryKind,
@@ -320,9 +320,9 @@ class Cluster:
         found = node.store.entries(SHARD, node.core.state.node, load.lo, load.hi, 1 << 30)
         node.core.entries_loaded(load, None if found is None else found[:10])
 
-    def snapshot(self, node: Node, wanted: SnapshotWanted | InstallSnapshot | None) -> None:
+    def snapshot(self, node: Node, wanted: CreateSnapshot | InstallSnapshot | None) -> None:
         core = node.core
-        if isinstance(wanted, SnapshotWanted):
+        if isinstance(wanted, CreateSnapshot):
             config = node.log.membership_at(core.state.applied)
             assert config is not None
             index, membership = config
@@ -395,7 +395,7 @@ class Cluster:
         at: dict[tuple[int, int], Entry] = {}
         for node in self.nodes.values():
             log = node.core.state.log
-            assert log.first - 1 <= log.applied <= log.handed_out <= log.commit <= log.last
+            assert log.first - 1 <= log.applied <= log.applying <= log.commit <= log.last
             assert log.durable <= log.last
             for index, entry in node.applied.items():
                 assert committed.setdefault(index, entry) == entry, "two commands at one index"

@@ -22,11 +22,11 @@ from tests.samples import sampled
 SMALL = CoreConfig(
     election_timeout_us=1000,
     heartbeat_interval_us=100,
-    inflight_messages_max=3,
-    append_bytes_max=200,
-    tail_bytes_max=600,
-    committed_bytes_max=150,
-    promote_lag_max=2,
+    max_inflight_messages=3,
+    max_append_bytes=200,
+    max_tail_bytes=600,
+    max_committed_bytes=150,
+    max_promote_lag=2,
 )
 
 

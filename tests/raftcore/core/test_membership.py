@@ -12,11 +12,11 @@ import pytest
 from raftcore.core.errors import (
     BadFrame,
     ChangePending,
-    ConfigMoved,
     InvariantViolation,
     MembershipError,
     NotCaughtUp,
     NotLeader,
+    StaleMembership,
     UnknownMember,
     WouldRemoveLastVoter,
 )
@@ -68,7 +68,7 @@ def test_change_is_rejected_when_based_on_a_stale_membership_index() -> None:
     added = core.change_membership(NEW, Index(1))
     drain(core)
     ack(core, 2, added.index)
-    with pytest.raises(ConfigMoved):
+    with pytest.raises(StaleMembership):
         core.change_membership(NEW, Index(1))
     assert core.state.membership_index == added.index
 
@@ -129,7 +129,7 @@ def test_learner_does_not_count_toward_commit() -> None:
 
 
 def test_learner_is_promoted_only_when_caught_up() -> None:
-    config = replace(CONFIG, promote_lag_max=2)
+    config = replace(CONFIG, max_promote_lag=2)
     core = core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, membership_of(1))]), config)
     lead(core)
     learner = core.change_membership(NEW, Index(1)).index

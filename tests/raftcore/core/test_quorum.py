@@ -9,11 +9,11 @@ from raftcore.core.errors import MembershipError
 from raftcore.core.membership import (
     Changer,
     VoteResult,
+    all_members,
     check_membership,
     committed_index,
     decode_membership,
     encode_membership,
-    everybody,
     vote_result,
 )
 from raftcore.core.progress import Inflights, Progress, ProgressState
@@ -109,7 +109,7 @@ def test_any_sequence_of_changes_preserves_membership_invariants(
         assert len(changed.voters ^ membership.voters) <= 1
         membership = changed
         check_membership(membership)
-        assert max(everybody(membership)) <= index
+        assert max(all_members(membership)) <= index
 
 
 steps = st.lists(

@@ -133,7 +133,7 @@ def test_read_needs_both_majorities_in_a_joint_membership() -> None:
 
 
 def test_pending_reads_are_bounded() -> None:
-    config = replace(CONFIG, pending_reads_max=2)
+    config = replace(CONFIG, max_pending_reads=2)
     core = core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, membership_of(1, 2, 3))]), config)
     lead(core, 2)
     core.read()

@@ -27,7 +27,7 @@ from raftcore.core.messages import (
 )
 from raftcore.core.progress import ProgressState
 from raftcore.core.raft import RaftCore
-from raftcore.core.ready import LoadEntries, Ready, SnapshotWanted
+from raftcore.core.ready import CreateSnapshot, LoadEntries, Ready
 from raftcore.core.types import EntryKind, Index, Instant, Range, Role, SnapshotMeta
 from tests.raftcore.core.cluster import (
     CONFIG,
@@ -191,7 +191,7 @@ def test_heartbeat_commit_index_never_exceeds_the_peer_match_index() -> None:
 
 
 def test_heartbeats_recover_lost_appends_when_the_window_is_full() -> None:
-    config = replace(CONFIG, inflight_messages_max=2, append_bytes_max=1)
+    config = replace(CONFIG, max_inflight_messages=2, max_append_bytes=1)
     cluster = Cluster(1, 2, 3, config=config)
     leader = cluster.elect(1).core
     cluster.is_lost = lambda m: isinstance(m, Append) and m.dst == 2
@@ -213,7 +213,7 @@ def test_heartbeats_recover_a_lost_append_when_the_cluster_is_idle() -> None:
 
 
 def test_appends_respect_the_byte_limit_but_carry_at_least_one_entry() -> None:
-    config = replace(CONFIG, append_bytes_max=300, inflight_messages_max=10)
+    config = replace(CONFIG, max_append_bytes=300, max_inflight_messages=10)
     core = core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, membership_of(1, 2))]), config)
     lead(core, 2)
     ack(core, 2, 2)
@@ -225,7 +225,7 @@ def test_appends_respect_the_byte_limit_but_carry_at_least_one_entry() -> None:
 
 
 def test_inflight_window_limits_appends_to_an_unresponsive_peer() -> None:
-    config = replace(CONFIG, inflight_messages_max=3)
+    config = replace(CONFIG, max_inflight_messages=3)
     core = core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, membership_of(1, 2))]), config)
     lead(core, 2)
     ack(core, 2, 2)
@@ -335,7 +335,7 @@ def test_proposal_is_rejected_on_a_follower_or_when_too_large() -> None:
     with pytest.raises(NotLeader) as refused:
         core.propose(b"x")
     assert refused.value.leader == 2
-    config = replace(CONFIG, entry_bytes_max=10)
+    config = replace(CONFIG, max_entry_bytes=10)
     core = lead(core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, membership_of(1))]), config))
     core.propose(b"x" * 10)
     with pytest.raises(PayloadTooLarge):
@@ -343,7 +343,7 @@ def test_proposal_is_rejected_on_a_follower_or_when_too_large() -> None:
 
 
 def test_uncommitted_byte_limit_is_released_by_a_commit_or_a_new_term() -> None:
-    config = replace(CONFIG, uncommitted_bytes_max=200)
+    config = replace(CONFIG, max_uncommitted_bytes=200)
     core = core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, membership_of(1, 2, 3))]), config)
     lead(core, 2)
     core.propose(b"x" * 1000)
@@ -492,14 +492,14 @@ def test_recovery_rejects_a_log_that_lost_entries() -> None:
 
 
 def test_committed_entries_are_handed_out_in_bounded_batches() -> None:
-    config = replace(CONFIG, committed_bytes_max=100)
+    config = replace(CONFIG, max_committed_bytes=100)
     entries = [config_entry(1, 1, membership_of(1)), *entries_of(2, *[1] * 20)]
     core = core_of(recovered_of(1, term=1, commit=21, entries=entries), config)
     pieces = []
     while core.state.applied < 21:
         piece = drain(core).committed
         if piece is None:
-            core.applied_to(core.state.log.handed_out)
+            core.applied_to(core.state.log.applying)
             continue
         pieces.append(piece)
         found = core.state.log.slice(piece.lo, piece.hi)
@@ -508,14 +508,14 @@ def test_committed_entries_are_handed_out_in_bounded_batches() -> None:
 
 
 def test_committed_entries_are_withheld_while_the_applier_lags() -> None:
-    config = replace(CONFIG, committed_bytes_max=50)
+    config = replace(CONFIG, max_committed_bytes=50)
     entries = [config_entry(1, 1, membership_of(1)), *entries_of(2, *[1] * 20)]
     core = core_of(recovered_of(1, term=1, commit=21, entries=entries), config)
     while drain(core).committed is not None:
         pass
-    handed_out = core.state.log.handed_out
-    assert handed_out < 21
-    core.applied_to(handed_out)
+    applying = core.state.log.applying
+    assert applying < 21
+    core.applied_to(applying)
     assert drain(core).committed is not None
 
 
@@ -546,7 +546,7 @@ def test_peer_that_needs_compacted_entries_is_offered_a_snapshot() -> None:
     core.compacted(Index(6))
     reject(core, 3, 6, 2, 1)
     ready = drain(core)
-    assert ready.snapshot == SnapshotWanted(3)
+    assert ready.snapshot == CreateSnapshot(3)
     meta = SnapshotMeta(Index(6), 1, membership_of(1, 2, 3), Index(1), "s")
     core.snapshot_ready(3, meta)
     core.propose(b"x")
@@ -687,7 +687,7 @@ def test_append_reply_does_not_rewind_pipelined_appends() -> None:
 
 
 def test_unpersisted_entries_stay_in_memory_beyond_the_tail_limit() -> None:
-    config = replace(CONFIG, tail_bytes_max=1000)
+    config = replace(CONFIG, max_tail_bytes=1000)
     core = core_of(recovered_of(2, term=1, entries=[config_entry(1, 1, membership_of(1, 2, 3))]), config)
     tokens = []
     for index in range(2, 12):
@@ -709,7 +709,7 @@ def test_unpersisted_entries_stay_in_memory_beyond_the_tail_limit() -> None:
 
 
 def test_in_memory_log_tail_is_bounded() -> None:
-    config: CoreConfig = replace(CONFIG, tail_bytes_max=10_000)
+    config: CoreConfig = replace(CONFIG, max_tail_bytes=10_000)
     cluster = Cluster(1, 2, 3, config=config)
     cluster.elect(1)
     for _ in range(200):

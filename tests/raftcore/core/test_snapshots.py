@@ -9,7 +9,7 @@ import pytest
 from raftcore.core.messages import Heartbeat, HeartbeatReply, Message, PreVote, Snapshot
 from raftcore.core.progress import ProgressState
 from raftcore.core.raft import RaftCore
-from raftcore.core.ready import InstallSnapshot, SnapshotWanted
+from raftcore.core.ready import CreateSnapshot, InstallSnapshot
 from raftcore.core.types import AddLearner, Index, Instant, Membership, NodeId, Role, SnapshotMeta, Term
 from tests.raftcore.core.cluster import (
     CONFIG,
@@ -37,7 +37,7 @@ def leader_with_a_peer_in_need() -> RaftCore:
     ack(core, 2, 7)
     core.compacted(Index(6))
     reject(core, 3, 6, 2, 1)
-    assert drain(core).snapshot == SnapshotWanted(NodeId(3))
+    assert drain(core).snapshot == CreateSnapshot(NodeId(3))
     return core
 
 
@@ -137,7 +137,7 @@ def test_installing_replica_replies_to_heartbeats_and_ignores_pre_votes() -> Non
     drain(core)
     core.observe(Instant(core.state.now + CONFIG.election_timeout_us // 2))
     heartbeat = Heartbeat(core.state.shard, NodeId(1), core.state.node, core.state.term, Index(99), 7)
-    answer = core.answer_while_installing(heartbeat)
+    answer = core.reply_while_installing(heartbeat)
     assert answer == HeartbeatReply(core.state.shard, core.state.node, NodeId(1), core.state.term, 7)
     for other in (
         replace(heartbeat, src=NodeId(2)),
@@ -145,7 +145,7 @@ def test_installing_replica_replies_to_heartbeats_and_ignores_pre_votes() -> Non
         replace(heartbeat, term=Term(core.state.term - 1)),
         PreVote(core.state.shard, NodeId(2), core.state.node, Term(3), Index(9), Term(2)),
     ):
-        assert core.answer_while_installing(other) is None
+        assert core.reply_while_installing(other) is None
     assert core.state.commit == 0 and core.ready() is None
     core.observe(Instant(core.state.now + CONFIG.election_timeout_us - 1))
     core.step(PreVote(core.state.shard, NodeId(2), core.state.node, Term(3), Index(9), Term(2)))
@@ -157,7 +157,7 @@ def test_installing_replica_does_not_reply_in_an_unpersisted_term() -> None:
     core.step(Heartbeat(core.state.shard, NodeId(1), core.state.node, Term(5), Index(0), 0))
     assert core.state.term == 5
     assert (
-        core.answer_while_installing(
+        core.reply_while_installing(
             Heartbeat(core.state.shard, NodeId(1), core.state.node, Term(5), Index(0), 0)
         )
         is None
@@ -169,7 +169,7 @@ def test_leader_requests_a_snapshot_again_when_the_peer_next_responds() -> None:
     core.snapshot_ready(NodeId(3), None)
     assert drain(core).snapshot is None, "not in a loop: only when the peer is heard again"
     core.step(HeartbeatReply(core.state.shard, NodeId(3), core.state.node, core.state.term, 0))
-    assert drain(core).snapshot == SnapshotWanted(NodeId(3))
+    assert drain(core).snapshot == CreateSnapshot(NodeId(3))
 
 
 def test_snapshot_that_ends_before_the_log_starts_is_not_offered() -> None:

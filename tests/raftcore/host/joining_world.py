@@ -24,7 +24,7 @@ from raftcore.core.types import NO_NODE, Member, Membership, NodeId
 from raftcore.host.admission import HostAdmission
 from raftcore.host.config import DefaultPolicy, HostConfig
 from raftcore.host.joining import Joining
-from raftcore.transport.base import HostInfo, JoinRequest, MembershipClaim, PeerRefused, Unreachable
+from raftcore.transport.base import HostInfo, JoinRequest, MembershipClaim, PeerRejected, Unreachable
 
 TROUBLE_S = 25.0
 CALM_S = 60.0
@@ -148,7 +148,7 @@ class SimHost:
         host = await self.world.reach(self, address, timeout_s)
         return host.info()
 
-    async def ask_to_join(self, address: str, request: JoinRequest, timeout_s: float) -> None:
+    async def request_join(self, address: str, request: JoinRequest, timeout_s: float) -> None:
         host = await self.world.reach(self, address, timeout_s)
         await host.admission.requested(request)
 
@@ -210,11 +210,11 @@ class SimMembers:
             raise NotLeader
         return self._host.replica[0]
 
-    def hears(self, node: NodeId) -> bool:
+    def is_reachable(self, node: NodeId) -> bool:
         return self._host.world.holder(self._led(), node) is not None
 
     def silence_us(self, node: NodeId) -> int:
-        return 0 if self.hears(node) else 1 << 40
+        return 0 if self.is_reachable(node) else 1 << 40
 
     async def remove(self, name: str, timeout_s: float) -> None:
         await self._host.world.pause()
@@ -236,7 +236,7 @@ class SimMembers:
         await world.pause()
         host = await world.reach(self._host, address, 1.0)
         if host.replica is not None and (host.replica[0] is not cluster or host.replica[1] > node):
-            raise PeerRefused(f"{name} belongs to cluster {host.cluster_id}")
+            raise PeerRejected(f"{name} belongs to cluster {host.cluster_id}")
         host.replica, host.view = (cluster, node), None
         await self.promote(name, timeout_s)
 

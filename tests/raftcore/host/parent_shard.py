@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
-from raftcore.cluster.copies import ShardPlace
+from raftcore.cluster.copies import ShardPlacement
 from raftcore.cluster.placement import DesiredState
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.core.config import CoreConfig
@@ -150,7 +150,7 @@ async def join(
 def create_reconciler(
     host: Host,
     desired: Callable[[], DesiredState] = DesiredState,
-    recorded: Callable[[], Mapping[ShardId, ShardPlace]] = dict,
+    recorded: Callable[[], Mapping[ShardId, ShardPlacement]] = dict,
 ) -> Reconciler:
     """Return a reconciler that puts `CHILD` on every host and reads its records from the two functions."""
     commands = SimpleNamespace(create_shard=lambda shard, members: create_child(members, shard))
@@ -162,7 +162,7 @@ class Policy(DefaultPolicy):
     """A membership policy that a test sets directly."""
 
     def __init__(
-        self, drained: Collection[str] = (), enough_vote: Callable[[], bool] = lambda: False
+        self, drained: Collection[str] = (), has_enough_voters: Callable[[], bool] = lambda: False
     ) -> None:
         self.draining = lambda: drained
-        self.has_enough_voters = enough_vote
+        self.has_enough_voters = has_enough_voters

@@ -15,7 +15,7 @@ from random import Random
 
 from raftcore.core.codec import decode_group
 from raftcore.core.types import Entry, EntryKind, Index
-from raftcore.storage.directory import replace_directory, settle_directory
+from raftcore.storage.directory import recover_directory, replace_directory
 from raftcore.storage.kv import Batch, Store
 
 APPLIED = b"\0applied"
@@ -31,7 +31,7 @@ class RocksMachine:
 
     def open(self) -> Index:
         self.directory.parent.mkdir(parents=True, exist_ok=True)
-        settle_directory(self.directory)
+        recover_directory(self.directory)
         self.store = Store.open(self.directory, wal=False)
         self.applied = int(self.store.get(APPLIED) or 0)
         return Index(self.applied)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.core.config import CoreConfig
-from raftcore.core.errors import ConfigMoved
+from raftcore.core.errors import StaleMembership
 from raftcore.core.types import Role
 from raftcore.host.host import Host, HostConfig
 from tests.raftcore.host.dict_machine import DictMachine
@@ -54,7 +54,7 @@ async def test_membership_change_is_rejected_when_based_on_a_stale_index(hosts: 
         lambda: leader.remove_member("peer2", 20, decided_on),
     ]
     for change in late:
-        with pytest.raises(ConfigMoved, match=f"changed at index {changed.membership_index}"):
+        with pytest.raises(StaleMembership, match=f"changed at index {changed.membership_index}"):
             await change()
         assert leader.status().membership == changed.membership
     await leader.promote_member("peer2", 20, changed.membership_index)
@@ -70,5 +70,5 @@ async def test_only_one_of_two_changes_based_on_the_same_index_succeeds(hosts: l
         leader.add_learner("peer3", third.config.address, 20, decided_on),
         return_exceptions=True,
     )
-    assert sorted(type(outcome).__name__ for outcome in outcomes) == ["ConfigMoved", "Member"]
+    assert sorted(type(outcome).__name__ for outcome in outcomes) == ["StaleMembership", "Member"]
     assert len(leader.status().membership.members) == 2

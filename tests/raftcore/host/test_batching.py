@@ -13,7 +13,7 @@ import pytest
 from raftcore.core.errors import Busy, NotLeader
 from raftcore.core.types import ShardId
 from raftcore.host.batching import (
-    DELAY_S_MAX,
+    MAX_DELAY_S,
     PIPELINED_FACTOR,
     SAMPLE_S,
     BatchDelay,
@@ -65,9 +65,9 @@ class Watched:
         (0.0, 0.0),
         (0.3, 0.0),
         (0.32, 0.0),
-        (0.45, DELAY_S_MAX / 2),
-        (0.6, DELAY_S_MAX),
-        (1.0, DELAY_S_MAX),
+        (0.45, MAX_DELAY_S / 2),
+        (0.6, MAX_DELAY_S),
+        (1.0, MAX_DELAY_S),
     ],
 )
 def test_batch_delay_grows_with_cpu_usage(share: float, wait_s: float) -> None:
@@ -82,7 +82,7 @@ def test_batch_delay_grows_with_cpu_usage(share: float, wait_s: float) -> None:
 
 def test_batch_delay_drops_to_zero_when_loop_becomes_idle() -> None:
     watched = Watched()
-    for share, wait_s in ((1.0, DELAY_S_MAX), (0.01, 0.0)):
+    for share, wait_s in ((1.0, MAX_DELAY_S), (0.01, 0.0)):
         watched.busy(share)
         assert watched.delay.wait_s() == wait_s
 
@@ -108,7 +108,7 @@ async def test_busy_host_proposes_commands_together_and_in_order() -> None:
     async with asyncio.timeout(20):
         while not watched.proposed:
             await asyncio.sleep(0.001)
-    assert loop.time() - begun_s >= DELAY_S_MAX / 2
+    assert loop.time() - begun_s >= MAX_DELAY_S / 2
     assert watched.proposed == [b"a", b"b", b"c"]
     assert outcomes == [[b"result of a"], [b"result of b"], [b"result of c"]]
     watched.busy(0.1)

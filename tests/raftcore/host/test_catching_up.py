@@ -9,7 +9,7 @@ import asyncio
 from types import SimpleNamespace
 
 from raftcore.core.types import Index, NodeId
-from raftcore.host.members import _CatchingUp
+from raftcore.host.members import _CatchUpTracker
 
 NODE = NodeId(7)
 
@@ -18,13 +18,14 @@ class Newcomer:
     """A stub of the leader's view of a new member, which records whether the timeout is extended."""
 
     def __init__(self) -> None:
-        self.match = self.last_index = self.sent_bytes = self.being_made = 0
+        self.match = self.last_index = self.sent_bytes = self.pending_creation_id = 0
         self.shard = 1
         runner = SimpleNamespace(replica=SimpleNamespace(state=self))
         snapshots = SimpleNamespace(
-            sent_bytes=lambda _shard, _node: self.sent_bytes, being_made=lambda _shard: self.being_made
+            sent_bytes=lambda _shard, _node: self.sent_bytes,
+            pending_creation_id=lambda _shard: self.pending_creation_id,
         )
-        self._catching_up = _CatchingUp(SimpleNamespace(runner=lambda _shard: runner), snapshots, 1, NODE)
+        self._catching_up = _CatchUpTracker(SimpleNamespace(runner=lambda _shard: runner), snapshots, 1, NODE)
         self._prolonged = False
 
     @property
@@ -36,7 +37,7 @@ class Newcomer:
 
     async def has_more_time(self) -> bool:
         self._prolonged = False
-        self._catching_up.prolong(self, 1.0)
+        self._catching_up.extend_timeout(self, 1.0)
         return self._prolonged
 
 
@@ -55,9 +56,16 @@ async def test_timeout_is_extended_only_by_new_snapshot_bytes_or_entries() -> No
 async def test_timeout_is_extended_only_while_the_first_snapshot_is_built() -> None:
     newcomer = Newcomer()
     newcomer.last_index = 1_000
-    for being_made, expected in ((0, False), (4, True), (4, True), (0, False), (5, False), (4, True)):
-        newcomer.being_made = being_made
-        assert await newcomer.has_more_time() is expected, being_made
+    for pending_creation_id, expected in (
+        (0, False),
+        (4, True),
+        (4, True),
+        (0, False),
+        (5, False),
+        (4, True),
+    ):
+        newcomer.pending_creation_id = pending_creation_id
+        assert await newcomer.has_more_time() is expected, pending_creation_id
 
 
 async def test_extensions_stop_when_new_member_is_slower_than_the_writes() -> None:
@@ -84,7 +92,7 @@ def test_timeout_is_extended_by_its_full_duration() -> None:
         newcomer.sent_bytes = 1
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(5) as timeout:
-            newcomer._catching_up.prolong(timeout, 50)
+            newcomer._catching_up.extend_timeout(timeout, 50)
             return (timeout.when() or 0) - loop.time()
 
     assert 49 < asyncio.run(moved()) <= 50

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore.core.types import Member, Membership, NodeId
-from raftcore.host.cluster_time import STEP_US, Agreed, ClockAnswer, ClusterTime, HostClocks, agree
+from raftcore.host.cluster_time import STEP_US, ClockCorrection, ClockReading, ClusterTime, HostClocks, agree
 from raftcore.host.host import Host
 from tests.raftcore.host.led_host import config_of
 
@@ -26,30 +26,30 @@ def test_minority_of_wrong_clocks_is_ignored_when_any_majority_responds(
     errors: list[int], data: st.DataObject, offset_us: int
 ) -> None:
     wrong = (len(errors) - 1) // 2
-    clocks = [ClockAnswer(0, offset_us + (error if at < wrong else 0)) for at, error in enumerate(errors)]
+    clocks = [ClockReading(0, offset_us + (error if at < wrong else 0)) for at, error in enumerate(errors)]
     there = data.draw(st.permutations(clocks))[: data.draw(st.integers(len(clocks) // 2 + 1, len(clocks)))]
-    assert agree(there, len(clocks) - len(there), offset_us) == Agreed(0, 0)
+    assert agree(there, len(clocks) - len(there), offset_us) == ClockCorrection(0, 0)
 
 
 @given(st.integers(1, 5), ERRORS, OFFSETS)
 def test_step_of_all_clocks_changes_the_offset_or_counts_as_elapsed_time(
     count: int, by_us: int, offset_us: int
 ) -> None:
-    set_by = [ClockAnswer(0, offset_us + by_us)] * count
+    set_by = [ClockReading(0, offset_us + by_us)] * count
     if abs(by_us) <= STEP_US:
-        assert agree(set_by, 0, offset_us) == Agreed(max(by_us, 0), 0)
+        assert agree(set_by, 0, offset_us) == ClockCorrection(max(by_us, 0), 0)
     else:
-        assert agree(set_by, 0, offset_us) == Agreed(0, by_us)
+        assert agree(set_by, 0, offset_us) == ClockCorrection(0, by_us)
     # No host has received the monotonic cluster time, as after a restart of the whole cluster.
     untold = [answer._replace(told=False) for answer in set_by]
     if by_us > 0:
-        assert agree(untold, 0, offset_us) == Agreed(by_us, 0)
+        assert agree(untold, 0, offset_us) == ClockCorrection(by_us, 0)
 
 
 def test_slow_response_is_not_treated_as_a_clock_step() -> None:
-    slow = ClockAnswer(0, 400_000, doubt_us=380_000)
+    slow = ClockReading(0, 400_000, uncertainty_us=380_000)
     assert agree([slow] * 3, 0, 0).offset_us == 0
-    assert agree([slow._replace(doubt_us=0)] * 3, 0, 0).offset_us == 400_000
+    assert agree([slow._replace(uncertainty_us=0)] * 3, 0, 0).offset_us == 400_000
 
 
 def test_host_continues_from_the_cluster_time_it_received() -> None:
@@ -59,8 +59,8 @@ def test_host_continues_from_the_cluster_time_it_received() -> None:
     ours.at_least(8_000_000)
     ours.differing = {"b": 77}
     asked_us = ours.count_us()
-    answer = ours.understood(theirs.answer(ours.question(telling=False)), asked_us)
-    assert not theirs.is_told and answer == ClockAnswer(-8_000_000, -6_995_000, told=False)
+    answer = ours.decode_response(theirs.answer(ours.question(telling=False)), asked_us)
+    assert not theirs.is_told and answer == ClockReading(-8_000_000, -6_995_000, told=False)
     theirs.answer(ours.question(telling=True))
     assert theirs.is_told and theirs.differing == {"b": 77}
     passed_us[0] += 10
@@ -72,18 +72,18 @@ def test_host_continues_from_the_cluster_time_it_received() -> None:
 def test_small_lag_is_corrected_gradually_and_a_pause_makes_time_uncertain() -> None:
     passed_us, wall_us = [0], [0]
     count = ClusterTime(HostClocks(lambda: passed_us[0], lambda: wall_us[0]))
-    assert count.is_in_doubt, "nobody told it"
+    assert count.is_uncertain, "nobody told it"
     count.confirm()
-    count.make_up(5_000)
+    count.slew(5_000)
     shown = []
     for _ in range(8):
         shown.append(count.count_us() - passed_us[0])
         passed_us[0] += 10_000_000
         wall_us[0] += 10_000_000
     assert shown == [0, 1_000, 2_000, 3_000, 4_000, 5_000, 5_000, 5_000]
-    assert not count.is_in_doubt
+    assert not count.is_uncertain
     wall_us[0] += 60_000
-    assert count.is_in_doubt
+    assert count.is_uncertain
 
 
 @pytest.mark.parametrize("question", [b"", b"[]", b"{", b'{"count_us": "x"}', b'{"count_us": null}', b"7"])
@@ -102,9 +102,9 @@ async def test_new_leader_does_not_wait_for_the_clock_of_a_dead_host(
 ) -> None:
     members = tuple(Member(NodeId(node), f"peer{node}", "") for node in (1, 2, 3))
     status = SimpleNamespace(node=1, membership=Membership(frozenset({1, 2, 3}), members=members))
-    answer = ClockAnswer(0, 0)
+    answer = ClockReading(0, 0)
 
-    async def ask(member: Member, timeout_s: float, _telling: bool) -> ClockAnswer | None:
+    async def ask(member: Member, timeout_s: float, _telling: bool) -> ClockReading | None:
         if member.name == "peer2":
             return answer
         await asyncio.sleep(timeout_s)
@@ -112,6 +112,6 @@ async def test_new_leader_does_not_wait_for_the_clock_of_a_dead_host(
 
     host = Host(config_of(tmp_path), lambda *_: None)  # type: ignore[arg-type,return-value]  # never asked
     monkeypatch.setattr(host, "status", lambda _shard: status)
-    monkeypatch.setattr(host, "_ask_clock", ask)
+    monkeypatch.setattr(host, "_request_clock", ask)
     async with asyncio.timeout(60):
-        assert await host.ask_clocks(60, telling=False, urgent=True) == {"peer2": answer}
+        assert await host.request_clocks(60, telling=False, urgent=True) == {"peer2": answer}

@@ -32,7 +32,7 @@ peers = st.lists(
     durable=indexes,
     entry_bytes=st.sampled_from([1, 1 << 20, 3 << 20]),
     trailing=st.tuples(indexes, st.integers(1, 1 << 30)),
-    held_bytes_max=st.integers(0, 1 << 30),
+    max_held_bytes=st.integers(0, 1 << 30),
     offered=st.lists(st.tuples(indexes, st.integers(0, 1 << 29)), max_size=2),
     peers=peers,
 )
@@ -40,7 +40,7 @@ def test_compaction_retains_entries_not_yet_durable_or_needed_by_reachable_peers
     durable: int,
     entry_bytes: int,
     trailing: tuple[int, int],
-    held_bytes_max: int,
+    max_held_bytes: int,
     offered: list[tuple[int, int]],
     peers: list[tuple[int, ProgressState, int, bool]],
 ) -> None:
@@ -52,10 +52,10 @@ def test_compaction_retains_entries_not_yet_durable_or_needed_by_reachable_peers
     config = SimpleNamespace(
         trailing_entries=trailing_entries,
         trailing_bytes=trailing_bytes,
-        held_bytes_max=held_bytes_max,
+        max_held_bytes=max_held_bytes,
     )
     policy = SimpleNamespace(readers=lambda: {f"peer{at}" for at, peer in enumerate(peers) if peer[3]})
-    outgoing = SimpleNamespace(log_in_use=lambda shard, but_for: list(offered))
+    outgoing = SimpleNamespace(log_in_use=lambda shard, excluding: list(offered))
     progress = {
         NodeId(2 + at): SimpleNamespace(match=match, state=state, contact=NOW - silent_us)
         for at, (match, state, silent_us, _) in enumerate(peers)
@@ -86,10 +86,10 @@ def test_compaction_retains_entries_not_yet_durable_or_needed_by_reachable_peers
         if state is not ProgressState.SNAPSHOT and silent_us < 10 * ELECTION_TIMEOUT_US and not is_reader
     ]
     for match in present:
-        if trailing_bytes + held_bytes_max >= (LAST - match) * entry_bytes:
+        if trailing_bytes + max_held_bytes >= (LAST - match) * entry_bytes:
             assert first <= match + 1, "a present peer is kept what it lacks"
     for index, worth_bytes in offered:
-        if trailing_bytes + max(held_bytes_max, worth_bytes) >= (LAST - index) * entry_bytes:
+        if trailing_bytes + max(max_held_bytes, worth_bytes) >= (LAST - index) * entry_bytes:
             assert first <= index + 1, "who pulls a snapshot finds what follows it"
     if not present and not offered and trailing_bytes >= LAST * entry_bytes:
         assert first == max(1, durable - trailing_entries + 1), "a reader keeps nothing, however far behind"

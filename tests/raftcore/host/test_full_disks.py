@@ -111,13 +111,13 @@ async def test_host_survives_a_full_disk_and_resumes_when_space_is_freed(
     if "sync_wal" in failing:
         assert not any(one.done() for one in waiting), "answered what is on no disk"
     if failing & {"write", "sync_wal"}:
-        assert host.lacks_room
+        assert host.is_disk_full
     assert not host.fatal.done()
     assert host.leader() is not None
     assert capsys.readouterr().out.count("state_sync_postponed") <= 1, "a disk may be full for days"
     disk.failing = set()
     assert sorted(await asyncio.gather(*waiting)) == list(range(total + 1, total + 16))
-    await until(lambda: not host.lacks_room)
+    await until(lambda: not host.is_disk_full)
     await host.stop()
 
     host = host_in(tmp_path)

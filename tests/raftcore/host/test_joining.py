@@ -14,7 +14,7 @@ from raftcore.core.config import CoreConfig
 from raftcore.core.errors import MembershipError, NotLeader
 from raftcore.core.membership import is_voter
 from raftcore.host.host import Host, HostConfig
-from raftcore.host.replicas import leave_others
+from raftcore.host.replicas import force_new_cluster
 from raftcore.storage.log_store import RocksLogStore
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import ask_leader, caught_up, leads, names, until
@@ -39,7 +39,7 @@ class Hosts:
         called: str = "",
         secret: str = "",
         is_reader: bool = False,
-        enough_vote: Callable[[], bool] = lambda: False,
+        has_enough_voters: Callable[[], bool] = lambda: False,
     ) -> None:
         """Start the named hosts.
 
@@ -61,7 +61,7 @@ class Hosts:
                 formation_wait_s=0.6,
             )
             host = Host(config, lambda shard, node, at=place: DictMachine(at / f"state-{shard}-{node}"))
-            host.set_policy(Policy(enough_vote=enough_vote))
+            host.set_policy(Policy(has_enough_voters=has_enough_voters))
             self.running[name] = host
             await host.start()
 
@@ -76,7 +76,7 @@ class Hosts:
         place = self._directory / name
         store = RocksLogStore(place / "log")
         (state,) = place.glob("state-*")
-        leave_others(store, lambda _shard, _node: DictMachine(state).open(), self.addresses[name])
+        force_new_cluster(store, lambda _shard, _node: DictMachine(state).open(), self.addresses[name])
         store.close()
 
     async def until_all_vote(self, *names: str) -> None:
@@ -212,14 +212,14 @@ async def test_host_joins_and_restarts_as_learner_when_there_are_enough_voters(
     former, wished = ("peer1", "peer2"), 3
     known = [hosts.addresses[name] for name in former]
 
-    def enough_vote() -> bool:
+    def has_enough_voters() -> bool:
         return wished == 2
 
-    await hosts.start(*former, join=known, enough_vote=enough_vote)
+    await hosts.start(*former, join=known, has_enough_voters=has_enough_voters)
     await hosts.until_all_vote()
     wished = 2
     for _ in range(2):
-        await hosts.start("peer3", join=known, enough_vote=enough_vote)
+        await hosts.start("peer3", join=known, has_enough_voters=has_enough_voters)
         newcomer = hosts.running["peer3"]
         await until(lambda host=newcomer: host.leader() is not None and not host._context.is_joining)
         assert newcomer.status().node in newcomer.status().membership.learners

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from raftcore.host.joining import (
-    AddressAnswer,
-    Ask,
-    Form,
+    FormCluster,
+    ProbeResult,
+    RequestJoin,
     Step,
     Wait,
     conflict,
@@ -28,33 +28,33 @@ MEMBER = replace(B, cluster_id="x", leader="c:1")
 
 
 def step(own: HostInfo, *hosts: HostInfo, at: tuple[str, ...] = LIST) -> Step:
-    return next_step(own, [AddressAnswer(address, host) for address, host in zip(at, hosts, strict=False)])
+    return next_step(own, [ProbeResult(address, host) for address, host in zip(at, hosts, strict=False)])
 
 
 def test_exactly_one_new_host_forms_the_cluster_regardless_of_order() -> None:
-    assert step(A, A, B, C) == step(A, C, B, A) == Form()
+    assert step(A, A, B, C) == step(A, C, B, A) == FormCluster()
     shuffled = replace(A, join=("C:1", "a:1", "b:1"))
-    assert step(shuffled, shuffled, B, C) == Form()
+    assert step(shuffled, shuffled, B, C) == FormCluster()
     for other in (B, C):
         assert step(other, A, B, C) == Wait("waiting for peer1 at a:1 to form the cluster")
 
 
 def test_reader_does_not_form_a_cluster() -> None:
     reader = replace(A, is_reader=True)
-    assert step(B, reader, B, C) == Form()
+    assert step(B, reader, B, C) == FormCluster()
     assert step(reader, reader, B, C) == Wait("waiting for peer2 at b:1 to form the cluster")
 
 
 def test_existing_cluster_is_joined_even_when_some_hosts_are_unreachable() -> None:
     assert next_step(
-        A, [AddressAnswer("a:1", A), AddressAnswer("b:1", MEMBER), AddressAnswer("c:1", None, "?")]
-    ) == Ask(("c:1",))
+        A, [ProbeResult("a:1", A), ProbeResult("b:1", MEMBER), ProbeResult("c:1", None, "?")]
+    ) == RequestJoin(("c:1",))
     assert step(A, A, replace(MEMBER, leader="")) == Wait("the cluster of peer2 has no leader")
 
 
 def test_host_with_restored_state_forms_the_cluster() -> None:
     restored = replace(C, has_seed=True)
-    assert step(restored, A, B, restored) == Form()
+    assert step(restored, A, B, restored) == FormCluster()
     assert step(A, A, B, restored) == Wait("waiting for peer3 at c:1 to form the cluster")
 
 
@@ -95,7 +95,7 @@ def test_only_one_of_two_clusters_on_a_join_list_continues() -> None:
     assert conflict(less, alone) and not conflict(alone, less)
     recovered = replace(alone, former_cluster_ids=("w", "x"), replaced_cluster_ids=("x",))
     assert conflict(many, recovered) and not conflict(recovered, many)
-    assert step(C, replace(recovered, leader="a:1"), replace(many, leader="b:1"), C) == Ask(("a:1",))
+    assert step(C, replace(recovered, leader="a:1"), replace(many, leader="b:1"), C) == RequestJoin(("a:1",))
     assert not conflict(alone, B) and not conflict(alone, replace(many, is_removed=True))
 
 

@@ -15,7 +15,7 @@ from raftcore.core.errors import NotLeader, OutcomeUnknown, PayloadTooLarge, Sta
 from raftcore.core.types import Entry, EntryKind, Role
 from raftcore.host.host import Host
 from raftcore.storage.log_store import RocksLogStore
-from raftcore.transport.base import Invitation, PeerRefused
+from raftcore.transport.base import Invitation, PeerRejected
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import config_of, led
 
@@ -100,13 +100,13 @@ async def test_new_host_without_a_cluster_rejects_calls(tmp_path: Path) -> None:
 async def test_invitation_is_idempotent_and_rejected_from_another_cluster(tmp_path: Path) -> None:
     host = Host(config_of(tmp_path), lambda shard, node: DictMachine(tmp_path / f"state-{node}"))
     await host.start()
-    with pytest.raises(PeerRefused, match="is named peer1"):
+    with pytest.raises(PeerRejected, match="is named peer1"):
         await host._replicas.join(Invitation("c1", 1, 7, "peer2"))
     await host._replicas.join(Invitation("c1", 1, 7, "peer1"))
     await host._replicas.join(Invitation("c1", 1, 7, "peer1"))
-    with pytest.raises(PeerRefused, match="belongs to cluster c1"):
+    with pytest.raises(PeerRejected, match="belongs to cluster c1"):
         await host._replicas.join(Invitation("c2", 1, 8, "peer1"))
-    with pytest.raises(PeerRefused, match="already replica 7"):
+    with pytest.raises(PeerRejected, match="already replica 7"):
         await host._replicas.join(Invitation("c1", 1, 6, "peer1"))
     assert host.status().node == 7
     await host._replicas.join(Invitation("c1", 1, 9, "peer1"))
@@ -115,7 +115,7 @@ async def test_invitation_is_idempotent_and_rejected_from_another_cluster(tmp_pa
     # can be invited again.
     for node in (2**32 + 5, 2**32 + 2**31):
         await host._replicas.join(Invitation("c1", 1, node, "peer1"))
-    with pytest.raises(PeerRefused, match="invalid replica ID"):
+    with pytest.raises(PeerRejected, match="invalid replica ID"):
         await host._replicas.join(Invitation("c1", 1, 2**40, "peer1"))
     await host.stop()
     host = Host(config_of(tmp_path), lambda shard, node: DictMachine(tmp_path / f"state-{node}"))
@@ -126,7 +126,7 @@ async def test_invitation_is_idempotent_and_rejected_from_another_cluster(tmp_pa
 
 async def test_leader_rejects_invitations(host: Host) -> None:
     await command(host, "set", "a", 1)
-    with pytest.raises(PeerRefused, match="peer1 is still the leader"):
+    with pytest.raises(PeerRejected, match="peer1 is still the leader"):
         await host._replicas.join(Invitation(host.cluster_id, 1, host.status().last_index + 1, "peer1"))
     assert host.status().role is Role.LEADER
     assert await command(host, "get", "a") == 1

@@ -33,7 +33,7 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
         state_sync_interval_s=0.05,
         trailing_entries=5,
         trailing_bytes=0,
-        held_bytes_max=0,
+        max_held_bytes=0,
     )
     host = Host(config, lambda shard, node: DictMachine(tmp_path / f"state-{node}"))
     await host.start(bootstrap=True)
@@ -57,7 +57,7 @@ async def test_compaction_during_snapshot_checksumming_is_not_fatal(host: Host, 
         return of(directory)
 
     monkeypatch.setattr(Manifest, "of", slow)
-    monkeypatch.setattr(snapshots, "_MAKING_BYTES", 1 << 20)
+    monkeypatch.setattr(snapshots, "_CREATION_LOG_BYTES", 1 << 20)
     await write(host, "first")
     runner = host._context.runner()
     host._snapshots.outgoing.provide(runner, PEER)
@@ -67,7 +67,7 @@ async def test_compaction_during_snapshot_checksumming_is_not_fatal(host: Host, 
         while runner.replica.core.state.first_index <= index + 1:
             await write(host, "much", 300_000)
     go_on.set()
-    await until(lambda: not host._snapshots.outgoing.being_made(runner.shard))
+    await until(lambda: not host._snapshots.outgoing.pending_creation_id(runner.shard))
     assert not host.fatal.done()
     assert [each.index for each in host._snapshots.progress(host._context.runner().shard)] == [index]
     await write(host, "last")
@@ -84,7 +84,7 @@ def knows_that_it_is_removed(runner: ReplicaRunner) -> None:
     """Mark the replica as removed, as if its cluster had notified it."""
     core = runner.replica.core
     core.state.is_removed = True
-    core._follow(core.state.term, NodeId(0))
+    core._become_follower(core.state.term, NodeId(0))
 
 
 async def test_discarding_a_replaced_replica_is_synced_to_disk(host: Host, monkeypatch) -> None:
@@ -116,7 +116,7 @@ async def test_replacing_a_replica_cancels_its_snapshot_creation(host: Host) -> 
     assert former.stopped and not host.fatal.done()
     successor = host._context.runner()
     assert successor is not former
-    assert not host._snapshots.outgoing.being_made(successor.shard)
+    assert not host._snapshots.outgoing.pending_creation_id(successor.shard)
 
 
 async def test_leftover_log_is_removed_after_a_crash_during_replica_replacement(

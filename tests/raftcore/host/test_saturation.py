@@ -19,7 +19,7 @@ def test_gaps_in_leader_contact_are_measured_and_counted_once() -> None:
         nonlocal now_us
         now_us += after_us
         core.observe(Instant(now_us))
-        saturation.note_silence(core.state)
+        saturation.record_contact_gap(core.state)
         if heard:
             core.step(Heartbeat(ShardId(1), NodeId(1), NodeId(2), Term(1), Index(0), 0))
 

@@ -16,7 +16,7 @@ from raftcore.core import leader
 from raftcore.core.errors import BadFrame, DiskFull
 from raftcore.core.types import Index, Membership, NodeId, ShardId, Term
 from raftcore.host.host import Host
-from raftcore.host.replicas import leave_others
+from raftcore.host.replicas import force_new_cluster
 from raftcore.host.shard_creation import CreatedShard
 from raftcore.replica import Replica, Turn
 from raftcore.storage.log_store import RocksLogStore
@@ -177,7 +177,7 @@ async def test_recovered_host_without_a_replica_recreates_the_shard_and_admits_o
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Simulate a large number of entries between the shard's creation and the survivor's joining.
-    monkeypatch.setattr(leader, "_ID_GAP_MAX", 0)
+    monkeypatch.setattr(leader, "_MAX_ID_GAP", 0)
     async with cluster(tmp_path, 1) as hosts:
         await hosts[0].create_shard(create_child)
         await until(lambda: leads(hosts[0], CHILD))
@@ -190,7 +190,9 @@ async def test_recovered_host_without_a_replica_recreates_the_shard_and_admits_o
         survivor, new = (host_at(tmp_path, name, free_address()) for name in ("peer2", "peer3"))
         hosts[:] = survivor, new
         store = RocksLogStore(survivor.config.data_dir)
-        leave_others(store, lambda *replica: applied(tmp_path / "peer2", *replica), survivor.config.address)
+        force_new_cluster(
+            store, lambda *replica: applied(tmp_path / "peer2", *replica), survivor.config.address
+        )
         store.close()
         for host in hosts:
             await host.start()

@@ -17,7 +17,7 @@ SETTINGS = {
     "state_sync_interval_s": 0.1,
     "trailing_entries": 5,
     "trailing_bytes": 0,
-    "held_bytes_max": 0,
+    "max_held_bytes": 0,
     "reclaim_bytes": 8 << 20,
     "snapshot_idle_s": 3.0,
 }
@@ -135,7 +135,7 @@ STEPS = (
     "tests.raftcore.host.rocks_machine:replace_directory",
     "raftcore.storage.directory:os.rename",
     "raftcore.storage.directory:os.rename:2",
-    "tests.raftcore.host.rocks_machine:settle_directory:2",
+    "tests.raftcore.host.rocks_machine:recover_directory:2",
     "raftcore.storage.log_store:RocksLogStore.install",
     "raftcore.host.log_writer:LogWriter.durable:2",
     "raftcore.host.runner:ReplicaRunner.installed",

@@ -14,7 +14,7 @@ from raftcore.core.config import CoreConfig
 from raftcore.core.messages import Append, Heartbeat, PreVote
 from raftcore.core.types import Entry, EntryKind, Index, Role
 from raftcore.host.host import Host, HostConfig
-from raftcore.host.runner import DEFERRED_MAX
+from raftcore.host.runner import MAX_DEFERRED_MESSAGES
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import led, until
 from z4sql.testing.ports import free_address
@@ -43,7 +43,7 @@ def make(name: str, address: str, directory: Path) -> Host:
         state_sync_interval_s=0.05,
         trailing_entries=5,
         trailing_bytes=0,
-        held_bytes_max=0,
+        max_held_bytes=0,
     )
     return Host(config, lambda shard, node: SlowMachine(directory / name / f"state-{node}"))
 
@@ -105,16 +105,16 @@ async def test_messages_deferred_during_installation_use_bounded_memory(hosts: l
     route = (runner.shard, core.state.node, runner.node, core.state.term)
     entries = [Entry(core.state.term, Index(1), EntryKind.COMMANDS, bytes(1 << 20))]
     dropped = follower.counts().messages_dropped
-    for number in range(3 * DEFERRED_MAX):
+    for number in range(3 * MAX_DEFERRED_MESSAGES):
         stranger = (runner.shard, 1000 + number, runner.node, core.state.term)
         follower._loop.receive(
             [PreVote(*stranger, 1, 1), Heartbeat(*route, 0, 0), Append(*route, 0, 0, 0, 0, entries)], ""
         )
         follower._loop.receive([Heartbeat(*stranger, 0, 0)], "")
         await asyncio.sleep(0)
-    assert len(runner.deferred) <= DEFERRED_MAX
+    assert len(runner.deferred) <= MAX_DEFERRED_MESSAGES
     assert not any(type(message) is Append for message in runner.deferred)
-    assert follower.counts().messages_dropped - dropped > 5 * DEFERRED_MAX
+    assert follower.counts().messages_dropped - dropped > 5 * MAX_DEFERRED_MESSAGES
     SlowMachine.go_on.set()
     await until(lambda: not runner.deferred and not runner.suspended)
     await write(leader)

@@ -103,14 +103,14 @@ def test_long_history_with_unknown_writes_needs_few_steps() -> None:
         history.append(write(number, at, at + 5 if is_known else None))
         if is_known:
             history.append(read(number, at + 6, at + 12))
-    assert check(history, steps_max=10_000) is None
+    assert check(history, max_steps=10_000) is None
 
 
 def test_many_concurrent_register_calls_are_decided_without_search() -> None:
     """This history is too hard for the search: the writes overlap, and only the last reads order them."""
     many = [write(number, number / 100, 100 + number / 100) for number in range(60)]
     many += [read(number, 40 + number / 100, 101 + number) for number in range(0, 60, 7)]
-    assert check(many, steps_max=1) is None
+    assert check(many, max_steps=1) is None
     assert check([*many, read(59, 300, 301), read(58, 302, 303)]) is not None
 
 
@@ -118,7 +118,7 @@ def test_search_raises_undecided_at_the_step_limit() -> None:
     swaps = [Operation(n, CallKind.SWAP, "x", (n, n + 1), 0, None) for n in range(30)]
     swaps += [Operation(n, CallKind.SWAP, "x", (n + 1, n), 0, None) for n in range(30)]
     with pytest.raises(Undecided):
-        check([write(0, 0, 1), *swaps, read("never", 2, 3)], steps_max=20)
+        check([write(0, 0, 1), *swaps, read("never", 2, 3)], max_steps=20)
 
 
 def test_operation_cannot_return_before_it_is_invoked() -> None:

@@ -451,7 +451,7 @@ def test_scan_resumes_after_the_last_returned_key(driver: Driver) -> None:
 
 
 def test_scan_and_change_responses_are_paginated_by_size(table_kind, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("raftcore.kv.machine.ANSWER_BYTES_MAX", 250)
+    monkeypatch.setattr("raftcore.kv.machine.MAX_RESPONSE_BYTES", 250)
     driver = Driver(table_kind(tmp_path / "state"))
     for number in range(5):
         driver.do(Set(b"%d" % number, b"x" * 100))

@@ -19,7 +19,7 @@ from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.errors import Full
 from raftcore.kv.machine import HistoryBounds, KvMachine
 from raftcore.kv.node import KvNode
-from raftcore.kv.shard import KvShard, LedTime
+from raftcore.kv.shard import KvShard, LeaderClock
 from raftcore.sim.linearizability import CallKind, Operation, check
 from tests.raftcore.host.led_host import config_of, led
 
@@ -108,16 +108,16 @@ def written(monkeypatch) -> list[tuple[int, int, bytes, bytes | None]]:
     thousand.
     """
     monkeypatch.setattr(watches, "_CHANGES", 4)
-    monkeypatch.setattr(watches, "_WAITING_MAX", 8)
+    monkeypatch.setattr(watches, "_MAX_WAITING_CHANGES", 8)
     monkeypatch.setattr(KvMachine.__init__, "__defaults__", (HistoryBounds(changes=30),))
-    changes, note = [], KvMachine._note
+    changes, note = [], KvMachine._record_change
 
     def noted(self: KvMachine, kind: str, key: bytes, value: bytes) -> int:
         version = note(self, kind, key, value)
         changes.append((version, self.applied, key, value if kind == "set" else None))
         return version
 
-    monkeypatch.setattr(KvMachine, "_note", noted)
+    monkeypatch.setattr(KvMachine, "_record_change", noted)
     return changes
 
 
@@ -232,7 +232,7 @@ async def test_write_wakes_only_watchers_of_its_key(tmp_path: Path) -> None:
 
 
 async def test_slow_watcher_has_a_bounded_buffer_and_misses_no_changes(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(watches, "_WAITING_BYTES_MAX", 1_000)
+    monkeypatch.setattr(watches, "_MAX_WAITING_BYTES", 1_000)
     async with serving(tmp_path) as store, asyncio.timeout(60):
         watching = store.watch(b"", 0, 10)
         while not (await anext(watching)).index:
@@ -246,7 +246,7 @@ async def test_slow_watcher_has_a_bounded_buffer_and_misses_no_changes(tmp_path:
         for key in keys:
             await put(store, key, bytes(400))
         (inbox,) = store._watches._inboxes[b""]
-        assert sum(portion.size_bytes for portion in inbox.portions) <= 1_000
+        assert sum(portion.size_bytes for portion in inbox.batches) <= 1_000
         told: list[bytes] = []
         while len(told) < len(keys):
             told += [change.key for change in (await anext(watching)).changes]
@@ -344,12 +344,12 @@ async def test_lease_survives_an_outage_longer_than_its_ttl(tmp_path: Path) -> N
 
 
 async def test_outage_check_detects_expiry_by_wall_clock(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(LedTime, "now_us", lambda _self, _applied_us: time.time_ns() // 1000)
+    monkeypatch.setattr(LeaderClock, "now_us", lambda _self, _applied_us: time.time_ns() // 1000)
     assert not await owned_through_an_outage(tmp_path)
 
 
 async def test_ttl_keys_and_unrenewed_leases_expire(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(LedTime, "GRACE_US", 0)
+    monkeypatch.setattr(LeaderClock, "GRACE_US", 0)
     async with serving(tmp_path) as store:
         await store.write(command(lease=pb.Lease(name=b"gone", ttl_ms=60_000)), 10)
         await put(store, b"leased", b"v", lease=b"gone")
@@ -367,8 +367,8 @@ async def test_ttl_keys_and_unrenewed_leases_expire(tmp_path: Path, monkeypatch)
 
 async def test_key_expires_despite_frequent_leader_changes(tmp_path: Path, monkeypatch) -> None:
     """Each simulated leader lasts less than the key's TTL, and there are no other writes."""
-    monkeypatch.setattr(LedTime, "GRACE_US", 0)
-    monkeypatch.setattr(shard, "_WRITTEN_DOWN_US", 50_000)
+    monkeypatch.setattr(LeaderClock, "GRACE_US", 0)
+    monkeypatch.setattr(shard, "_CLOCK_PERSIST_INTERVAL_US", 50_000)
     async with serving(tmp_path) as store:
         await put(store, b"own", b"v", ttl_ms=1_500)
         async with asyncio.timeout(60):
@@ -379,7 +379,7 @@ async def test_key_expires_despite_frequent_leader_changes(tmp_path: Path, monke
 
 def test_lease_time_pauses_during_elections_and_leader_stalls() -> None:
     clock = 0
-    led_time = LedTime(lambda: clock)
+    led_time = LeaderClock(lambda: clock)
 
     def after(passed_s: float, applied_us: int = 0) -> float:
         nonlocal clock
@@ -399,7 +399,7 @@ def test_lease_time_pauses_during_elections_and_leader_stalls() -> None:
 
 
 async def test_full_store_accepts_deletes_and_renewals_but_rejects_sets(tmp_path: Path) -> None:
-    async with serving(tmp_path, bytes_max=1_000) as store:
+    async with serving(tmp_path, max_bytes=1_000) as store:
         await store.write(command(lease=pb.Lease(name=b"owner", ttl_ms=60_000)), 10)
         for number in range(9):
             await put(store, b"%d" % number, b"x" * 99, lease=b"owner")

@@ -13,7 +13,7 @@ from raftcore.core.codec import decode_group
 from raftcore.core.config import CoreConfig
 from raftcore.core.messages import Message
 from raftcore.core.raft import RaftCore
-from raftcore.core.ready import SnapshotWanted
+from raftcore.core.ready import CreateSnapshot
 from raftcore.core.types import Entry, EntryKind, Index, Instant, NodeId, Role, ShardId
 from raftcore.replica import Replica, ReplicaLimits, Turn
 from raftcore.storage.memory import MemoryLogStore
@@ -30,7 +30,7 @@ class Driven:
         self.node = NodeId(node)
         self.store = MemoryLogStore()
         self.store.bootstrap(SHARD, self.node, membership_of(*voters))
-        recovered = self.store.recover(SHARD, self.node, Index(0), config.tail_bytes_max)
+        recovered = self.store.recover(SHARD, self.node, Index(0), config.max_tail_bytes)
         self.replica = Replica(RaftCore(config, recovered, Random(node)), limits)
         self.applies = True
         self.to_apply: list[Entry] = []
@@ -110,9 +110,9 @@ class Cluster:
         if turn.write is not None:
             driven.replica.persisted(turn.write.token)
         driven.to_apply += turn.apply
-        driven.snapshots_wanted += isinstance(turn.snapshot, SnapshotWanted)
+        driven.snapshots_wanted += isinstance(turn.snapshot, CreateSnapshot)
         for load in turn.loads:
-            entries = driven.store.entries(SHARD, driven.node, load.lo, load.hi, load.bytes_max)
+            entries = driven.store.entries(SHARD, driven.node, load.lo, load.hi, load.max_bytes)
             driven.replica.loaded(load, entries)
 
     def _send(self, driven: Driven, messages: list[Message]) -> None:

@@ -31,7 +31,7 @@ def test_every_replica_applies_all_commands_in_order() -> None:
 
 
 def test_entries_handed_to_the_state_machine_are_bounded_in_bytes() -> None:
-    cluster, calls = Cluster(1, ReplicaLimits(apply_bytes_max=40)), Calls()
+    cluster, calls = Cluster(1, ReplicaLimits(max_apply_bytes=40)), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False
     made = commands(cluster, calls, 20)
@@ -55,7 +55,7 @@ def test_entries_can_be_reported_as_applied_one_at_a_time() -> None:
 
 
 def test_entries_evicted_from_memory_are_loaded_from_the_log() -> None:
-    cluster, calls = Cluster(3, config=CoreConfig(tail_bytes_max=1)), Calls()
+    cluster, calls = Cluster(3, config=CoreConfig(max_tail_bytes=1)), Calls()
     cluster.elect(1)
     for driven in cluster.nodes.values():
         driven.applies = False

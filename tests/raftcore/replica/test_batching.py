@@ -36,7 +36,7 @@ def test_commands_proposed_together_share_one_entry() -> None:
 
 
 def test_commands_queued_behind_in_flight_rounds_form_the_next_group() -> None:
-    cluster, calls = Cluster(3, ReplicaLimits(rounds_in_flight_max=2)), Calls()
+    cluster, calls = Cluster(3, ReplicaLimits(max_rounds_in_flight=2)), Calls()
     cluster.elect(1)
     cluster.cut = {2, 3}
     for n in range(10):
@@ -52,7 +52,7 @@ def test_commands_queued_behind_in_flight_rounds_form_the_next_group() -> None:
 
 
 def test_groups_respect_their_limits_and_preserve_order() -> None:
-    limits = ReplicaLimits(group_commands_max=3, group_bytes_max=10, rounds_in_flight_max=1)
+    limits = ReplicaLimits(max_group_commands=3, max_group_bytes=10, max_rounds_in_flight=1)
     cluster, calls = Cluster(3, limits), Calls()
     cluster.elect(1)
     commands = [b"1", b"2", b"3", b"4", b"567890", b"x" * 50, b"y"]
@@ -64,7 +64,7 @@ def test_groups_respect_their_limits_and_preserve_order() -> None:
 
 
 def test_queue_is_bounded_by_count_and_by_bytes() -> None:
-    cluster, calls = Cluster(1, ReplicaLimits(max_queued_commands=2, queued_bytes_max=100)), Calls()
+    cluster, calls = Cluster(1, ReplicaLimits(max_queued_commands=2, max_queued_bytes=100)), Calls()
     cluster.elect(1)
     cluster[1].propose(b"a", calls.done("a"))
     cluster[1].propose(b"b", calls.done("b"))
@@ -79,7 +79,7 @@ def test_queue_is_bounded_by_count_and_by_bytes() -> None:
 
 
 def test_oversized_command_is_rejected_immediately() -> None:
-    cluster, calls = Cluster(1, ReplicaLimits(command_bytes_max=10)), Calls()
+    cluster, calls = Cluster(1, ReplicaLimits(max_command_bytes=10)), Calls()
     cluster.elect(1)
     with pytest.raises(PayloadTooLarge):
         cluster[1].propose(b"x" * 11, calls.done("x"))
@@ -87,7 +87,7 @@ def test_oversized_command_is_rejected_immediately() -> None:
 
 
 def test_group_above_the_core_entry_limit_fails_with_payload_too_large() -> None:
-    cluster, calls = Cluster(1, config=CoreConfig(entry_bytes_max=50)), Calls()
+    cluster, calls = Cluster(1, config=CoreConfig(max_entry_bytes=50)), Calls()
     cluster.elect(1)
     cluster[1].propose(b"x" * 60, calls.done("large"))
     cluster.settle()
@@ -97,7 +97,7 @@ def test_group_above_the_core_entry_limit_fails_with_payload_too_large() -> None
 
 
 def test_uncommitted_byte_limit_delays_commands_without_losing_them() -> None:
-    cluster, calls = Cluster(3, config=CoreConfig(uncommitted_bytes_max=100)), Calls()
+    cluster, calls = Cluster(3, config=CoreConfig(max_uncommitted_bytes=100)), Calls()
     cluster.elect(1)
     cluster.cut = {2, 3}
     for n in range(4):
@@ -111,7 +111,7 @@ def test_uncommitted_byte_limit_delays_commands_without_losing_them() -> None:
 
 
 def test_slow_state_machine_applies_backpressure() -> None:
-    limits = ReplicaLimits(unapplied_bytes_max=100, max_queued_commands=3)
+    limits = ReplicaLimits(max_unapplied_bytes=100, max_queued_commands=3)
     cluster, calls = Cluster(1, limits), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False
@@ -150,8 +150,8 @@ def test_callback_can_propose_another_command() -> None:
 
 
 def test_limits_are_validated() -> None:
-    with pytest.raises(ValueError, match="group_bytes_max must be positive, got 0; reads_max"):
-        ReplicaLimits(group_bytes_max=0, reads_max=-1)
+    with pytest.raises(ValueError, match="max_group_bytes must be positive, got 0; max_reads"):
+        ReplicaLimits(max_group_bytes=0, max_reads=-1)
 
 
 def test_turn_returns_none_when_there_is_no_work() -> None:

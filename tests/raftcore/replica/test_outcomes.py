@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftcore.core.errors import ChangePending, ConfigMoved, MembershipError, NotLeader
+from raftcore.core.errors import ChangePending, MembershipError, NotLeader, StaleMembership
 from raftcore.core.types import AddLearner, Index, NodeId, Remove, Role, SnapshotMeta, Term
 from raftcore.replica import ReplicaLimits
 from tests.raftcore.replica.driver import Calls, Cluster
@@ -19,7 +19,7 @@ def cut_off_leader_with_a_proposal(limits: ReplicaLimits | None = None) -> tuple
 
     The command ``in log`` is only in the leader's log, and the command ``queued`` is still in its queue.
     """
-    cluster, calls = Cluster(3, limits or ReplicaLimits(rounds_in_flight_max=1)), Calls()
+    cluster, calls = Cluster(3, limits or ReplicaLimits(max_rounds_in_flight=1)), Calls()
     cluster.elect(1)
     cluster.cut = {1}
     cluster[1].propose(b"in log", calls.done("in log"))
@@ -68,7 +68,7 @@ def test_command_that_survives_a_leader_change_returns_its_result() -> None:
 
 
 def test_undecided_command_reports_outcome_unknown_after_the_timeout() -> None:
-    limits = ReplicaLimits(rounds_in_flight_max=1, undecided_wait_us=1_000_000)
+    limits = ReplicaLimits(max_rounds_in_flight=1, undecided_wait_us=1_000_000)
     cluster, calls = cut_off_leader_with_a_proposal(limits)
     cluster.pass_time(ELECTION_US, 1)
     assert "in log" not in calls.outcomes
@@ -84,7 +84,7 @@ def test_undecided_command_reports_outcome_unknown_after_the_timeout() -> None:
 
 def test_reelected_leader_resolves_commands_of_each_term_separately() -> None:
     cluster, calls = cut_off_leader_with_a_proposal(
-        ReplicaLimits(rounds_in_flight_max=1, undecided_wait_us=10**9)
+        ReplicaLimits(max_rounds_in_flight=1, undecided_wait_us=10**9)
     )
     cluster.pass_time(ELECTION_US, 1)
     cluster.elect(2)
@@ -151,7 +151,7 @@ def test_membership_change_returns_the_index_of_its_committed_entry() -> None:
     index = calls.outcomes["add"]
     assert cluster[1].core.state.membership_index == index
     assert cluster[1].core.state.membership.learners == {index}
-    with pytest.raises(ConfigMoved):
+    with pytest.raises(StaleMembership):
         cluster[1].change_membership(Remove(NodeId(3)), based_on, calls.done("third"))
     with pytest.raises((NotLeader, MembershipError)):
         cluster[2].change_membership(Remove(NodeId(3)), based_on, calls.done("fourth"))

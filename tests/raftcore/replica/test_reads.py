@@ -80,7 +80,7 @@ def test_read_times_out_when_its_reply_is_lost() -> None:
 
 
 def test_waiting_reads_are_bounded() -> None:
-    cluster, calls = Cluster(3, ReplicaLimits(reads_max=2)), Calls()
+    cluster, calls = Cluster(3, ReplicaLimits(max_reads=2)), Calls()
     cluster.elect(1)
     cluster[1].read(calls.done(1))
     cluster[1].read(calls.done(2))

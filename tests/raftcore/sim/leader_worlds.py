@@ -88,8 +88,8 @@ class LeadersChangeMembers(World):
         )
         return replace(chosen, voter_count=4, faults=faults, command_interval_us=50_000)
 
-    def _schedule_troubles(self) -> None:
-        super()._schedule_troubles()
+    def _schedule_faults(self) -> None:
+        super()._schedule_faults()
         self._repeat(_POLL_US, self._ask_new_leaders)
 
     def _partition(self) -> None:
@@ -119,7 +119,7 @@ class CommandsPileUp(World):
         """Return settings with one command per round, three voters and no other faults."""
         chosen = swarm.choose(self.rng, duration_us)
         limits = replace(
-            chosen.limits, max_queued_commands=100_000, group_commands_max=1, rounds_in_flight_max=1
+            chosen.limits, max_queued_commands=100_000, max_group_commands=1, max_rounds_in_flight=1
         )
         return replace(
             chosen,

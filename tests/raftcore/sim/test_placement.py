@@ -30,12 +30,12 @@ def test_placement_reaches_the_desired_state_and_stays_there(first: int) -> None
 
 def test_simulation_detects_a_surplus_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the planted bug, a drained host retains its replica after another host has taken over."""
-    original = placement._Copies.steps
+    original = placement._ReplicaPlanner.steps
 
-    def steps(self: placement._Copies) -> object:
+    def steps(self: placement._ReplicaPlanner) -> object:
         return (step for step in original(self) if not isinstance(step, placement.RemoveReplica))
 
-    monkeypatch.setattr(placement._Copies, "steps", steps)
+    monkeypatch.setattr(placement._ReplicaPlanner, "steps", steps)
     with pytest.raises(SimulationFailed, match="the number of replicas must match"):
         for seed in range(1, 40):
             PlacementWorld(seed, duration_us=DURATION_US).run()

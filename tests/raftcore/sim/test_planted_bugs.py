@@ -74,10 +74,10 @@ class ReportsUnsyncedWrites(SimHost):
 class SkipsAnEntry(SimHost):
     """A host whose apply loop skips an entry in a large batch."""
 
-    def carry_out(self, turn) -> None:  # type: ignore[no-untyped-def]
+    def execute_actions(self, turn) -> None:  # type: ignore[no-untyped-def]
         if len(turn.apply) > 3:
             turn.apply = [*turn.apply[:1], *turn.apply[2:]]
-        super().carry_out(turn)
+        super().execute_actions(turn)
 
 
 class AnswersThoughTheSyncFailed(SimHost):
@@ -105,7 +105,7 @@ def commit_old_terms_by_counting(patch: pytest.MonkeyPatch) -> None:
         matches[raft.node] = raft.log.durable
         reached = Index(committed_index(raft.membership, matches))
         if reached > raft.log.commit:
-            was_first = raft.log.commit < self._first_own <= reached
+            was_first = raft.log.commit < self._term_start_index <= reached
             raft.advance_commit(reached)
             if was_first:
                 self.reads.unpark(reached)
@@ -130,7 +130,7 @@ def read_without_confirmation(patch: pytest.MonkeyPatch) -> None:
 
     def read(self: Leader, read: PendingRead) -> None:
         if self._has_committed():
-            self._answer_read(read, self._raft.log.commit)
+            self._send_read_index(read, self._raft.log.commit)
         else:
             self.reads.park(read)
 
@@ -262,14 +262,14 @@ def change_the_membership_while_a_change_is_pending(patch: pytest.MonkeyPatch) -
 def apply_before_durable(patch: pytest.MonkeyPatch) -> None:
     """Apply committed entries before they are durable locally (etcd #14370)."""
 
-    def hand_out(self: RaftLog, bytes_max: int) -> Range | None:
-        if self.handed_out >= self.commit:
+    def next_apply_range(self: RaftLog, max_bytes: int) -> Range | None:
+        if self.applying >= self.commit:
             return None
-        lo = Index(self.handed_out + 1)
-        self.handed_out = self.commit
+        lo = Index(self.applying + 1)
+        self.applying = self.commit
         return Range(lo, Index(self.commit + 1))
 
-    patch.setattr(RaftLog, "hand_out", hand_out)
+    patch.setattr(RaftLog, "next_apply_range", next_apply_range)
 
 
 def read_before_the_first_own_commit(patch: pytest.MonkeyPatch) -> None:
@@ -339,13 +339,13 @@ class RecordsWatermarksBeforeTheSync(SimHost):
 def vote_during_a_repair(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         election,
-        "_may_endorse",
+        "_can_grant_vote",
         lambda raft, message: raft.log.is_up_to_date(message.last_index, message.last_term),
     )
 
 
 def campaign_during_a_repair(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(election, "may_campaign", lambda raft: raft.node in raft.membership.voters)
+    patch.setattr(election, "can_campaign", lambda raft: raft.node in raft.membership.voters)
 
 
 def end_the_repair_at_first_contact(patch: pytest.MonkeyPatch) -> None:
@@ -374,7 +374,7 @@ def lose_the_vote_with_the_log(patch: pytest.MonkeyPatch) -> None:
 
 def trust_acknowledgements_of_lost_entries(patch: pytest.MonkeyPatch) -> None:
     """Prevent the leader from resending entries below a follower's match index."""
-    patch.setattr(Progress, "forget_match", lambda self, next: None)
+    patch.setattr(Progress, "reset_match", lambda self, next: None)
 
 
 def apply_repaired_entries_twice(patch: pytest.MonkeyPatch) -> None:

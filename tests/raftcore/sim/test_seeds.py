@@ -60,7 +60,7 @@ def test_simulations_exercise_many_kinds_of_event() -> None:
     assert total("acknowledged_count") > 3_000
     assert total("read_count") > 500
     assert total("unknown_count") > 50
-    assert total("refused_count") > 500
+    assert total("rejected_count") > 500
     assert total("change_count") > 20
     assert total("snapshot_count") > 5
     assert total("damage_count") > 10

@@ -50,9 +50,9 @@ class HeedsTheEntryAlone(ParentHost):
         self._has_missed = bool(state.created_shards)
         return super()._install(replica, meta, state)
 
-    def look_for_created_shards(self) -> None:
+    def check_created_shards(self) -> None:
         if not self._has_missed:
-            super().look_for_created_shards()
+            super().check_created_shards()
 
 
 class VotesBeforeItsReplicaIsDurable(ParentHost):
@@ -65,7 +65,7 @@ class VotesBeforeItsReplicaIsDurable(ParentHost):
 class LetsMembersGoMeanwhile(ParentHost):
     """A buggy host that allows membership changes while a creation command is not yet applied."""
 
-    def may_change_members(self) -> bool:
+    def can_change_members(self) -> bool:
         return self.replica is not None and not self.machine.created_shards
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.storage import directory
-from raftcore.storage.directory import directory_bytes, replace_directory, settle_directory, sync_tree
+from raftcore.storage.directory import directory_bytes, recover_directory, replace_directory, sync_tree
 
 pytestmark = pytest.mark.fast
 
@@ -51,7 +51,7 @@ def test_interrupted_replacement_leaves_the_old_or_the_new_directory(
             ended = True
         except Cut:
             ended = False
-    settle_directory(target)
+    recover_directory(target)
     content = (target / "file").read_text()
     assert content == "new" if ended or not source.exists() else content == "old"
     assert source.exists() == (content == "old"), "what is to be installed is kept until it is"
@@ -63,7 +63,7 @@ def test_interrupted_replacement_leaves_the_old_or_the_new_directory(
 
 def test_replace_directory_works_when_the_target_does_not_exist(tmp_path: Path) -> None:
     replace_directory(filled(tmp_path / "snapshot", "new"), tmp_path / "state")
-    settle_directory(tmp_path / "state")
+    recover_directory(tmp_path / "state")
     assert (tmp_path / "state" / "file").read_text() == "new"
 
 

@@ -14,7 +14,14 @@ from zlib import crc32
 
 import pytest
 
-from raftcore.core.errors import Corrupt, DataLost, DiskFull, InvariantViolation, OtherFormat, StorageError
+from raftcore.core.errors import (
+    Corrupt,
+    DataLost,
+    DiskFull,
+    InvariantViolation,
+    StorageError,
+    UnsupportedFormat,
+)
 from raftcore.core.membership import encode_membership
 from raftcore.core.types import HardState, Index, NodeId, ShardId
 from raftcore.storage.base import LogStore
@@ -108,7 +115,7 @@ def test_data_of_another_version_raises_other_format(tmp_path: Path) -> None:
         raw.write(batch)
         raw.close()
         store = RocksLogStore(path)
-        with pytest.raises(OtherFormat, match=said):
+        with pytest.raises(UnsupportedFormat, match=said):
             store.recover(SHARD, NODE, Index(0), 1 << 20)
         store.close()
 

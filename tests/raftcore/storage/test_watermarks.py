@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from raftcore.core.errors import Corrupt, OnlyCopyDamaged
+from raftcore.core.errors import Corrupt, OnlyReplicaDamaged
 from raftcore.core.types import NO_LOG, HardState, Index, Recovered, ShardId
 from raftcore.storage.base import HostIdentity
 from raftcore.storage.log_store import RocksLogStore
@@ -207,7 +207,7 @@ def test_only_voter_refuses_a_damaged_log_until_the_loss_is_accepted(tmp_path: P
     crashed = crash(tmp_path, rng, voters=(1,))
     damage(newest_wal(crashed.path), 10, rng)
     for _ in range(2):
-        with pytest.raises(OnlyCopyDamaged):
+        with pytest.raises(OnlyReplicaDamaged):
             open_log_store(crashed.path, crashed.recorded[-1])
     open_log_store(crashed.path, crashed.recorded[-1], accept_loss=True).close()
 

@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 from h2rpc.connection import ConnectionLimits
 from h2rpc.grpc_client import Channel
 from h2rpc.grpc_messages import CallEnded
-from raftcore.transport.base import PeerRefused, Unreachable
+from raftcore.transport.base import PeerRejected, Unreachable
 from raftcore.transport.frames import encode_frame
 from raftcore.transport.grpc_transport import SERVICE, GrpcTransport
 from tests.raftcore.transport.test_grpc import heartbeat, station, until
@@ -149,5 +149,5 @@ async def test_open_streams_are_closed_in_both_directions_when_trust_ends(
         await until(lambda: here.lost and there.lost)
         await until(lambda: exchange(2) or min(len(here.lost), len(there.lost)) > 2)
         assert heartbeat(2) not in [message for message, _ in (*here.received, *there.received)]
-        with pytest.raises((PeerRefused, Unreachable)):
+        with pytest.raises((PeerRejected, Unreachable)):
             await two.hello(address1, 0.2)

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from raftcore.core.messages import Append, Heartbeat, Message
 from raftcore.core.types import Entry, EntryKind
 from raftcore.transport import grpc_transport
-from raftcore.transport.base import HostInfo, Invitation, MembershipClaim, PeerRefused, Unreachable
+from raftcore.transport.base import HostInfo, Invitation, MembershipClaim, PeerRejected, Unreachable
 from raftcore.transport.frames import decode_frame
 from raftcore.transport.grpc_transport import SERVICE, GrpcTransport, GrpcTransportConfig
 from z4sql.testing.ports import free_address
@@ -51,14 +51,14 @@ class Station:
     def claimed(self, claim: MembershipClaim) -> None:
         self.claims.append(claim)
 
-    def time_asked(self, question: bytes) -> bytes:
+    def on_time_request(self, question: bytes) -> bytes:
         if not question:
             raise ValueError("nothing was asked")
         return question[::-1]
 
     async def invited(self, invitation: Invitation) -> None:
         if self.cluster_id not in ("", invitation.cluster_id):
-            raise PeerRefused(f"{self.name} is of cluster {self.cluster_id}")
+            raise PeerRejected(f"{self.name} is of cluster {self.cluster_id}")
         self.invitations.append(invitation)
 
 
@@ -149,7 +149,7 @@ async def test_lost_peer_is_logged_once_then_periodically_and_when_it_returns(
     monkeypatch: pytest.MonkeyPatch, refused: bool
 ) -> None:
     """This also applies to a peer that is reachable but rejects every stream."""
-    settings = {"backoff_first_s": 0.005, "backoff_max_s": 0.005}
+    settings = {"initial_backoff_s": 0.005, "max_backoff_s": 0.005}
     with capture_logs() as lines:
 
         def told() -> list[str]:
@@ -169,7 +169,7 @@ async def test_lost_peer_is_logged_once_then_periodically_and_when_it_returns(
             async with station("theirs", "stranger", address) if refused else nullcontext():
                 await fail(40)
                 assert told() == ["peer_unreachable"]
-                monkeypatch.setattr(grpc_transport, "_LOG_AGAIN_S", 0.0)
+                monkeypatch.setattr(grpc_transport, "_LOG_INTERVAL_S", 0.0)
                 await fail(1)
                 monkeypatch.undo()
                 again = told()
@@ -192,7 +192,7 @@ async def test_stream_from_another_cluster_is_rejected_and_counted() -> None:
         one.send(address, heartbeat(1))
         one.flush()
         await until(lambda: here.lost)
-        assert two.counts.streams_refused == 1
+        assert two.counts.streams_rejected == 1
         assert not there.received
 
 
@@ -217,17 +217,17 @@ async def test_new_host_accepts_messages_only_after_an_invitation() -> None:
 
 async def test_time_request_from_another_cluster_is_rejected() -> None:
     async with station("c", "peer1") as (one, here, _), station("c", "peer2") as (_, _, address):
-        assert await one.ask_time(address, lambda: b"now?", 5) == b"?won"
+        assert await one.request_time(address, lambda: b"now?", 5) == b"?won"
         with pytest.raises(Unreachable, match="INVALID_ARGUMENT"):
-            await one.ask_time(address, bytes, 5)
+            await one.request_time(address, bytes, 5)
         here.cluster_id = "other"
-        with pytest.raises(PeerRefused, match="belongs to cluster 'c'"):
-            await one.ask_time(address, lambda: b"now?", 5)
+        with pytest.raises(PeerRejected, match="belongs to cluster 'c'"):
+            await one.request_time(address, lambda: b"now?", 5)
 
 
 async def test_host_of_another_cluster_rejects_an_invitation() -> None:
     async with station("c", "peer1") as (one, _, _), station("other", "peer2") as (_, _, address):
-        with pytest.raises(PeerRefused, match="of cluster other"):
+        with pytest.raises(PeerRejected, match="of cluster other"):
             await one.invite(address, Invitation("c", 1, 9, "peer2"), 5)
 
 
@@ -286,7 +286,7 @@ async def test_transport_interoperates_with_grpcio() -> None:
 
 
 async def test_full_outbox_drops_messages_and_reports_the_peer_unreachable() -> None:
-    settings = {"outbox_bytes_max": 1 << 20}
+    settings = {"max_outbox_bytes": 1 << 20}
     async with station("c", "peer1", **settings) as (one, here, _), station("c", "peer2") as (_, _, address):
         for index in range(1, 30):
             one.send(address, append(index, size=100_000))
@@ -336,7 +336,7 @@ async def test_corrupt_frame_closes_its_stream_and_is_counted() -> None:
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 await call.write(b"no frame at all")
             assert await call.code() == grpc.StatusCode.INVALID_ARGUMENT
-        assert two.counts.frames_refused == 1
+        assert two.counts.frames_rejected == 1
         assert not there.received
 
 

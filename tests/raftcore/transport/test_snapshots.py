@@ -10,7 +10,7 @@ import pytest
 from raftcore.core.errors import BadFrame
 from raftcore.core.types import NodeId
 from raftcore.transport import snapshot_stream
-from raftcore.transport.base import PeerRefused, Unreachable
+from raftcore.transport.base import PeerRejected, Unreachable
 from tests.raftcore.transport.test_grpc import append, heartbeat, station, until
 
 CONTENT = bytes(range(256)) * 8_000
@@ -27,13 +27,13 @@ class Offered:
 
     def manifest(self, id: str, node: NodeId) -> bytes:
         if id != "a":
-            raise PeerRefused(f"snapshot {id} is gone")
+            raise PeerRejected(f"snapshot {id} is gone")
         return b"what it is"
 
     async def chunks(self, id: str, node: NodeId, path: str, offset: int) -> AsyncIterator[bytes]:
         self.manifest(id, node)
         if path != "f":
-            raise PeerRefused(f"no {path}")
+            raise PeerRejected(f"no {path}")
         for at in range(offset, len(CONTENT), 100_000):
             await self.gate.wait()
             yield CONTENT[at : at + 100_000]
@@ -59,15 +59,15 @@ async def test_pull_is_rejected_for_unknown_files_and_other_clusters() -> None:
     async with station("c", "a") as (source, _, address), station("other", "b") as (stranger, _, _):
         source.serve_snapshots(Offered())
         async with stranger.pull(address) as pull:
-            with pytest.raises(PeerRefused, match="cluster"):
+            with pytest.raises(PeerRejected, match="cluster"):
                 await pull.manifest("a", NODE)
-            with pytest.raises(PeerRefused, match="cluster"):
+            with pytest.raises(PeerRejected, match="cluster"):
                 async for _ in pull.chunks("a", NODE, "f", 0):
                     pass
         async with station("c", "b") as (puller, _, _), puller.pull(address) as pull:
-            with pytest.raises(PeerRefused, match="gone"):
+            with pytest.raises(PeerRejected, match="gone"):
                 await pull.manifest("b", NODE)
-            with pytest.raises(PeerRefused, match="no g"):
+            with pytest.raises(PeerRejected, match="no g"):
                 async for _ in pull.chunks("a", NODE, "g", 0):
                     pass
 

@@ -62,7 +62,7 @@ async def test_invitation_is_limited_in_size_and_time(monkeypatch) -> None:
 
 
 async def test_oversized_message_closes_its_stream_but_the_maximum_size_is_accepted() -> None:
-    limits = {"frame_bytes_max": 1 << 20, "message_bytes_max": 2 << 20}
+    limits = {"max_frame_bytes": 1 << 20, "max_message_bytes": 2 << 20}
     async with (
         station("c", "peer1", **limits) as (one, here, _),
         station("c", "peer2", **limits) as (_, there, address),

@@ -302,9 +302,9 @@ def call_each(
 def _check_own_certificate(options: argparse.Namespace) -> Iterator[str]:
     """Yield the defect of the client certificate, if any, because a peer rejects it without a reason."""
     if options.certificate_file:
-        from h2rpc.certificates import problem_of
+        from h2rpc.certificates import describe_validity_problem
 
-        if problem := problem_of(Path(options.certificate_file).read_bytes()):
+        if problem := describe_validity_problem(Path(options.certificate_file).read_bytes()):
             yield f"--cert {options.certificate_file}: {problem}"
 
 
@@ -390,15 +390,18 @@ def describe_unreachable(address: str, call: Any) -> str:
         case grpc.StatusCode.UNAVAILABLE if "connect to remote host" in details or "resol" in details:
             return f"cannot reach {address}: check that the peer is running and that this is its service port"
         case grpc.StatusCode.UNAVAILABLE if _CERTIFICATE_ERROR_PREFIX in details:
-            from h2rpc.certificates import problem_at
+            from h2rpc.certificates import describe_remote_validity_problem
 
             reason = details.partition(_CERTIFICATE_ERROR_PREFIX)[2].partition(":")[0]
-            reason = problem_at(address) or f"{reason}; pass its CA certificate with --ca"
+            reason = (
+                describe_remote_validity_problem(address) or f"{reason}; pass its CA certificate with --ca"
+            )
             return f"cannot verify the certificate of {address}: {reason}"
         case grpc.StatusCode.UNAVAILABLE if _NAME_MISMATCH in details:
-            from h2rpc.certificates import names_at
+            from h2rpc.certificates import fetch_certificate_names
 
-            return f"the certificate of {address} is valid only for: {', '.join(names_at(address)) or 'none'}"
+            names = ", ".join(fetch_certificate_names(address)) or "none"
+            return f"the certificate of {address} is valid only for: {names}"
         case grpc.StatusCode.UNAVAILABLE if "connect" in details:
             return f"no z4 service at {address}: {NO_SERVICE_HINT}"
         case _:

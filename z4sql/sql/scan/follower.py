@@ -399,7 +399,7 @@ class FollowerCopy:
 
         Raises:
             StorageError: If the store cannot be opened or read.
-            OtherFormat: If the store has an unsupported format.
+            UnsupportedFormat: If the store has an unsupported format.
         """
         segments = SegmentCache(accesses=self._accesses)
         machine = TaskMachine(path, with_due_index=False, observer=segments)

@@ -111,17 +111,17 @@ def _info(options: argparse.Namespace) -> None:
     # Accept a peer that belongs to no cluster, so that the output can show the reason.
     target, _ = probe_endpoints(options)
     call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), info, target=target)
-    shown: dict[str, object] = {}
+    fields: dict[str, object] = {}
     if info.server_id:
-        shown["server_id"] = info.server_id
+        fields["server_id"] = info.server_id
     if info.leader_address:
-        shown["leader_address"] = info.leader_address
+        fields["leader_address"] = info.leader_address
     if info.members:
-        shown["members"] = [_member_json(member) for member in info.members]
+        fields["members"] = [_member_json(member) for member in info.members]
     if info.not_member_reason:
-        shown["not_member_reason"] = info.not_member_reason
-    shown |= {"version": info.version, "cluster_version": info.cluster_version}
-    print_json(shown)
+        fields["not_member_reason"] = info.not_member_reason
+    fields |= {"version": info.version, "cluster_version": info.cluster_version}
+    print_json(fields)
 
 
 def list_shards(options: argparse.Namespace) -> None:
@@ -178,14 +178,14 @@ def list_shards(options: argparse.Namespace) -> None:
 
 
 def _member_json(member: pb.Server) -> dict[str, object]:
-    shown: dict[str, object] = {"id": member.id, "address": member.address, "version": member.version}
+    fields: dict[str, object] = {"id": member.id, "address": member.address, "version": member.version}
     if member.tags:
-        shown["tags"] = list(member.tags)
+        fields["tags"] = list(member.tags)
     if member.draining:
-        shown["draining"] = True
+        fields["draining"] = True
     if member.clock_ahead_ms:
-        shown["clock_ahead_ms"] = member.clock_ahead_ms
-    return shown
+        fields["clock_ahead_ms"] = member.clock_ahead_ms
+    return fields
 
 
 def _health(options: argparse.Namespace) -> None:
@@ -261,14 +261,14 @@ def call_admin(
 
     from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError
 
-    shown, deadline_s, unknown_outcome = read_access(options), time.monotonic() + _RETRY_PERIOD_S, ""
+    access, deadline_s, unknown_outcome = read_access(options), time.monotonic() + _RETRY_PERIOD_S, ""
     while True:
         try:
             chosen = target or (wait_for_leader(options) if needs_leader else choose_endpoint(options))
         except CommandError as problem:
             raise CommandError(unknown_outcome, problem.code) if unknown_outcome else problem from None
         try:
-            peer = _Peer(chosen, options.cluster_id, shown)
+            peer = _Peer(chosen, options.cluster_id, access)
             data = peer.call(rpc, request.SerializeToString(), options.timeout_s or timeout_s)
             response.ParseFromString(data)
             return

@@ -47,7 +47,7 @@ def test_invalid_time_is_rejected_with_the_accepted_formats(text: str) -> None:
     if text == "+3":
         assert parse_timestamp(text, NOW) == NOW + timedelta(seconds=3)
         return
-    with pytest.raises(ValueError, match="write"):
+    with pytest.raises(ValueError, match="invalid time"):
         parse_timestamp(text, NOW)
 
 

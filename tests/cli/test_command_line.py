@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from z4sql.cli import z4
 from z4sql.cli.base.connection import describe_clock_skew
 from z4sql.cli.dev.local_cluster import free_ports
@@ -117,20 +117,20 @@ def test_first_log_event_reports_the_version_and_data_directory(tmp_path: Path) 
     ],
 )
 def test_wrong_usage_of_z4t_exits_2_with_one_line(arguments: list[str], message: str) -> None:
-    done = called("z4t", *arguments)
+    done = run_cli("z4t", *arguments)
     assert (done.returncode, done.stdout, done.stderr) == (2, "", message + "\n")
 
 
 @pytest.mark.parametrize("program", ["z4", "z4t"])
 def test_without_a_command_the_help_is_shown(program: str) -> None:
-    done = called(program)
+    done = run_cli(program)
     assert (done.returncode, done.stdout) == (2, "") and done.stderr.startswith(f"usage: {program} [-h]")
 
 
 def test_misspelled_server_flag_suggests_the_correct_one() -> None:
-    done = called("z4", "server", "--peer-id", "peer1", "--sql-prot", "5")
+    done = run_cli("z4", "server", "--peer-id", "peer1", "--sql-prot", "5")
     assert done.returncode == 2 and "unknown flag '--sql-prot', did you mean '--sql-port'" in done.stderr
-    assert "choose from 'read', 'produce'" in called("z4", "user", "add", "ada", "--role", "odd").stderr
+    assert "choose from 'read', 'produce'" in run_cli("z4", "user", "add", "ada", "--role", "odd").stderr
 
 
 def test_no_command_argument_shares_a_destination_with_a_global_flag() -> None:
@@ -193,7 +193,7 @@ def test_produce_reports_lines_whose_tasks_would_expire_before_delivery(tmp_path
         '{"expire_at":"+2m","delay":"1m"}\n'
         '{"expire_at":"2020-01-02","deliver_at":"2020-01-01"}\n'
     )
-    done = called("z4t", "produce", str(path), "-ns", "late", "--dry-run")
+    done = run_cli("z4t", "produce", str(path), "-ns", "late", "--dry-run")
     assert (done.returncode, done.stdout) == (0, "5 tasks would be created, 3 will expire before delivery\n")
     named = [line.split(": ")[1] for line in done.stderr.splitlines()]
     assert named == ["line 1", "line 3", "line 5"]

@@ -13,7 +13,7 @@ import grpc
 import pytest
 from google.protobuf.empty_pb2 import Empty
 
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.client.breaking_proxy import BreakingProxy
 from tests.system.releases import run_source, source_of
 from z4sql.cli.base.errors import USAGE
@@ -64,7 +64,7 @@ async def payloads(peer: PeerProcess, namespace: str) -> list[bytes]:
 
 
 async def z4t(endpoints: str, *words: str | Path) -> CompletedProcess[str]:
-    return await asyncio.to_thread(called, "z4t", "-t", endpoints, *words)
+    return await asyncio.to_thread(run_cli, "z4t", "-t", endpoints, *words)
 
 
 @pytest.mark.parametrize("drops", [False, True], ids=["other-cluster", "black-hole"])
@@ -186,7 +186,7 @@ async def test_client_follows_a_restored_cluster_when_an_endpoint_is_down(tmp_pa
             peer.stop()
             peer.directory.rename(tmp_path / "old")
             directories = ["--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer"]
-            assert called("z4", "restore", tmp_path / "backup", *map(str, directories)).returncode == 0
+            assert run_cli("z4", "restore", tmp_path / "backup", *map(str, directories)).returncode == 0
             peer.start()
             assert (await client.get("restored", task_id)).id == task_id
             assert (await client.cluster_info()).cluster_id != before

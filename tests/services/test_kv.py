@@ -17,7 +17,7 @@ import grpc
 import pytest
 
 from raftcore.kv._pb import kv_pb2 as kv
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.delivery.streams import wait_for
 from tests.services.contexts import build_context
 from tests.web.test_app_endpoints import HttpResponse, ask
@@ -303,7 +303,7 @@ def test_mirror_applies_batch_atomically_for_other_threads(client: Client) -> No
 
 def test_kv_commands_return_expected_output_and_exit_codes(peer: PeerProcess) -> None:
     def run(*words: str, given: bytes = b"") -> tuple[int, bytes]:
-        done = called("z4t", "-t", peer.service_address, "kv", *words, given=given)
+        done = run_cli("z4t", "-t", peer.service_address, "kv", *words, given=given)
         assert bool(done.stderr) is (done.returncode > 1), done.stderr
         return done.returncode, done.stdout.encode()
 

@@ -14,7 +14,7 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.delivery.streams import wait_for
 from z4sql.access.users import token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -60,7 +60,7 @@ def post(peer: PeerProcess, user: str, path: str, body: object = None) -> tuple[
 
 def run_z4t(peer: PeerProcess, *arguments: str) -> tuple[int, str]:
     token_file = Path(peer.environment["Z4_ACCESS_FILE"]).with_name("root")
-    result = called("z4t", "-t", peer.service_address, "--token-file", token_file, *arguments)
+    result = run_cli("z4t", "-t", peer.service_address, "--token-file", token_file, *arguments)
     return result.returncode, result.stdout + result.stderr
 
 

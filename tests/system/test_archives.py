@@ -21,7 +21,7 @@ import duckdb
 import pymysql
 import pytest
 
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.system.idle_process import within
 from z4sql.archive.archiver import Archiver, Destination
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -241,7 +241,7 @@ def test_restored_cluster_resumes_its_archive(tmp_path: Path) -> None:
     """Tasks that finished after the backup are not lost, and earlier ones are not duplicated."""
 
     def archive(peer: PeerProcess) -> None:
-        done = called("z4", "archive", "--to", tmp_path / "archive", "--once", "-t", peer.service_address)
+        done = run_cli("z4", "archive", "--to", tmp_path / "archive", "--once", "-t", peer.service_address)
         assert done.returncode == 0, done.stderr
 
     backup, expected = tmp_path / "backup", Counter[str]()
@@ -254,14 +254,14 @@ def test_restored_cluster_resumes_its_archive(tmp_path: Path) -> None:
             for number in range(3):
                 expected += finish_some(client, number)
                 if number == 1:
-                    assert called("z4t", "-t", peer.service_address, "backup", backup).returncode == 0
+                    assert run_cli("z4t", "-t", peer.service_address, "backup", backup).returncode == 0
                 if number != 1:
                     archive(peer)
     with LocalCluster(tmp_path / "copy", free_ports(1), sql=False) as copy:
         (peer,) = copy.peers
         peer.bootstrap = False
         places = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
-        assert called("z4", "restore", backup, *places).returncode == 0
+        assert run_cli("z4", "restore", backup, *places).returncode == 0
         copy.form()
         with Client(peer.service_address) as client:
             expected += finish_some(client, 3)

@@ -22,7 +22,7 @@ import pytest
 from raftcore.core.errors import DiskFull
 from raftcore.storage.base import Seed
 from raftcore.storage.log_store import RocksLogStore
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.system.peers import wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.backup.format import BackupInfo, write_backup
@@ -48,7 +48,7 @@ class CallLost(grpc.RpcError):
 
 def restored(file: Path, peer: PeerProcess, *flags: str) -> subprocess.CompletedProcess[str]:
     places = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
-    return called("z4", "restore", file, *places, *flags)
+    return run_cli("z4", "restore", file, *places, *flags)
 
 
 def rows(peer: PeerProcess, table: str) -> list[tuple[object, ...]]:
@@ -76,7 +76,7 @@ def members_by_shard(peer: PeerProcess) -> list[set[str]]:
 def create_store(cluster: LocalCluster) -> str:
     """Create the key-value shard "sessions" with one replica, and return the name of its peer."""
     words = ("-t", cluster.peers[0].service_address, "--timeout", "60s")
-    created = called("z4t", *words, "shard", "create", "sessions", "--replicas", "1")
+    created = run_cli("z4t", *words, "shard", "create", "sessions", "--replicas", "1")
     assert created.returncode == 0, created.stderr
     return created.stdout.removeprefix("sessions has replicas on ").strip()
 
@@ -103,10 +103,10 @@ def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluste
     before = rows(source, "tasks"), rows(source, "task_events")
     assert len(before[0]) == 3
     file = tmp_path / "monday.backup"
-    saved = called("z4t", "-t", source.service_address, "backup", file)
+    saved = run_cli("z4t", "-t", source.service_address, "backup", file)
     assert saved.returncode == 0, saved.stderr
     assert source.name in saved.stdout
-    assert called("z4t", "backup", "verify", file).returncode == 0
+    assert run_cli("z4t", "backup", "verify", file).returncode == 0
 
     with LocalCluster(tmp_path / "new", free_ports(3)) as copy:
         first = copy.peers[0]
@@ -129,7 +129,7 @@ def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluste
             assert client.get("mail", waiting).payload == b"x" * 5000
             assert client.keys.get("mode").value == b"quiet"
             assert client.keys.in_shard("sessions").get("ada").value == b"7"
-        assert called("z4t", "-t", first.service_address, "check").returncode == 0
+        assert run_cli("z4t", "-t", first.service_address, "check").returncode == 0
         with Client(first.service_address) as client, client.consume("held", limit=1) as tasks:
             assert [delivery.task.id for delivery in tasks] == [held]
         # The restored cluster must not reuse IDs that the original has assigned since the backup.
@@ -149,7 +149,7 @@ def test_paused_restore_pauses_all_namespaces_and_releases_leases(
         client.namespaces.pause("for_a_while", until=datetime.now(UTC) + DAY)
         for delivery in tasks:
             assert client.get("held", delivery.task.id, linearizable=True).state == "leased"
-            assert called("z4t", "-t", source.service_address, "backup", file).returncode == 0
+            assert run_cli("z4t", "-t", source.service_address, "backup", file).returncode == 0
     with LocalCluster(tmp_path / "new", free_ports(1)) as copy:
         copy.peers[0].bootstrap = False
         done = restored(file, copy.peers[0], "--paused")
@@ -165,13 +165,13 @@ def test_restore_rejects_an_invalid_backup_before_writing_anything(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "b"
-    assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
+    assert run_cli("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
     data = file.read_bytes()
     peer = LocalCluster(tmp_path / "new", free_ports(1)).peers[0]
     changed = (data[:5000] + b"!" + data[5001:], data * 2, data + b"!")
     for broken in (data[:-100], data[: len(data) // 2], b"", *changed):
         file.write_bytes(broken)
-        assert called("z4t", "backup", "verify", file).returncode == 1
+        assert run_cli("z4t", "backup", "verify", file).returncode == 1
         refused = restored(file, peer)
         assert refused.returncode == 1
         assert "nothing was written" in refused.stderr
@@ -195,24 +195,24 @@ def test_backup_writes_through_pipes_and_symlinks_without_replacing_them(
     pipe, link, file = tmp_path / "pipe", tmp_path / "latest", tmp_path / "monday"
     os.mkfifo(pipe)
     with file.open("wb") as taken, subprocess.Popen(["cat", pipe], stdout=taken):
-        assert called("z4t", "-t", address, "backup", pipe).returncode == 0
-    assert pipe.is_fifo() and called("z4t", "backup", "verify", file).returncode == 0
+        assert run_cli("z4t", "-t", address, "backup", pipe).returncode == 0
+    assert pipe.is_fifo() and run_cli("z4t", "backup", "verify", file).returncode == 0
     file.unlink()
     with file.open("wb") as taken, subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=taken) as cat:
         assert cat.stdin is not None
         # This is the path that a shell passes for `z4t backup >(cat)`.
-        assert called("z4t", "-t", address, "backup", f"/dev/fd/{cat.stdin.fileno()}").returncode == 0
-    assert called("z4t", "backup", "verify", file).returncode == 0
+        assert run_cli("z4t", "-t", address, "backup", f"/dev/fd/{cat.stdin.fileno()}").returncode == 0
+    assert run_cli("z4t", "backup", "verify", file).returncode == 0
     file.write_bytes(b"old")
     link.symlink_to(file)
-    assert called("z4t", "-t", address, "backup", link).returncode == 0
-    assert link.is_symlink() and called("z4t", "backup", "verify", file).returncode == 0
-    assert called("z4t", "-t", address, "backup", "").returncode == 2
+    assert run_cli("z4t", "-t", address, "backup", link).returncode == 0
+    assert link.is_symlink() and run_cli("z4t", "backup", "verify", file).returncode == 0
+    assert run_cli("z4t", "-t", address, "backup", "").returncode == 2
 
 
 def test_restore_from_a_pipe_is_atomic(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "b"
-    assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
+    assert run_cli("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
     places = ("--db-data-dir", str(tmp_path / "db"), "--peer-data-dir", str(tmp_path / "peer"))
     for sent, code in ((file.read_bytes()[:-100], 1), (file.read_bytes(), 0)):
         for words in ((["-", *places]), (["/dev/stdin", *places])):
@@ -241,17 +241,17 @@ def test_backup_restarts_when_the_connection_is_lost(
 
     monkeypatch.setattr(backup, "_download", broken_off)
     address, file = cluster.peers[0].service_address, tmp_path / "b"
-    assert called("z4t", "-t", address, "backup", file).returncode == 0
-    assert called("z4t", "backup", "verify", file).returncode == 0
+    assert run_cli("z4t", "-t", address, "backup", file).returncode == 0
+    assert run_cli("z4t", "backup", "verify", file).returncode == 0
     monkeypatch.setattr(backup, "_download", broken_off)
-    assert called("z4t", "-t", address, "backup", "/dev/null").returncode == 4, (
+    assert run_cli("z4t", "-t", address, "backup", "/dev/null").returncode == 4, (
         "a device keeps the first half"
     )
 
 
 def test_restore_can_be_retried_after_running_out_of_space(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "b"
-    assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
+    assert run_cli("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
     peer = LocalCluster(tmp_path / "new", free_ports(1)).peers[0]
     places = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
     words = [sys.executable, "-m", "z4sql.cli.z4", "restore", str(file), *map(str, places)]
@@ -267,7 +267,7 @@ def test_restore_leaves_no_files_when_the_log_disk_is_full(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file, places = tmp_path / "b", (tmp_path / "db", tmp_path / "peer")
-    assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
+    assert run_cli("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
 
     def refuse(_store: RocksLogStore, _seed: Seed) -> None:
         raise DiskFull("no room")
@@ -289,7 +289,7 @@ def test_restore_needs_only_the_data_directory_settings(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file, state, log = tmp_path / "b", tmp_path / "new" / "db", tmp_path / "new" / "peer"
-    assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
+    assert run_cli("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
     (tmp_path / "z4.toml").write_text(f'db_data_dir = "{state}"\n')
     # The other settings in the environment may be intended for another machine.
     for name, value in {"PEER_DATA_DIR": str(log), "JOIN": "a:1,b:1", "TLS_CA_FILE": "/none"}.items():
@@ -297,7 +297,7 @@ def test_restore_needs_only_the_data_directory_settings(
     is_root = os.geteuid() == 0
     if is_root:
         os.chown(tmp_path, 1234, 1234)
-    done = called("z4", "restore", file, "--config", tmp_path / "z4.toml")
+    done = run_cli("z4", "restore", file, "--config", tmp_path / "z4.toml")
     assert done.returncode == 0, done.stderr
     assert f"`z4 server` with {state} and {log}" in done.stdout
     owners = {path.stat().st_uid for path in (tmp_path / "new", *(tmp_path / "new").rglob("*"))}
@@ -315,21 +315,21 @@ def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path
             kept = client.create("mail", deliver_at=datetime.now(UTC) + DAY)
             client.keys.set("mode", "quiet")
             client.keys.in_shard("sessions").set("ada", "7")
-        running = called("z4", "recover", "--yes", *_directories(survivor))
+        running = run_cli("z4", "recover", "--yes", *_directories(survivor))
         assert running.returncode == 1
         assert "stop the peer that is using this directory" in running.stderr
         survivor.kill()
-        alive = called("z4", "recover", "--yes", *_directories(survivor))
+        alive = run_cli("z4", "recover", "--yes", *_directories(survivor))
         assert alive.returncode == 1
         assert f"still has a quorum: {first} and {second}" in alive.stderr
         for peer in lost:
             peer.kill()
-        asked = called("z4", "recover", *_directories(survivor))
+        asked = run_cli("z4", "recover", *_directories(survivor))
         assert asked.returncode != 0
         assert f"which only {first}, {second} had, will be lost" in asked.stdout
         assert "It has no replica of sessions, which will be empty." in asked.stdout
-        assert called("z4", "recover", "--yes", *_directories(survivor)).returncode == 0
-        assert "nothing to recover" in called("z4", "recover", "--yes", *_directories(survivor)).stdout
+        assert run_cli("z4", "recover", "--yes", *_directories(survivor)).returncode == 0
+        assert "nothing to recover" in run_cli("z4", "recover", "--yes", *_directories(survivor)).stdout
         survivor.start()
         cluster.wait_healthy(survivor)
         with Client(survivor.service_address) as client:
@@ -348,7 +348,7 @@ def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path
         shutil.rmtree(back.directory)
         back.start()
         cluster.wait_healthy(back, leaderless=True)
-        added = called(
+        added = run_cli(
             "z4t", "-t", survivor.service_address, "-p", back.peer_address, "-id", back.name, "add-peer"
         )
         assert added.returncode == 0, added.stderr
@@ -384,19 +384,19 @@ def test_peer_removal_is_rejected_when_it_would_lose_quorum(tmp_path: Path) -> N
         dead.kill()
 
         def refused() -> str | None:
-            done = called("z4t", "-t", leader.service_address, "-id", alive.name, "remove-peer")
+            done = run_cli("z4t", "-t", leader.service_address, "-id", alive.name, "remove-peer")
             return done.stderr if done.returncode else None
 
         # Wait until the leader detects that the peer is unreachable. An operator would take longer.
         time.sleep(4)
-        told = called("z4t", "-t", leader.service_address, "status")
+        told = run_cli("z4t", "-t", leader.service_address, "status")
         lines = {line.split()[0]: line for line in told.stdout.splitlines() if line}
         assert told.returncode == 1
         assert "unreachable for" in lines[dead.name] and "ready" in lines[alive.name]
         assert RELEASE in lines[alive.name]
         assert "would lose quorum because peer2 is unreachable" in (refused() or "")
-        assert called("z4t", "-t", leader.service_address, "-id", dead.name, "remove-peer").returncode == 0
-        assert called("z4t", "-t", leader.service_address, "-id", alive.name, "remove-peer").returncode == 0
+        assert run_cli("z4t", "-t", leader.service_address, "-id", dead.name, "remove-peer").returncode == 0
+        assert run_cli("z4t", "-t", leader.service_address, "-id", alive.name, "remove-peer").returncode == 0
 
 
 def _directories(peer: PeerProcess) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.system.acknowledged import tasks_of
 from tests.system.disks import flip_byte, newest_wal
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of, readiness, wait_for
@@ -171,7 +171,7 @@ def test_single_peer_refuses_a_damaged_log_and_continues_after_recover(
             assert "`z4 recover`" in peer.log_text().splitlines()[-1]
         directories = [f"--db-data-dir={peer.directory / 'db'}", f"--peer-data-dir={log}"]
         address = f"--peer-advertise-addr={peer.peer_address}"
-        recovered = called("z4", "recover", "--yes", f"--peer-id={peer.name}", address, *directories)
+        recovered = run_cli("z4", "recover", "--yes", f"--peer-id={peer.name}", address, *directories)
         assert recovered.returncode == 0, recovered.stderr
         cluster.revive()
         write(cluster, [peer], 1)

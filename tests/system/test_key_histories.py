@@ -13,7 +13,7 @@ from threading import Event
 import pytest
 
 from raftcore.sim.linearizability import CallKind, Operation, check
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.system.peers import info_of, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Z4Error
@@ -53,7 +53,7 @@ def test_keys_are_linearizable_while_all_peers_are_replaced(tmp_path: Path) -> N
         endpoints = [peer.service_address for peer in everybody]
 
         def told(*words: str) -> None:
-            done = called("z4t", "-t", ",".join(endpoints), *words)
+            done = run_cli("z4t", "-t", ",".join(endpoints), *words)
             assert done.returncode == 0, done.stderr
 
         history, is_over = list[Operation](), Event()

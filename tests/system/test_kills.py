@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.samples import first_seed
 from tests.system.acknowledged import Writer
 from tests.system.idle_process import IdleProcess
@@ -283,7 +283,7 @@ def test_leader_becomes_a_follower_after_a_ten_second_suspension(cluster: Faulty
 
 def test_check_reports_equal_states_and_unreachable_members(cluster: FaultyCluster) -> None:
     def check() -> subprocess.CompletedProcess[str]:
-        return called("z4t", "-t", cluster.members[0].service_address, "-timeout", "30", "check")
+        return run_cli("z4t", "-t", cluster.members[0].service_address, "-timeout", "30", "check")
 
     equal = check()
     assert equal.returncode == 0 and equal.stderr == "", equal

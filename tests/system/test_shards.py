@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.system.peers import info_of, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
@@ -29,7 +29,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 def told(cluster: LocalCluster, *words: str) -> str:
     endpoints = ",".join(peer.service_address for peer in cluster.peers)
-    done = called("z4t", "-t", endpoints, *words)
+    done = run_cli("z4t", "-t", endpoints, *words)
     return done.stdout + done.stderr
 
 

@@ -15,7 +15,7 @@ import grpc
 import pymysql
 import pytest
 
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.system.idle_process import within
 from tests.system.peers import info_of, wait_for
 from z4sql.backup.format import read_backup
@@ -35,7 +35,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def info(peer: PeerProcess) -> dict[str, object]:
-    done = called("z4t", "-t", peer.service_address, "info")
+    done = run_cli("z4t", "-t", peer.service_address, "info")
     assert done.returncode == 0, done.stderr
     answer: dict[str, object] = json.loads(done.stdout)
     return answer
@@ -81,7 +81,7 @@ def test_every_peer_lists_the_tasks_and_keys_shards(cluster: LocalCluster) -> No
     peers = [peer.name for peer in cluster.peers]
 
     def shards(peer: PeerProcess) -> dict[str, dict[str, object]]:
-        done = called("z4t", "-t", peer.service_address, "-o", "json", "shard", "list")
+        done = run_cli("z4t", "-t", peer.service_address, "-o", "json", "shard", "list")
         assert done.returncode == 0, done.stderr
         return {shard["name"]: shard for shard in map(json.loads, done.stdout.splitlines())}
 
@@ -92,14 +92,14 @@ def test_every_peer_lists_the_tasks_and_keys_shards(cluster: LocalCluster) -> No
 
     for peer in cluster.peers:
         wait_for(lambda at=peer: are_alike(at), 10, "keys on all peers, led as the tasks are")
-    shown = called("z4t", "-t", cluster.peers[0].service_address, "shard", "list")
+    shown = run_cli("z4t", "-t", cluster.peers[0].service_address, "shard", "list")
     assert shown.stdout.split()[:4] == ["SHARD", "LEADER", "APPLIED", "MEMBERS"]
 
 
 def test_info_prints_the_members_in_order(cluster: LocalCluster) -> None:
 
     def told() -> str:
-        return called("z4t", "-t", cluster.peers[1].service_address, "info").stdout
+        return run_cli("z4t", "-t", cluster.peers[1].service_address, "info").stdout
 
     # Members report their releases shortly after joining, and the cluster version then increases.
     newest = f'"cluster_version": {NEWEST}'
@@ -165,7 +165,7 @@ def test_every_peer_reports_the_leader_and_applied_indexes(cluster: LocalCluster
 
 def test_leadership_moves_on_request_without_losing_writes(cluster: LocalCluster) -> None:
     first, *others = cluster.peers
-    moved = called("z4t", "-t", first.service_address, "leader", "move", others[0].name)
+    moved = run_cli("z4t", "-t", first.service_address, "leader", "move", others[0].name)
     assert (moved.returncode, moved.stdout) == (0, f"{others[0].name} is the leader\n"), moved.stderr
     assert leader_of(cluster, cluster.peers) is others[0]
     command = ["-t", first.service_address, "leader", "shuffle", "--every", "1s", "--count", "3"]
@@ -182,7 +182,7 @@ def test_leadership_moves_on_request_without_losing_writes(cluster: LocalCluster
         assert shuffling.stdout is not None
         assert shuffling.stdout.read().count(" is the leader") == 3
     assert count(first, "shuffled") == created > 0
-    nobody = called("z4t", "-t", first.service_address, "leader", "move", "nobody")
+    nobody = run_cli("z4t", "-t", first.service_address, "leader", "move", "nobody")
     assert (nobody.returncode, "nobody" in nobody.stderr) == (3, True)
 
 
@@ -191,7 +191,7 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
     names = {peer.name for peer in cluster.peers}
 
     def told(*words: str) -> str:
-        done = called("z4t", "-t", cluster.peers[0].service_address, *words)
+        done = run_cli("z4t", "-t", cluster.peers[0].service_address, *words)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
@@ -208,7 +208,7 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
     wait_for(lambda: voters() == names - {emptied.name}, 20, "the vote of another peer")
     assert leader_of(cluster, cluster.peers) is not emptied
     wait_for(lambda: told("plan") == "no pending changes\n", 10, "nothing left to be done")
-    refused_move = called("z4t", "-t", emptied.service_address, "leader", "move", emptied.name)
+    refused_move = run_cli("z4t", "-t", emptied.service_address, "leader", "move", emptied.name)
     assert (refused_move.returncode, "is draining" in refused_move.stderr) == (2, True)
     wait_for(
         lambda: (
@@ -238,7 +238,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     names = {peer.name for peer in cluster.peers}
 
     def told(peer: PeerProcess, *words: str | Path, code: int = 0) -> str:
-        done = called("z4t", "-t", peer.service_address, *words)
+        done = run_cli("z4t", "-t", peer.service_address, *words)
         assert done.returncode == code, done.stderr
         return done.stdout if code == 0 else done.stderr
 
@@ -295,7 +295,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
 
 
 def test_adding_an_existing_member_is_rejected(cluster: LocalCluster) -> None:
-    done = called(
+    done = run_cli(
         "z4t",
         *("-t", cluster.peers[0].service_address, "-p", cluster.peers[1].peer_address, "-id", "peer2"),
         "add-peer",
@@ -307,7 +307,7 @@ def test_adding_an_existing_member_is_rejected(cluster: LocalCluster) -> None:
 def test_adding_an_unreachable_peer_leaves_the_cluster_unchanged(cluster: LocalCluster) -> None:
     before = info(cluster.peers[0])
     nowhere = f"127.0.0.1:{free_ports(1)[0].peer}"
-    done = called("z4t", "-t", cluster.peers[0].service_address, "-p", nowhere, "-id", "peer9", "add-peer")
+    done = run_cli("z4t", "-t", cluster.peers[0].service_address, "-p", nowhere, "-id", "peer9", "add-peer")
     assert done.returncode in (1, 4) and nowhere in done.stderr, done
     assert info(cluster.peers[0])["members"] == before["members"]
     with Client(cluster.peers[0].service_address) as client:
@@ -367,12 +367,14 @@ def test_writes_fail_without_a_quorum_and_resume_automatically(cluster: LocalClu
 def test_removed_peer_can_rejoin_under_the_same_name(cluster: LocalCluster) -> None:
     leader = leader_of(cluster, cluster.peers)
     peer = next(one for one in cluster.peers if one is not leader)
-    removed = called("z4t", "-t", leader.service_address, "-id", peer.name, "remove-peer")
+    removed = run_cli("z4t", "-t", leader.service_address, "-id", peer.name, "remove-peer")
     assert (removed.returncode, removed.stdout) == (0, "peer removed\n"), removed
     assert [member["id"] for member in info(leader)["members"]] == [  # type: ignore[attr-defined]
         one.name for one in cluster.peers if one is not peer
     ]
-    added = called("z4t", "-t", leader.service_address, "-p", peer.peer_address, "-id", peer.name, "add-peer")
+    added = run_cli(
+        "z4t", "-t", leader.service_address, "-p", peer.peer_address, "-id", peer.name, "add-peer"
+    )
     assert (added.returncode, added.stdout) == (0, "peer added\n"), added
     cluster.wait_healthy(peer)
     assert len(info(peer)["members"]) == 3  # type: ignore[arg-type]

@@ -11,7 +11,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from h2rpc.listener import ALPN
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.raftcore.transport.test_grpc import heartbeat, station, until
 from z4sql.access import certificates
 from z4sql.access.tls import TlsFiles, client_contexts, server_context
@@ -44,10 +44,10 @@ async def test_peers_and_z4t_report_an_expired_certificate(ended: TlsFiles) -> N
         (reported,) = [each for each in logs if each["event"] == "certificate_rejected"]
         assert reported["address"] == address
         assert whose in reported["reason"]
-        refused = await asyncio.to_thread(called, "z4t", "--ca", ended.authority, "-t", address, "info")
+        refused = await asyncio.to_thread(run_cli, "z4t", "--ca", ended.authority, "-t", address, "info")
     assert f"cannot verify the certificate of {address}: {whose}" in refused.stderr
     arguments = ("--ca", ended.authority, "--cert", ended.certificate, "--key", ended.key, "-t", address)
-    refused = await asyncio.to_thread(called, "z4t", *arguments, "info")
+    refused = await asyncio.to_thread(run_cli, "z4t", *arguments, "info")
     assert refused.stderr.startswith(f"z4t: --cert {ended.certificate}: {whose}")
 
 

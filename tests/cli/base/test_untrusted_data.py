@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from z4sql.cli import z4t
 from z4sql.cli.base.terminal import escape_controls
 from z4sql.testing import TestCluster
@@ -70,7 +70,7 @@ def test_no_command_sends_control_characters_to_a_terminal(
         assert "title" in text, (command, text)
         assert not set(text) & set("\x1b\x07\x9b\x7f\r\u202e"), (command, text)
     for command in ("kv get hostile", f"task wait hostile {done}"):
-        assert called("z4t", *command.split()).stdout == f"{HOSTILE}\n", "a pipe receives the stored bytes"
+        assert run_cli("z4t", *command.split()).stdout == f"{HOSTILE}\n", "a pipe receives the stored bytes"
 
 
 def test_csv_export_quotes_formulas(cluster: TestCluster) -> None:
@@ -80,7 +80,7 @@ def test_csv_export_quotes_formulas(cluster: TestCluster) -> None:
     )
     for text in (*formulas, *harmless):
         cluster.client.create("cells", payload=text.encode())
-    exported = called("z4t", "-t", cluster.address, "export", "cells", "--format", "csv").stdout
+    exported = run_cli("z4t", "-t", cluster.address, "export", "cells", "--format", "csv").stdout
     cells = {row["payload"] for row in csv.DictReader(io.StringIO(exported, newline=""))}
     assert cells == {*(f"'{text}" for text in formulas), *harmless}
 
@@ -90,7 +90,7 @@ def test_produce_rejects_finished_tasks_unless_they_are_allowed(cluster: TestClu
     file = tmp_path / "export.jsonl"
     file.write_text("".join(json.dumps({"state": state, "payload": state}) + "\n" for state in states))
     for namespace, flags, expected in (("open", [], states[:2]), ("all", ["--allow-finished"], states)):
-        result = called("z4t", "-t", cluster.address, "produce", file, "-ns", namespace, *flags)
+        result = run_cli("z4t", "-t", cluster.address, "produce", file, "-ns", namespace, *flags)
         assert bool(result.returncode) == (expected != states)
         created = cluster.client.list(namespace, with_payload=True)
         assert {task.payload.decode() for task in created} == set(expected)

@@ -14,7 +14,7 @@ from raftcore.core.types import Index, NodeId
 from raftcore.host.replicas import FIRST_NODE, form_cluster
 from raftcore.host.states import state_directory
 from raftcore.storage.log_store import RocksLogStore
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from z4sql.cluster.shards import TASKS
 from z4sql.tasks.machine import TaskMachine
 
@@ -105,4 +105,4 @@ def recover(directory: Path) -> subprocess.CompletedProcess[str]:
         f"--db-data-dir={directory / 'db'}",
         f"--peer-data-dir={directory / 'peer'}",
     ]
-    return called("z4", "recover", "--yes", *settings)
+    return run_cli("z4", "recover", "--yes", *settings)

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.cli.called import called
+from tests.cli.runner import run_cli
 from tests.delivery.streams import wait_for
 from z4sql.client import NotFound
 from z4sql.testing import TestCluster
@@ -34,6 +34,6 @@ def test_demo_creates_and_delivers_tasks_on_an_existing_cluster() -> None:
 
 
 def test_demo_rejects_local_cluster_options_when_a_target_is_given() -> None:
-    response = called("z4", "demo", "-t", f"127.0.0.1:{free_ports(1)[0]}", "--once")
+    response = run_cli("z4", "demo", "-t", f"127.0.0.1:{free_ports(1)[0]}", "--once")
     assert response.returncode == 2
     assert "cannot be combined with -t" in response.stderr

@@ -13,7 +13,7 @@ from z4sql.cli import z4, z4t
 PROGRAMS = {"z4": z4.main, "z4t": z4t.main}
 
 
-def called(program: str, *arguments: str | Path, given: bytes = b"") -> CompletedProcess[str]:
+def run_cli(program: str, *arguments: str | Path, given: bytes = b"") -> CompletedProcess[str]:
     """Run `program` in this process with `given` as stdin, and return its exit code and output."""
     stdin, stdout, stderr = (
         io.TextIOWrapper(io.BytesIO(content), encoding="utf-8", write_through=True)

@@ -207,25 +207,25 @@ class ChangeFeed:
         socket_path: Path,
         directory: Path,
         *,
-        buffer_bytes_max: int = _MAX_BUFFER_BYTES,
+        max_buffer_bytes: int = _MAX_BUFFER_BYTES,
     ) -> None:
         """Create the feed without starting it.
 
-        A subscriber with more than `buffer_bytes_max` of unsent data is served from the log until it catches
+        A subscriber with more than `max_buffer_bytes` of unsent data is served from the log until it catches
         up.
         """
         self._source = source
         self._socket_path = socket_path
-        self._buffer_bytes_max = buffer_bytes_max
+        self._max_buffer_bytes = max_buffer_bytes
         self._checkpoints = _Checkpoints(directory)
         self._subscribers: set[_Subscriber] = set()
         self._server: asyncio.Server | None = None
         self._heartbeat_task: asyncio.Task[None] | None = None
         self._last_error, self._error_logged_s = "", 0.0
 
-    async def start(self, *, anew: bool = False) -> None:
-        """Start listening. If `anew` is True, first delete the checkpoints that earlier runs left behind."""
-        self._checkpoints.start(anew=anew)
+    async def start(self, *, discard_checkpoints: bool = False) -> None:
+        """Start listening. If `discard_checkpoints` is True, first delete those of earlier runs."""
+        self._checkpoints.start(discard_checkpoints=discard_checkpoints)
         with socket_name(self._socket_path) as name:
             self._server = await asyncio.start_unix_server(self._serve, name)
         self._heartbeat_task = asyncio.create_task(self._send_heartbeats(), name="feed contact")
@@ -353,7 +353,7 @@ class ChangeFeed:
             header |= {"path": str(path), "index": index}
             _send(writer, frame(FrameType.CHECKPOINT, json.dumps(header).encode()))
             _log.info("checkpoint_created", index=index)
-        return _Subscriber(self._source, identity, writer, index + 1, self._buffer_bytes_max)
+        return _Subscriber(self._source, identity, writer, index + 1, self._max_buffer_bytes)
 
     def _can_resume(self, hello: Hello) -> bool:
         """Return True if the subscriber's last applied entry is in this peer's log with the same term."""
@@ -396,13 +396,13 @@ class _Checkpoints:
         self._renewals = 0
         self._numbers = count(1)
 
-    def start(self, *, anew: bool) -> None:
-        """Prepare the directory, and empty it if `anew` is True.
+    def start(self, *, discard_checkpoints: bool) -> None:
+        """Prepare the directory, and empty it if `discard_checkpoints` is True.
 
         Otherwise, checkpoints from an earlier run remain until the next subscriber reports which ones it
         uses.
         """
-        if anew:
+        if discard_checkpoints:
             shutil.rmtree(self._directory, ignore_errors=True)
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         for path in self._directory.iterdir():
@@ -489,13 +489,13 @@ class _Subscriber:
         identity: tuple[str, int],
         writer: asyncio.StreamWriter,
         next_index: int,
-        buffer_bytes_max: int,
+        max_buffer_bytes: int,
     ) -> None:
         self._source = source
         self._identity = identity
         self._writer = writer
         self._next = next_index
-        self._buffer_bytes_max = buffer_bytes_max
+        self._max_buffer_bytes = max_buffer_bytes
         self._catching_up: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -512,7 +512,7 @@ class _Subscriber:
             self._writer.close()
         elif self._catching_up is not None or self._writer.is_closing():
             return
-        elif first != self._next or self._writer.transport.get_write_buffer_size() > self._buffer_bytes_max:
+        elif first != self._next or self._writer.transport.get_write_buffer_size() > self._max_buffer_bytes:
             self._start_catch_up()
         else:
             _send(self._writer, data)
@@ -520,7 +520,7 @@ class _Subscriber:
 
     def send_heartbeat(self, silence_ms: int) -> None:
         """Send the time since the peer's last cluster contact, unless the subscriber's buffer is full."""
-        if self._writer.transport.get_write_buffer_size() <= self._buffer_bytes_max:
+        if self._writer.transport.get_write_buffer_size() <= self._max_buffer_bytes:
             _send(self._writer, frame(FrameType.CONTACT, CONTACT.pack(silence_ms)))
 
     def close(self) -> None:

@@ -94,11 +94,11 @@ class ClockCorrection(NamedTuple):
     """The corrections that `agree` computes, in microseconds.
 
     Attributes:
-        count_us: The amount to add to cluster time.
+        monotonic_us: The amount to add to cluster time.
         offset_us: The amount to add to the offset between cluster time and wall-clock time.
     """
 
-    count_us: int
+    monotonic_us: int
     offset_us: int
 
 
@@ -142,7 +142,7 @@ class ClusterTime:
         self._slew_remaining_us = self._slew_started_us = 0
         self._wall_ahead_us = 0
 
-    def count_us(self) -> int:
+    def monotonic_us(self) -> int:
         """Return the cluster time, in microseconds. The value never decreases."""
         passed_us = self.clocks.passed_us()
         if not self._slew_remaining_us:
@@ -158,25 +158,25 @@ class ClusterTime:
 
         The result grows when this host learns that more time has elapsed than it had measured.
         """
-        return self.count_us() - self.clocks.passed_us()
+        return self.monotonic_us() - self.clocks.passed_us()
 
-    def at_least(self, count_us: int) -> None:
-        """Advance cluster time to ``count_us``, unless it is already later."""
-        if count_us > self.count_us():
-            self._base_us, self._slew_remaining_us = count_us - self.clocks.passed_us(), 0
+    def at_least(self, monotonic_us: int) -> None:
+        """Advance cluster time to ``monotonic_us``, unless it is already later."""
+        if monotonic_us > self.monotonic_us():
+            self._base_us, self._slew_remaining_us = monotonic_us - self.clocks.passed_us(), 0
 
     def slew(self, missed_us: int) -> None:
         """Add ``missed_us`` to cluster time gradually (slewing), so that no delay is cut short."""
-        count_us, passed_us = self.count_us(), self.clocks.passed_us()
+        monotonic_us, passed_us = self.monotonic_us(), self.clocks.passed_us()
         self._base_us, self._slew_remaining_us, self._slew_started_us = (
-            count_us - passed_us,
+            monotonic_us - passed_us,
             missed_us,
             passed_us,
         )
 
-    def told(self, count_us: int, differing: Mapping[str, int]) -> None:
+    def told(self, monotonic_us: int, differing: Mapping[str, int]) -> None:
         """Adopt the leader's cluster time and its report of the members with skewed wall clocks."""
-        self.at_least(count_us)
+        self.at_least(monotonic_us)
         self.differing = differing
         self.confirm()
 
@@ -192,12 +192,12 @@ class ClusterTime:
 
     def own(self) -> ClockReading:
         """Return this host's own clock readings, for use as one of the inputs of `agree`."""
-        ahead_us = self.clocks.wall_ahead_us() + self.clocks.passed_us() - self.count_us()
+        ahead_us = self.clocks.wall_ahead_us() + self.clocks.passed_us() - self.monotonic_us()
         return ClockReading(0, ahead_us, told=self.is_told)
 
     def question(self, *, telling: bool) -> bytes:
         """Encode a request for another host's clocks. If ``telling`` is true, include this host's time."""
-        told = {"count_us": self.count_us(), "differing": dict(self.differing)} if telling else {}
+        told = {"monotonic_us": self.monotonic_us(), "differing": dict(self.differing)} if telling else {}
         return json.dumps(told).encode()
 
     def answer(self, question: bytes) -> bytes:
@@ -208,7 +208,7 @@ class ClusterTime:
         """
         request_fields = json.loads(question)
         try:
-            count_us = int(request_fields["count_us"]) if "count_us" in request_fields else None
+            monotonic_us = int(request_fields["monotonic_us"]) if "monotonic_us" in request_fields else None
             differing = {
                 str(name): int(ahead_us) for name, ahead_us in request_fields.get("differing", {}).items()
             }
@@ -216,12 +216,12 @@ class ClusterTime:
             raise ValueError(f"malformed field: {error}") from None
         own = self.own()
         answer = {
-            "count_us": self.count_us(),
-            "clock_us": self.count_us() + own.clock_ahead_us,
+            "monotonic_us": self.monotonic_us(),
+            "clock_us": self.monotonic_us() + own.clock_ahead_us,
             "told": own.told,
         }
-        if count_us is not None:
-            self.told(count_us, differing)
+        if monotonic_us is not None:
+            self.told(monotonic_us, differing)
         return json.dumps(answer).encode()
 
     def decode_response(self, answer: bytes, sent_us: int) -> ClockReading:
@@ -230,10 +230,14 @@ class ClusterTime:
         Raises:
             ValueError: If the response is malformed.
         """
-        told, now_us = json.loads(answer), self.count_us()
+        told, now_us = json.loads(answer), self.monotonic_us()
         try:
-            count_us, clock_us, is_told = int(told["count_us"]), int(told["clock_us"]), bool(told["told"])
+            monotonic_us, clock_us, is_told = (
+                int(told["monotonic_us"]),
+                int(told["clock_us"]),
+                bool(told["told"]),
+            )
         except (KeyError, TypeError) as error:
             raise ValueError(f"invalid clock response: missing or malformed field {error}") from None
         midpoint_us = (sent_us + now_us) // 2
-        return ClockReading(count_us - now_us, clock_us - midpoint_us, now_us - midpoint_us, is_told)
+        return ClockReading(monotonic_us - now_us, clock_us - midpoint_us, now_us - midpoint_us, is_told)

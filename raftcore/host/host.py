@@ -806,7 +806,7 @@ class Host:
 
         def question() -> bytes:
             nonlocal sent_us
-            sent_us = time.count_us()
+            sent_us = time.monotonic_us()
             return time.question(telling=telling)
 
         try:

@@ -21,13 +21,13 @@ pytestmark = pytest.mark.fast
 
 
 class Cluster:
-    """A fake cluster of this peer and two others, whose responses are in ``answers`` by name."""
+    """A fake cluster of this peer and two others, whose responses are in ``responses`` by name."""
 
     def __init__(self) -> None:
         self.version = OLDEST
         self.config = SimpleNamespace(name="peer1")
         self.rounds = 0
-        self.answers: dict[str, pb.ClusterInfo | None] = {}
+        self.responses: dict[str, pb.ClusterInfo | None] = {}
         self.is_ready_leader = True
         self.members = ["peer1", "peer2", "peer3"]
 
@@ -38,12 +38,12 @@ class Cluster:
 
     def channel_to(self, name: str) -> SimpleNamespace:
         async def ask(_: bytes, timeout: float) -> bytes:
-            answer = self.answers.get(name)
-            if answer is None:
+            reply = self.responses.get(name)
+            if reply is None:
                 raise grpc.aio.AioRpcError(
                     grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata()
                 )
-            return answer.SerializeToString()
+            return reply.SerializeToString()
 
         return SimpleNamespace(unary_unary=lambda _: ask)
 
@@ -80,10 +80,10 @@ async def test_upgrade_waits_for_unreachable_older_or_misidentified_member(
         reported("peer4"),
         reported("peer3", "0.2.0", OLDEST),
     ):
-        cluster.answers = {"peer2": new, "peer3": third}
+        cluster.responses = {"peer2": new, "peer3": third}
         assert await cluster.looked() == OLDEST
     assert watched.releases == {"peer1": RELEASE, "peer2": RELEASE, "peer3": "0.2.0"}
-    cluster.answers["peer3"] = reported("peer3", "9.9.9", NEWEST + 1)
+    cluster.responses["peer3"] = reported("peer3", "9.9.9", NEWEST + 1)
     assert await cluster.looked() == NEWEST
     running.cancel()
     with suppress(asyncio.CancelledError):
@@ -98,10 +98,10 @@ async def test_upgrade_waits_for_older_member_that_is_being_replaced(
     cluster = Cluster()
     builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)
     watched = Upgrade(cluster, cluster, cluster, builder)  # type: ignore[arg-type]
-    cluster.answers = {"peer2": reported("peer2"), "peer3": reported("peer3", "0.2.0", OLDEST)}
+    cluster.responses = {"peer2": reported("peer2"), "peer3": reported("peer3", "0.2.0", OLDEST)}
     cluster.members.remove("peer3")
     running = asyncio.create_task(watched.run())
-    assert await cluster.looked() == OLDEST, "it may have been removed just before this peer led"
+    assert await cluster.looked() == OLDEST, "a member may have been removed just before the election"
     cluster.members.append("peer3")
     assert await cluster.looked() == OLDEST
     cluster.members.remove("peer3")
@@ -110,7 +110,7 @@ async def test_upgrade_waits_for_older_member_that_is_being_replaced(
     assert await cluster.looked() == OLDEST
     monkeypatch.setattr(upgrade, "_REPLACED_S", 0.01)
     cluster.members.remove("peer3")
-    assert await cluster.looked(rounds=10_000) == NEWEST, "it is gone for good"
+    assert await cluster.looked(rounds=10_000) == NEWEST, "the member was removed permanently"
     running.cancel()
     with suppress(asyncio.CancelledError):
         await running

@@ -139,7 +139,7 @@ class History:
         self.leadership = SimpleNamespace(is_caught_up=True, is_ready_leader=False)
         self.leadership.begin = lambda: setattr(self.leadership, "leads", True)
         self.builder = CommandBuilder(
-            peer.time.count_us,
+            peer.time.monotonic_us,
             lambda: machine.clock_us,
             lambda: machine.cluster_version,
             lambda: machine.clock.offset_us,
@@ -149,7 +149,7 @@ class History:
             time=peer.time,
             config=SimpleNamespace(name=peer.name),
             status=lambda: SimpleNamespace(
-                membership=SimpleNamespace(voters=frozenset(one.name for one in self.peers))
+                membership=SimpleNamespace(voters=frozenset(item.name for item in self.peers))
             ),
             request_clocks=self.request_clocks,
             apply=self.apply,
@@ -166,15 +166,15 @@ class History:
         """Simulate `raftcore.host.host.Host.request_clocks`, with a network delay in each direction."""
         assert self.leader is not None
         self.is_compared = True
-        own, answers = self.leader.time, {}
+        own, responses = self.leader.time, {}
         for peer in self.peers:
             if peer.is_up and peer is not self.leader:
-                question, asked_us = own.question(telling=telling), own.count_us()
+                question, sent_us = own.question(telling=telling), own.monotonic_us()
                 self.now_us += self.random.randrange(2 * MS)
                 response = peer.time.answer(question)
                 self.now_us += self.random.randrange(2 * MS)
-                answers[peer.name] = own.decode_response(response, asked_us)
-        return answers
+                responses[peer.name] = own.decode_response(response, sent_us)
+        return responses
 
     async def apply(self, command: bytes, _timeout_s: float = 0) -> bytes:
         index = Index(self.machine.applied_index + 1)
@@ -255,10 +255,10 @@ class History:
         due = reader.due(b"n", after=None, until_us=now_us, limit=100)
         if due:
             tokens = lease_outcome(await self.apply(self.life.lease("w", FAR_US * 5, due)))
-            assert all(tokens), "what the index tells is due can be leased"
+            assert all(tokens), "a task that is indexed as due must be leasable"
             tasks = TaskReader(self.machine.store)
-            for one in due:
-                task = tasks.task_at(one.task_key)
+            for item in due:
+                task = tasks.task_at(item.task_key)
                 assert task is not None
                 self.judge(task.id, self.wanted.pop(task.id), delivered=True)
         next_us = reader.next_due_us(b"n", after=None)
@@ -312,20 +312,20 @@ class History:
             self.judge(task_id, wanted, delivered=False)
 
     async def event(self) -> None:
-        some = self.random.sample(self.peers, self.random.randint(1, len(self.peers)))
+        subset = self.random.sample(self.peers, self.random.randint(1, len(self.peers)))
         match self.random.choice("dddddtttttwwrrkkssaz"):
             case "d":
                 await self.create(at_time=False, ahead_us=self.spread_us())
             case "t":
-                await self.create(at_time=True, ahead_us=self.spread_us(), error_us=some[0].error_us)
+                await self.create(at_time=True, ahead_us=self.spread_us(), error_us=subset[0].error_us)
             case "w":
-                some[0].error_us = self.random.choice(ERRORS_US)
+                subset[0].error_us = self.random.choice(ERRORS_US)
                 await self.changed()
             case "r":
-                some[0].error_us = self.random.randrange(-5 * MS, 5 * MS)
+                subset[0].error_us = self.random.randrange(-5 * MS, 5 * MS)
                 await self.changed()
             case "k":
-                await self.changed(down=some)
+                await self.changed(down=subset)
             case "s":
                 await self.start_all(wrong=0.1)
             case "a":
@@ -333,16 +333,16 @@ class History:
                 await self.run(self.random.randrange(40 * HOUR))
                 await self.start_all(wrong=0.15)
             case _:
-                await self.sleep([peer for peer in some if peer.is_up])
+                await self.sleep([peer for peer in subset if peer.is_up])
 
     async def sleep(self, asleep: list[Peer]) -> None:
         """Suspend peers for a random time. Their monotonic clocks may stop, and their wall clocks too."""
-        duration_us, stand_still = self.random.randrange(10 * HOUR), self.random.random() < 0.5
+        duration_us, is_frozen = self.random.randrange(10 * HOUR), self.random.random() < 0.5
         await self.changed(down=asleep)
         await self.run(duration_us)
         for peer in asleep:
             peer.is_up = True
-            if stand_still:
+            if is_frozen:
                 peer.old_next_us += duration_us
                 peer.uncounted_us += duration_us
                 peer.error_us -= duration_us * (self.random.random() < 0.3)
@@ -374,7 +374,7 @@ class History:
         await self.create(at_time=False, ahead_us=5 * SECOND)
         await self.create(at_time=True, ahead_us=5_400 * SECOND)
         await self.run(2 * HOUR)
-        assert before >= self.wanted.keys(), "both came"
+        assert before >= self.wanted.keys(), "both tasks must be delivered"
 
 
 def seeds(count: int) -> Iterator[int]:
@@ -410,7 +410,7 @@ async def come_late(directory: Path) -> None:
     try:
         wrong.start()
         await history.changed()
-        assert history.clock_us() - history.now_us > HOUR, "with one peer its own clock counts"
+        assert history.clock_us() - history.now_us > HOUR, "a single peer must use its own clock"
         for peer in right:
             peer.start()
         history.peers += right

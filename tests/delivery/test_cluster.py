@@ -187,7 +187,9 @@ def test_f35_deposed_leader_neither_delivers_nor_accepts_acks_after_pause(
             first.send_signal(signal.SIGCONT)
         assert sleeper.ended.wait(60) and sleeper.error is not None
         assert sleeper.error.code() is grpc.StatusCode.UNAVAILABLE, sleeper.error
-        assert not [one for one in sleeper.outcomes.get(token, []) if one.status == 0], "the lease had ended"
+        assert not [item for item in sleeper.outcomes.get(token, []) if item.status == 0], (
+            "the lease had ended"
+        )
         assert len(sleeper.deliveries) == 1
         assert awake.ack(delivery.lease_token)[0].status == 0
         awake.cancel()
@@ -217,7 +219,7 @@ def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cle
     retained, lost = create(first, namespace, payload=b"kept"), create(first, namespace, payload=b"lost")
     with grpc.insecure_channel(first.service_address) as channel:
         holder = ConsumeCall(channel, namespace, credit=2, name="holder", lease_ms=6_000)
-        deliveries = {one.task.payload: one for one in holder.wait(2)}
+        deliveries = {item.task.payload: item for item in holder.wait(2)}
         assert holder.extend(deliveries[b"kept"].lease_token, 60_000).status == 0
         lease_until_s = deliveries[b"lost"].task.lease_until.ToNanoseconds() / 1e9
         if cleanly:
@@ -233,9 +235,9 @@ def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cle
             consumer = again(lambda: started(channel, namespace))
             outcome = consumer.ack(deliveries[b"kept"].lease_token)[0]
             assert outcome.status == 0, outcome
-            assert consumer.extend(deliveries[b"kept"].lease_token).status != 0, "it is over"
+            assert consumer.extend(deliveries[b"kept"].lease_token).status != 0, "the lease must have ended"
             got = consumer.wait(1)
-            assert [one.task.payload for one in got] == [b"lost"]
+            assert [item.task.payload for item in got] == [b"lost"]
             assert consumer.arrivals_s[0] >= lease_until_s, "not before the lease ended"
             assert got[0].task.attempts == 2
             consumer.cancel()
@@ -273,8 +275,8 @@ def test_clean_leader_stop_releases_unsent_leases(cluster: LocalCluster, namespa
         with grpc.insecure_channel(second.service_address) as channel:
             consumer = again(lambda: started(channel, namespace, credit=number))
             got = consumer.wait(number - len(retained), timeout_s=30)
-            assert {one.task.id for one in got}.isdisjoint(retained)
-            assert {one.task.attempts for one in got} == {1}
+            assert {item.task.id for item in got}.isdisjoint(retained)
+            assert {item.task.attempts for item in got} == {1}
             consumer.cancel()
     finally:
         if not first.is_running():
@@ -305,13 +307,13 @@ def test_f35_reconnecting_consumer_receives_all_tasks_across_failover(
             if consumer.ended.is_set():
                 assert consumer.error is not None
                 assert consumer.error.code() is grpc.StatusCode.UNAVAILABLE, consumer.error
-                got |= {one.task.id for one in consumer.deliveries}
+                got |= {item.task.id for item in consumer.deliveries}
                 consumer = consume(channel, namespace)
         victim.start()
 
         def all_arrived() -> bool:
             nonlocal consumer
-            got.update(one.task.id for one in consumer.deliveries)
+            got.update(item.task.id for item in consumer.deliveries)
             if consumer.ended.is_set():
                 consumer = consume(channel, namespace)
             return got >= created
@@ -328,19 +330,19 @@ def test_f16_acked_tasks_stay_done_after_all_peers_crash(cluster: LocalCluster, 
         again(lambda: call(peer, "Collection/CreateTasks", pb.CreateTasksRequest(tasks=items)))
         consumer = again(lambda: started(channel, namespace, credit=40, lease_ms=6_000))
         consumer.wait(40)
-        acked = {one.task.id for one in consumer.deliveries[:25]}
-        outcomes = consumer.ack(*(one.lease_token for one in consumer.deliveries[:25]))
+        acked = {item.task.id for item in consumer.deliveries[:25]}
+        outcomes = consumer.ack(*(item.lease_token for item in consumer.deliveries[:25]))
         assert {outcome.status for outcome in outcomes} == {0}
-        rest = {one.task.id for one in consumer.deliveries} - acked
-        for one in cluster.peers:
-            one.kill()
+        rest = {item.task.id for item in consumer.deliveries} - acked
+        for item in cluster.peers:
+            item.kill()
         consumer.cancel()
-    for one in cluster.peers:
-        one.start()
-    for one in cluster.peers:
-        cluster.wait_healthy(one)
+    for item in cluster.peers:
+        item.start()
+    for item in cluster.peers:
+        cluster.wait_healthy(item)
     with grpc.insecure_channel(peer.service_address) as channel:
         consumer = again(lambda: started(channel, namespace, credit=100))
         consumer.wait(len(rest), timeout_s=20)
-        assert {one.task.id for one in consumer.deliveries} == rest
+        assert {item.task.id for item in consumer.deliveries} == rest
         consumer.cancel()

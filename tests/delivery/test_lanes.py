@@ -45,7 +45,7 @@ class RecordingWorker:
             listener=Listener(on_ready=self._wake.set),
         )
 
-    async def had(self, count: int, *, within_s: float = 1_000.0) -> list[Record]:
+    async def wait_for_tasks(self, count: int, *, within_s: float = 1_000.0) -> list[Record]:
         async with asyncio.timeout(within_s):
             while len(self.received_tasks) < count:
                 await self._wake.wait()
@@ -89,7 +89,7 @@ def test_group_runs_serially_in_order_despite_retries(tmp_path: Path) -> None:
         hands = RecordingWorker(
             world, credit=50, fails=lambda record: number(record) == 5 and record.attempts == 1
         )
-        received_tasks = await hands.had(63)
+        received_tasks = await hands.wait_for_tasks(63)
         assert hands.most["\2\1\0a"] == hands.most["\2\1\0b"] == 1
         for lane in (b"\2\1\0a", b"\2\1\0b"):
             order = [number(record) for record in received_tasks if record.lane == lane]
@@ -108,7 +108,7 @@ def test_limits_hold_for_keys_and_for_the_namespace(tmp_path: Path) -> None:
         keys = ("a", "b", "vip")
         await world.create([task for key in keys for task in numbered(40, limit_key=key)] + numbered(40))
         hands = RecordingWorker(world, credit=100, work_s=0.1)
-        await hands.had(160)
+        await hands.wait_for_tasks(160)
         assert hands.most | {"": 0, "\3\3\0vip": 0} == {
             "\3\1\0a": 2,
             "\3\1\0b": 2,
@@ -127,7 +127,7 @@ def test_rate_limits_are_enforced_and_fully_used(tmp_path: Path) -> None:
         await world.configure("n", SettingsChange(rate_limit_per_key=10, rate_limit=100))
         await world.create(numbered(50, limit_key="a") + numbered(500))
         hands = RecordingWorker(world, credit=1_000)
-        await hands.had(550)
+        await hands.wait_for_tasks(550)
         for lane, rate in ((b"\3\1\0a", 10), (None, 100)):
             times = [at_s for at_s, record in hands.received_tasks if lane in (None, record.lane)]
             took_s = times[-1] - times[0]
@@ -145,7 +145,7 @@ def test_slow_log_does_not_reduce_namespace_rate(tmp_path: Path) -> None:
         await world.configure("n", SettingsChange(rate_limit=40))
         await world.create(numbered(400))
         hands = RecordingWorker(world, credit=100)
-        await hands.had(400)
+        await hands.wait_for_tasks(400)
         took_s = hands.received_tasks[-1][0] - hands.received_tasks[0][0]
         assert 0.98 < took_s * 40 / 400 < 1.03, took_s
 
@@ -157,7 +157,7 @@ def test_higher_priority_runs_first_without_starving_lower_ones(tmp_path: Path) 
         world = World(tmp_path / "state", 4)
         await world.create(numbered(200, priority=0) + numbered(200, priority=3) + numbered(400, priority=9))
         hands = RecordingWorker(world, credit=5)
-        first = Counter(record.priority for record in (await hands.had(300))[:300])
+        first = Counter(record.priority for record in (await hands.wait_for_tasks(300))[:300])
         assert first[9] == pytest.approx(270, abs=6) and first[3] == pytest.approx(first[0], abs=4), first
 
     run(play())
@@ -179,7 +179,7 @@ def test_lower_priority_gets_one_in_ten_starts_of_saturated_key(
         await world.configure("n", SettingsChange(**limit))  # type: ignore[arg-type]  # by name
         for key in "abcde":
             await world.create(numbered(200, limit_key=key, priority=9) + numbered(50, limit_key=key))
-        received_tasks = (await RecordingWorker(world, credit=30).had(800))[:800]
+        received_tasks = (await RecordingWorker(world, credit=30).wait_for_tasks(800))[:800]
         assert 40 < sum(record.priority == 0 for record in received_tasks) < 120
         assert {record.lane for record in received_tasks if record.priority == 0} == {
             record.lane for record in received_tasks
@@ -195,17 +195,17 @@ def test_blocked_key_delays_no_other_and_resumes_when_limit_is_raised(tmp_path: 
         await world.create(numbered(500, limit_key="blocked"))
         await world.create(numbered(50, limit_key="free") + numbered(50))
         hands = RecordingWorker(world, credit=10)
-        assert not any(record.lane == b"\3\7\0blocked" for record in await hands.had(100))
+        assert not any(record.lane == b"\3\7\0blocked" for record in await hands.wait_for_tasks(100))
         await world.carry_out(world.builder.set_limit("n", "blocked", max_concurrency=-1))
-        await hands.had(300)
+        await hands.wait_for_tasks(300)
         await world.configure("n", SettingsChange(max_concurrency_per_key=0))
         await asyncio.sleep(5)
-        await hands.had(len(hands.received_tasks))
+        await hands.wait_for_tasks(len(hands.received_tasks))
         stopped = len(hands.received_tasks)
         await asyncio.sleep(60)
         assert len(hands.received_tasks) == stopped < 600
         await world.configure("n", SettingsChange(max_concurrency_per_key=3))
-        await hands.had(600, within_s=60)
+        await hands.wait_for_tasks(600, within_s=60)
 
     run(play())
 
@@ -218,7 +218,7 @@ def test_limit_raised_without_consumers_takes_effect_immediately(tmp_path: Path)
         await asyncio.sleep(10)
         await world.configure("n", SettingsChange(max_concurrency_per_key=-1))
         await asyncio.sleep(10)
-        await RecordingWorker(world, credit=10).had(30, within_s=2)
+        await RecordingWorker(world, credit=10).wait_for_tasks(30, within_s=2)
 
     run(play())
 
@@ -243,11 +243,11 @@ def test_limits_hold_across_failovers(tmp_path: Path) -> None:
         await world.create(numbered(30, limit_key="a") + numbered(30, group="b") + numbered(30))
         hands = RecordingWorker(world, credit=20, work_s=0.3)
         for ns_prefix in range(1, 7):
-            await hands.had(10 * ns_prefix)
+            await hands.wait_for_tasks(10 * ns_prefix)
             world.depose()
             await world.dispatcher.wait_for_session_recovery()
             hands.connect()
-        await hands.had(90)
+        await hands.wait_for_tasks(90)
         assert (hands.most["\3\1\0a"], hands.most["\2\1\0b"]) == (3, 1) and hands.most["all"] <= 5
         assert len({(record.lane, number(record)) for _, record in hands.received_tasks}) == 90
 

@@ -148,8 +148,8 @@ def test_credit_is_refunded_when_lease_expires_before_it_is_applied(tmp_path: Pa
         await world.create([NewTask("n"), NewTask("n")])
         world.log_delay_s = FAST
         got = [await hand.next() for _ in range(3)]
-        assert len({one.task_id for one in got}) == 3
-        assert [attempt(one) for one in got] == [1, 1, 1]
+        assert len({item.task_id for item in got}) == 3
+        assert [attempt(item) for item in got] == [1, 1, 1]
         assert hand.consumer.credit == 0 and len(hand.consumer.held) == 3
 
     play(tmp_path, scene)
@@ -258,10 +258,10 @@ def test_lease_from_earlier_leader_can_be_nacked_or_extended(tmp_path: Path, kin
             return
         # The task returns after the nack, or after an extension by the original lease duration expires.
         extended = kind is SettleKind.EXTEND
-        begun_us = world.clock_us()
+        started_us = world.clock_us()
         assert attempt(await hand.next()) == 2
         if extended:
-            assert world.clock_us() - begun_us >= 0.8 * LEASE_MS * 1000
+            assert world.clock_us() - started_us >= 0.8 * LEASE_MS * 1000
         assert stored(world, task_id).lease_token != previous.token
 
     play(tmp_path, scene)
@@ -338,8 +338,8 @@ def test_departing_leader_releases_unsent_and_in_flight_leases(tmp_path: Path, s
         world.log_delay_s = FAST
         fresh = ManualConsumer(world, credit=100)
         got = [await fresh.next() for _ in range(20 - sent)]
-        assert {one.task_id for one in got} == set(created) - retained
-        assert {attempt(one) for one in got} == {1}
+        assert {item.task_id for item in got} == set(created) - retained
+        assert {attempt(item) for item in got} == {1}
 
     play(tmp_path, scene)
 

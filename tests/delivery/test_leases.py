@@ -64,7 +64,7 @@ def test_a_task_is_leased_delivered_and_done_when_acknowledged(channel: grpc.Cha
         stored = get(channel, namespace, created.id)
         assert (stored.state, stored.lease_owner) == ("done", "")
         assert [event.kind for event in stored.events] == ["created", "leased", "acked"]
-        assert consumer.ack(delivery.lease_token)[0].status == 0, "done as asked, however often"
+        assert consumer.ack(delivery.lease_token)[0].status == 0, "a repeated request must succeed"
         assert consumer.nack(delivery.lease_token).status == FAILED_PRECONDITION
         assert get(channel, namespace, created.id) == stored
         assert len(consumer.deliveries) == 1
@@ -210,16 +210,16 @@ def test_competing_consumers_share_and_nothing_is_delivered_twice(
     channel: grpc.Channel, namespace: str
 ) -> None:
     consumers = [ConsumeCall(channel, namespace, credit=20, auto_ack=True) for _ in range(4)]
-    wait_for(lambda: all(one.started for one in consumers), 10, "all started")
+    wait_for(lambda: all(item.started for item in consumers), 10, "all started")
     ids = create_many(channel, namespace, 2000)
-    wait_for(lambda: sum(len(one.deliveries) for one in consumers) >= 2000, 30, "all delivered")
+    wait_for(lambda: sum(len(item.deliveries) for item in consumers) >= 2000, 30, "all delivered")
     time.sleep(0.1)
-    got = [delivery.task.id for one in consumers for delivery in one.deliveries]
+    got = [delivery.task.id for item in consumers for delivery in item.deliveries]
     assert sorted(got) == sorted(ids)
-    shares = [len(one.deliveries) for one in consumers]
+    shares = [len(item.deliveries) for item in consumers]
     assert min(shares) > 100, shares
-    for one in consumers:
-        one.cancel()
+    for item in consumers:
+        item.cancel()
 
 
 def test_f17_ack_is_rejected_when_token_is_unknown_or_from_another_namespace(
@@ -232,7 +232,7 @@ def test_f17_ack_is_rejected_when_token_is_unknown_or_from_another_namespace(
     ):
         token = consumer.wait(1)[0].lease_token
         wrong = [token, 0, 1, token + 1, (1 << 64) - 1]
-        assert [one.status for one in stranger.ack(*wrong)] == [FAILED_PRECONDITION] * len(wrong)
+        assert [item.status for item in stranger.ack(*wrong)] == [FAILED_PRECONDITION] * len(wrong)
         assert get(channel, namespace, created.id).state == "leased"
         assert consumer.ack(token)[0].status == 0
 
@@ -384,7 +384,7 @@ def test_worker_can_lease_and_settle_with_unary_calls(channel: grpc.Channel, nam
     done, rejected = lease(channel, namespace, max_tasks=2, consumer="plain", lease_ms=60_000)
     (retained,) = lease(channel, namespace, lease_ms=10_000)
     brief, lost = lease(channel, namespace, max_tasks=10, lease_ms=1_500)
-    assert [one.task.id for one in (done, rejected, retained, brief, lost)] == ids
+    assert [item.task.id for item in (done, rejected, retained, brief, lost)] == ids
     assert (done.task.payload, done.task.lease_owner) == (b"0", "plain")
     settled = settle(
         channel,
@@ -393,11 +393,11 @@ def test_worker_can_lease_and_settle_with_unary_calls(channel: grpc.Channel, nam
         nacks=[pb.Nack(lease_token=rejected.lease_token, dead=True, error="poison")],
         extensions=[pb.Extension(lease_token=retained.lease_token, lease_ms=60_000)],
     )
-    assert [settled[one.lease_token].status for one in (done, rejected, retained)] == [0, 0, 0]
+    assert [settled[item.lease_token].status for item in (done, rejected, retained)] == [0, 0, 0]
     assert settled[retained.lease_token].lease_until.seconds > retained.task.lease_until.seconds + 30
     again = [lease(channel, namespace, wait_ms=30_000)[0] for _ in range(2)]
-    assert sorted(one.task.id for one in again) == sorted([brief.task.id, lost.task.id])
-    assert {one.task.attempts for one in again} == {2}
+    assert sorted(item.task.id for item in again) == sorted([brief.task.id, lost.task.id])
+    assert {item.task.attempts for item in again} == {2}
     assert lease(channel, namespace, wait_ms=10) == []
     late = settle(channel, namespace, acks=[pb.Ack(lease_token=brief.lease_token)])
     assert late[brief.lease_token].status == FAILED_PRECONDITION
@@ -436,9 +436,9 @@ def test_unary_caller_is_listed_as_consumer_while_it_holds_leases(
 def test_lease_call_waits_for_first_due_task(channel: grpc.Channel, namespace: str) -> None:
     created = create(channel, namespace, tts_ms=2_000)
     assert lease(channel, namespace) == []
-    begun_s = time.monotonic()
+    started_s = time.monotonic()
     (delivery,) = lease(channel, namespace, "beside it", max_tasks=5, wait_ms=60_000)
-    assert delivery.task.id == created.id and time.monotonic() - begun_s < 50
+    assert delivery.task.id == created.id and time.monotonic() - started_s < 50
 
 
 def test_lease_calls_draw_from_all_requested_namespaces(channel: grpc.Channel, namespace: str) -> None:

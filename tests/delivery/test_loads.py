@@ -90,9 +90,9 @@ def test_burst_of_due_tasks_is_delivered_without_an_election(cluster: LocalClust
         create_many(channel, [request] * number)
         consumers = [ConsumeCall(channel, namespace, credit=1_000, auto_ack=True) for _ in range(2)]
         wait_for(
-            lambda: sum(len(one.deliveries) for one in consumers) >= number, 20 + number / 500, "all came"
+            lambda: sum(len(item.deliveries) for item in consumers) >= number, 20 + number / 500, "all came"
         )
-        got = [one.task.id for consumer in consumers for one in consumer.deliveries]
+        got = [item.task.id for consumer in consumers for item in consumer.deliveries]
         assert len(set(got)) == len(got) == number
         assert min(arrival for consumer in consumers for arrival in consumer.arrivals_s) >= due_ns / 1e9
         for consumer in consumers:
@@ -117,9 +117,11 @@ def test_equal_batches_through_a_follower_are_each_created(cluster: LocalCluster
         ]
         methods = [channel.unary_unary("/z4.Collection/CreateTasks") for channel in channels]
         calls = [methods[number % 3].future(batch, timeout=60) for number in range(150)]
-        results = [one for call in calls for one in pb.CreateTasksResponse.FromString(call.result()).results]
-    assert not any(one.status for one in results)
-    assert len({one.task_id for one in results}) == len(results) == 1_500
+        results = [
+            item for call in calls for item in pb.CreateTasksResponse.FromString(call.result()).results
+        ]
+    assert not any(item.status for item in results)
+    assert len({item.task_id for item in results}) == len(results) == 1_500
 
 
 @pytest.mark.long
@@ -143,7 +145,7 @@ def test_stalled_consumer_does_not_block_others(cluster: LocalCluster) -> None:
             other.cancel()
             # The stalled consumer's tasks are redelivered when its leases expire.
             consumer.wait(number, timeout_s=25)
-            assert len({one.task.id for one in consumer.deliveries}) == number
+            assert len({item.task.id for item in consumer.deliveries}) == number
         stuck.cancel()
 
 
@@ -151,7 +153,7 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
     cluster: LocalCluster,
 ) -> None:
     peer = wait_for(
-        lambda: next((one for one in cluster.peers if metrics(one)["z4_is_leader"]), None), 20, "a leader"
+        lambda: next((item for item in cluster.peers if metrics(item)["z4_is_leader"]), None), 20, "a leader"
     )
     namespace = "counted"
     before = metrics(peer)

@@ -73,7 +73,7 @@ class Crowd:
                 await asyncio.sleep(0.005)
                 await delivery.ack()
 
-    async def had(self, count: int, timeout_s: float) -> None:
+    async def wait_for_tasks(self, count: int, timeout_s: float) -> None:
         """Wait until ``count`` tasks have been delivered."""
         await until(lambda: len(self.lateness_s) >= count, timeout_s, f"{count} tasks")
 
@@ -107,12 +107,12 @@ async def share(cluster: LocalCluster, number: int) -> None:
         while len(created) < 5 * number:
             # Create fewer tasks than there are consumers, so that each round must reach different ones.
             created += await asyncio.gather(*(client.create(namespace) for _ in range(number // 4)))
-            await crowd.had(len(created), 60)
-    assert crowd.ids == Counter(created), "each came once"
+            await crowd.wait_for_tasks(len(created), 60)
+    assert crowd.ids == Counter(created), "each task must arrive once"
     counts = [received_tasks.total() for received_tasks in crowd.received_tasks]
     assert min(counts) >= 2 and max(counts) <= 10, sorted(counts)
     late_s = 3 * idle.latest_s()
-    assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, f"by the machine's fault: {late_s} s"
+    assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, f"tasks were late by {late_s} s"
     assert resident_mib(leader.pid) - memory < 200 + 0.3 * number
 
 
@@ -133,13 +133,13 @@ async def run_concurrently(cluster: LocalCluster, number: int) -> None:
         created: list[str] = []
         for _ in range(per_namespace):
             created += await asyncio.gather(*(client.create(namespace) for namespace in namespaces))
-        await crowd.had(len(created), 60)
-    assert crowd.ids == Counter(created), "each came once"
+        await crowd.wait_for_tasks(len(created), 60)
+    assert crowd.ids == Counter(created), "each task must arrive once"
     for position in range(number):
         assert (
             crowd.received_tasks[position].total() + crowd.received_tasks[number + position].total()
             == per_namespace
         )
     late_s = 3 * idle.latest_s()
-    assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, f"by the machine's fault: {late_s} s"
+    assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, f"tasks were late by {late_s} s"
     assert resident_mib(leader.pid) - memory < 200 + 0.6 * number

@@ -69,11 +69,11 @@ def test_next_due_time_is_never_later_than_first_task(tmp_path: Path, seed: int)
         next_due.note(map(time_bytes, come))
         now_us += generator.randrange(max(span_us // 20, 2))
         index.change(set(), {time_us for time_us in index.live if time_us <= now_us})
-        told_us = next_due.next_us(now_us, cursor_before(NAME, now_us + 1))
+        reported_us = next_due.next_us(now_us, cursor_before(NAME, now_us + 1))
         first_us = min(index.live, default=None)
         if first_us is None:
             continue
-        assert told_us is not None and now_us < told_us <= first_us
+        assert reported_us is not None and now_us < reported_us <= first_us
     index.store.close()
 
 
@@ -82,11 +82,11 @@ class CountingReader(DueReader):
 
     def __init__(self, store: Store) -> None:
         super().__init__(store)
-        self.begun: list[bytes] = []
+        self.scan_starts: list[bytes] = []
 
     def next_due_us(self, namespace: bytes, after: bytes | None = None) -> int | None:
         assert after is not None
-        self.begun.append(after)
+        self.scan_starts.append(after)
         return super().next_due_us(namespace, after)
 
 
@@ -101,6 +101,6 @@ def test_deleted_entries_of_acked_leases_are_scanned_once(tmp_path: Path) -> Non
         next_due.note(map(time_bytes, lease))
         index.change(set(), lease)
         next_due.next_us(now_us, cursor_before(NAME, now_us + 1))
-    assert reader.begun == sorted(reader.begun)
-    assert len(reader.begun) < 8
+    assert reader.scan_starts == sorted(reader.scan_starts)
+    assert len(reader.scan_starts) < 8
     index.store.close()

@@ -97,8 +97,8 @@ def test_f14_backlog_older_than_ack_deadline_is_delivered_once(peer: PeerProcess
         with ConsumeCall(channel, namespace, credit=100, auto_ack=True) as consumer:
             consumer.wait(50)
             time.sleep(2.2)
-            assert [one.task.id for one in consumer.deliveries] == ids
-            assert {one.task.attempts for one in consumer.deliveries} == {1}
+            assert [item.task.id for item in consumer.deliveries] == ids
+            assert {item.task.attempts for item in consumer.deliveries} == {1}
 
 
 def test_f16_task_acked_just_before_clean_stop_stays_done(peer: PeerProcess, namespace: str) -> None:
@@ -107,7 +107,7 @@ def test_f16_task_acked_just_before_clean_stop_stays_done(peer: PeerProcess, nam
         consumer = ConsumeCall(channel, namespace, credit=20, lease_ms=60_000)
         consumer.wait(20)
         acked = consumer.deliveries[:15]
-        assert {one.status for one in consumer.ack(*(one.lease_token for one in acked))} == {0}
+        assert {item.status for item in consumer.ack(*(item.lease_token for item in acked))} == {0}
         assert peer.stop() == 0
         consumer.cancel()
     peer.start()
@@ -123,7 +123,7 @@ def test_f16_task_acked_just_before_clean_stop_stays_done(peer: PeerProcess, nam
         with ConsumeCall(channel, namespace, credit=20) as consumer:
             # The other tasks stay leased to their consumer, even though it is disconnected.
             time.sleep(0.5)
-            assert not {one.task.id for one in consumer.deliveries} & {one.task.id for one in acked}
+            assert not {item.task.id for item in consumer.deliveries} & {item.task.id for item in acked}
 
 
 def healthy(channel: grpc.Channel) -> bool:

@@ -47,7 +47,7 @@ def test_each_occurrence_creates_one_task_across_leader_changes(tmp_path: Path, 
     async def history() -> None:
         world = World(tmp_path / "state", seed)
         world.busy_share = 0.1
-        begun_us = world.clock_us()
+        started_us = world.clock_us()
         for number in range(20):
             every = pb.Schedule(every_ms=1_000 + 700 * number, overlap="all")
             await set_schedule(world, f"every {number}", every)
@@ -65,7 +65,7 @@ def test_each_occurrence_creates_one_task_across_leader_changes(tmp_path: Path, 
             assert len(times) == schedule.count and schedule.next_us is not None
             assert schedule.next_us > world.clock_us() - IN_TIME_US
         minutes = [task.deliver_at_us for task in created(world, "cron")]
-        assert len(minutes) == (world.clock_us() - IN_TIME_US) // MINUTE_US - begun_us // MINUTE_US
+        assert len(minutes) == (world.clock_us() - IN_TIME_US) // MINUTE_US - started_us // MINUTE_US
         late_us = [task.created_at_us - task.deliver_at_us for task in created(world, "cron")]
         assert min(late_us) >= 0
         assert audit(world.machine.store) == []
@@ -118,13 +118,13 @@ def test_schedules_resume_when_clock_that_was_years_ahead_is_corrected(tmp_path:
             await set_schedule(world, f"meanwhile {name}", plan)
         await asyncio.sleep(301)
         await world.set_clock(-5 * year_us)
-        begun_us = world.clock_us()
+        started_us = world.clock_us()
         world.depose()
         await asyncio.sleep(3_600)
         for when in ("before", "meanwhile"):
             for name, count in (("cron", 12), ("every", 12), ("skip", 1)):
                 times = [task.deliver_at_us for task in created(world, f"{when} {name}")]
-                assert sum(begun_us < at_us <= world.clock_us() for at_us in times) == count, (when, name)
+                assert sum(started_us < at_us <= world.clock_us() for at_us in times) == count, (when, name)
         assert audit(world.machine.store) == []
 
     run(history())
@@ -143,7 +143,7 @@ def test_full_disk_is_an_outage_and_skipped_occurrences_are_not_counted(tmp_path
         await asyncio.sleep(1)
         assert [len(created(world, name)) for name in ("skip", "all")] == [1, 2]
         found = [TaskReader(world.machine.store).schedule("n", name) for name in ("skip", "all")]
-        assert [one and one.count for one in found] == [1, 2]
+        assert [item and item.count for item in found] == [1, 2]
 
     run(history())
 
@@ -188,9 +188,9 @@ class SlowWorld(World):
 
     spent_us = 0
 
-    def count_us(self) -> int:
+    def monotonic_us(self) -> int:
         self.spent_us += 250
-        return super().count_us() + self.spent_us
+        return super().monotonic_us() + self.spent_us
 
 
 class Calls:

@@ -116,26 +116,26 @@ def test_f12_sixteen_writers_lose_nothing_and_keep_their_order(channel: grpc.Cha
 
     with subscribe(channel, namespace) as stream:
         writers = [threading.Thread(target=write, args=(writer,)) for writer in range(16)]
-        for one in writers:
-            one.start()
-        for one in writers:
-            one.join()
+        for item in writers:
+            item.start()
+        for item in writers:
+            item.join()
         got = [task.payload.decode().split(":") for task in stream.wait(3_200, timeout_s=60)]
-    assert len({tuple(one) for one in got}) == len(got) == 3_200
+    assert len({tuple(item) for item in got}) == len(got) == 3_200
     for writer in range(16):
-        own = [int(at) for one, at in got if int(one) == writer]
+        own = [int(at) for item, at in got if int(item) == writer]
         assert own == sorted(own)
 
 
 def test_a_server_stream_client_half_closes_and_still_gets_tasks(
     channel: grpc.Channel, namespace: str
 ) -> None:
-    answers = channel.unary_stream(GET_STREAM)(
+    responses = channel.unary_stream(GET_STREAM)(
         pb.StreamTasksRequest(namespace=namespace).SerializeToString(), timeout=60
     )
     created = create(channel, namespace)
-    assert pb.Task.FromString(next(answers)).id == created.id
-    answers.cancel()
+    assert pb.Task.FromString(next(responses)).id == created.id
+    responses.cancel()
 
 
 @pytest.mark.parametrize("form", ["pull", "get_task_stream"])
@@ -232,25 +232,25 @@ def test_f18_a_task_deleted_before_its_time_is_never_delivered(channel: grpc.Cha
 
 def test_push_stream_takes_its_queue_from_the_metadata(channel: grpc.Channel, namespace: str) -> None:
     requests = [pb.PushTaskRequest(payload=str(at).encode(), tts_seconds=60) for at in range(10)]
-    answers = list(
+    responses = list(
         channel.stream_stream("/z4.Queue/PushStream")(
             (request.SerializeToString() for request in requests),
             metadata=(("namespace", namespace),),
             timeout=60,
         )
     )
-    tasks = [pb.PushTaskStreamResponse.FromString(response) for response in answers]
-    assert [one.status for one in tasks] == [0] * 10
-    assert [one.task.payload for one in tasks] == [request.payload for request in requests]
-    assert {one.task.namespace for one in tasks} == {namespace}
+    tasks = [pb.PushTaskStreamResponse.FromString(response) for response in responses]
+    assert [item.status for item in tasks] == [0] * 10
+    assert [item.task.payload for item in tasks] == [request.payload for request in requests]
+    assert {item.task.namespace for item in tasks} == {namespace}
 
 
 def test_push_stream_errors_use_legacy_field_names(channel: grpc.Channel, namespace: str) -> None:
     too_early = pb.PushTaskRequest(queue=namespace)
     too_early.schedule_time.seconds = -(10**11)
     requests = [pb.PushTaskRequest(), too_early, pb.PushTaskRequest(queue=namespace, tts_seconds=-1)]
-    answers = channel.stream_stream("/z4.Queue/PushStream")(
+    responses = channel.stream_stream("/z4.Queue/PushStream")(
         (request.SerializeToString() for request in requests), timeout=60
     )
-    messages = [pb.PushTaskStreamResponse.FromString(response).message for response in answers]
+    messages = [pb.PushTaskStreamResponse.FromString(response).message for response in responses]
     assert [message.partition(":")[0] for message in messages] == ["queue", "schedule_time", "tts_seconds"]

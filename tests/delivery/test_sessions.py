@@ -177,7 +177,7 @@ async def unary_leases_persist_and_lost_tasks_are_redelivered(world: World) -> N
     await asyncio.sleep(0.5)
     own.take(100)
     assert sorted(own.received) == sorted(lost)
-    assert attempts(world, lost) == {1}, "what nobody had is no attempt"
+    assert attempts(world, lost) == {1}, "an undelivered task must not count as an attempt"
 
 
 async def unary_leases_persist_without_session(world: World) -> None:
@@ -246,7 +246,7 @@ async def started_lease_is_renewed_through_repeated_stalls(world: World) -> None
         await asyncio.sleep(LEASE_MS / 1000 * 0.45)
         own.consumer.begin([last])
     other.take(100)
-    assert len(other.received) == 1, "what was begun after its lease had ended"
+    assert len(other.received) == 1, "a late start must not revive the lease"
 
 
 async def stalled_consumer_is_served_last(world: World) -> None:
@@ -264,7 +264,7 @@ async def stalled_consumer_is_served_last(world: World) -> None:
     await world.create([NewTask("n") for _ in range(10)])
     await asyncio.sleep(0.5)
     own.take(100)
-    assert len(own.received) > 5, "it reads again"
+    assert len(own.received) > 5, "the consumer must be served after it resumes"
 
 
 async def unstarted_task_does_not_count_as_attempt(world: World) -> None:

@@ -19,20 +19,20 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("at_once", [True, False])
-@pytest.mark.parametrize("refusal", [Busy(), TransferInProgress(), NotLeader()])
-def test_rejected_settlement_command_is_retried(refusal: NotAccepted, at_once: bool) -> None:
+@pytest.mark.parametrize("rejection", [Busy(), TransferInProgress(), NotLeader()])
+def test_rejected_settlement_command_is_retried(rejection: NotAccepted, at_once: bool) -> None:
     """Leadership can return after a failed transfer. If it is really lost, the batcher is stopped."""
 
     async def settle() -> None:
         loop = asyncio.get_running_loop()
-        refusals = [refusal, refusal]
+        rejections = [rejection, rejection]
         answered: list[int] = []
 
         def propose(command: bytes, done: Callable[[bytes | RaftError], None]) -> None:
-            if refusals:
+            if rejections:
                 if at_once:
-                    raise refusals.pop()
-                loop.call_soon(done, refusals.pop())
+                    raise rejections.pop()
+                loop.call_soon(done, rejections.pop())
                 return
             loop.call_soon(done, bytes(len(pb.Command.FromString(command).settle.task_keys)))
 

@@ -22,7 +22,7 @@ async def test_work_per_loop_iteration_is_bounded_by_time_slice(seed: int) -> No
     loop = asyncio.get_running_loop()
     chance = random.Random(seed)
     time_slice = TimeSlice(SLICE_S)
-    turn, done, by_turn = 0, 0, {}
+    turn, done, by_iteration = 0, 0, {}
 
     def next_iteration() -> None:
         nonlocal turn
@@ -37,7 +37,7 @@ async def test_work_per_loop_iteration_is_bounded_by_time_slice(seed: int) -> No
                 until_s = time.perf_counter() + WORK_S
                 while time.perf_counter() < until_s:
                     pass
-                by_turn[turn] = by_turn.get(turn, 0) + 1
+                by_iteration[turn] = by_iteration.get(turn, 0) + 1
             await asyncio.sleep(0)
         done += 1
 
@@ -51,6 +51,6 @@ async def test_work_per_loop_iteration_is_bounded_by_time_slice(seed: int) -> No
     async with asyncio.timeout(60):
         await asyncio.gather(*workers, return_exceptions=True)
     over = True
-    assert done >= WORKERS - len(canceled), f"somebody was forgotten, seed {seed}"
+    assert done >= WORKERS - len(canceled), f"a waiter was never woken, seed {seed}"
     # Allow one slice plus the item that overran it, twice: a new slice can start in the same iteration.
-    assert max(by_turn.values()) <= 2 * (round(SLICE_S / WORK_S) + 1), by_turn
+    assert max(by_iteration.values()) <= 2 * (round(SLICE_S / WORK_S) + 1), by_iteration

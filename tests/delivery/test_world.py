@@ -72,11 +72,11 @@ async def take_random_step(
             ):
                 created[task_id] = namespace
         case 6 | 7 if len(workers) < 5:
-            some = random.sample(NAMESPACES, random.randrange(1, 4))
+            subset = random.sample(NAMESPACES, random.randrange(1, 4))
             workers.append(
                 worker_kind(
                     world,
-                    some,
+                    subset,
                     credit=random.choice([1, 3, 50, 500]),
                     reliable=random.random() < 0.3,
                     slow_s=random.choice([0.0, 0.0, 0.5]),

@@ -51,7 +51,7 @@ class _Selector(selectors.SelectSelector):
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         ready = super().select(0)
         if not ready:
-            assert timeout is not None, "everybody waits, and nothing will happen"
+            assert timeout is not None, "deadlock: all coroutines are waiting and no timer is set"
             # Advance by at least a microsecond, so that rounding cannot stop time.
             self.now_s += max(timeout, 1e-6) if timeout > 0 else 1e-7
         return ready
@@ -156,7 +156,10 @@ class World:
         self.has_disk_space = True
         self._leader = SimpleNamespace(is_ready_leader=True)
         self.builder = CommandBuilder(
-            self.count_us, lambda: self.machine.clock_us, self.cluster_version, lambda: self.clock().offset_us
+            self.monotonic_us,
+            lambda: self.machine.clock_us,
+            self.cluster_version,
+            lambda: self.clock().offset_us,
         )
         self.commands = LifecycleCommands(self.builder)
         self.stamp_us = self.builder.stamp_us
@@ -180,7 +183,7 @@ class World:
     def cluster_version(self) -> int:
         return self.machine.cluster_version
 
-    def count_us(self) -> int:
+    def monotonic_us(self) -> int:
         return EPOCH_US + round(self.loop.time() * 1e6)
 
     def clock(self) -> ClockSteps:
@@ -188,7 +191,7 @@ class World:
 
     def clock_us(self) -> int:
         """Return the cluster's wall-clock time."""
-        return self.count_us() + self.clock().offset_us
+        return self.monotonic_us() + self.clock().offset_us
 
     async def set_clock(self, by_us: int) -> None:
         await self.carry_out(self.builder.set_clock(self.clock().offset_us + by_us))
@@ -372,12 +375,12 @@ class Worker:
         shown_us = max(world.latest_us, world.clock_us())
         if task.deliver_at_us > shown_us and task.id not in world.hurried:
             world.failures.append(f"{task.id} came {task.deliver_at_us - shown_us} us early")
-        begun_us = task.last_attempt_at_us if header.flags & FLAG_BY_CLOCK else header.last_attempt_at_us
-        assert begun_us is not None
-        if begun_us < header.next_attempt_at_us:
-            world.failures.append(f"{task.id} was leased {header.next_attempt_at_us - begun_us} us early")
+        started_us = task.last_attempt_at_us if header.flags & FLAG_BY_CLOCK else header.last_attempt_at_us
+        assert started_us is not None
+        if started_us < header.next_attempt_at_us:
+            world.failures.append(f"{task.id} was leased {header.next_attempt_at_us - started_us} us early")
         if task.expire_at_us is not None and task.last_attempt_at_us >= task.expire_at_us:  # type: ignore[operator]
-            world.failures.append(f"{task.id} came after it had expired")
+            world.failures.append(f"{task.id} was delivered after it had expired")
         holder = world.holders.get(task.id)
         if holder is not None and holder[1] > now_us and (holder[0] is not self or self._session):
             world.failures.append(f"{task.id} has two consumers at once")

@@ -20,7 +20,7 @@ from raftcore.core.types import Index, NodeId, ShardId
 from raftcore.host.runner import ReplicaRunner
 from raftcore.kv import watches
 from raftcore.kv._pb import kv_pb2 as kv
-from tests.delivery.test_turns import Steady
+from tests.delivery.test_fairness import Steady
 from tests.delivery.world import World, run
 from tests.raftcore.kv.test_shard import command, serving
 from tests.raftcore.replica.driver import Calls, Cluster

@@ -39,17 +39,17 @@ from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Extra, Record, Sta
 from z4sql.tasks.schedules import scan_occurrences, schedules_in
 from z4sql.tasks.table import decoded_counts, get_id_key, index_of
 
-DIFFERENCES_MAX: Final = 1_000
+MAX_DIFFERENCES: Final = 1_000
 
 
 def audit(store: Store, *, with_due_index: bool = True) -> list[str]:
     """Return a message for each inconsistency between the task records and the data derived from them.
 
-    The list is empty for a consistent store and has at most `DIFFERENCES_MAX` items. The whole store is read
+    The list is empty for a consistent store and has at most `MAX_DIFFERENCES` items. The whole store is read
     in bounded memory, and it must not be written concurrently. ``with_due_index`` must match the setting of
     the machine that owns the store.
     """
-    return list(islice(_differences(store, with_due_index), DIFFERENCES_MAX))
+    return list(islice(_differences(store, with_due_index), MAX_DIFFERENCES))
 
 
 def _differences(store: Store, indexed: bool) -> Iterator[str]:
@@ -59,7 +59,7 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
         task_key = key[1:]
         record = _read(data)
         if record is None:
-            yield f"{_describe_task(task_key)}: its record cannot be read"
+            yield f"{_describe_task(task_key)}: the record cannot be read"
             continue
         counts[task_key[:-SUFFIX_BYTES], record.state] += 1
         if record.lane and record.state not in FINISHED:
@@ -81,11 +81,11 @@ def _audit_task(
     yield from _audit_record(data, record)
     origin = get_id_key(task_key, record)
     if origin != task_key and store.get(MOVED + origin) != task_key[-SUFFIX_BYTES:-TIME_BYTES]:
-        yield "it was moved, and no key leads from its id to it"
+        yield "the task was rescheduled but has no moved key"
     if record.has_external_payload:
         payload = store.get(PAYLOAD + origin)
         if payload is None or len(payload) != record.payload_length:
-            yield f"its payload of {record.payload_length} bytes is not there"
+            yield f"the payload of {record.payload_length} bytes is missing"
     if record.state == State.SCHEDULED and record.order:
         yield from _audit_waiting(store, task_key, record, indexed=indexed)
         return
@@ -93,13 +93,13 @@ def _audit_task(
         return
     if record.state in FINISHED:
         if store.get(index_key(FINISH, task_key, record.finished_at_us)) is None:
-            yield "it is finished, and not in the finish index"
+            yield "the task is finished but not in the finish index"
     else:
         value = store.get(index_key(index_of(record.state, record.flags), task_key, record.index_time_us))
         if value is None:
-            yield "it is unfinished, and not in the due index"
+            yield "the task is unfinished but not in the due index"
         elif value != due_value(data):
-            yield "the due index tells another lease or expire_at"
+            yield "the due index has a different lease or expire_at"
 
 
 def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bool) -> Iterator[str]:
@@ -112,15 +112,15 @@ def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bo
             store.get(lane.queue(record.priority, by_clock).prefix + lane.turn(at_us, suffix) + suffix)
             is None
         ):
-            yield "it is scheduled, and does not wait in its lane"
+            yield "the task is scheduled but not queued in its lane"
     elif (
         indexed
         and store.get(index_key(index, level_prefix(ns_prefix, 2 * record.priority) + suffix, at_us)) is None
     ):
-        yield "it is scheduled, and not in the due index under its priority"
+        yield "the task is scheduled but not in the due index under its priority"
     expires = index_key(AT_TIME, level_prefix(ns_prefix, EXPIRING) + suffix, record.expire_at_us)
     if indexed and record.expire_at_us != NONE and store.get(expires) is None:
-        yield "it waits, and nothing tells that it expires"
+        yield "the task has expire_at but no expiry index entry"
 
 
 def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bool) -> Iterator[str]:
@@ -139,9 +139,9 @@ def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bo
             first.setdefault(waits[len(behind)], waits[-SUFFIX_BYTES:])
             waiting -= 1
         if waiting:
-            yield f"{named}: {-waiting} more wait there than there are tasks"
+            yield f"{named}: {-waiting} queue entries have no task"
         if first != {queue: head.suffix for queue, head in lane.heads.items()}:
-            yield f"{named}: its heads are not the first that wait"
+            yield f"{named}: the heads are not the first waiting tasks"
         for head in lane.heads.values():
             where = index_key(
                 head.index_kind, level_prefix(ns_prefix, head.level) + head.suffix, head.index_time_us
@@ -149,12 +149,12 @@ def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bo
             if indexed and head.index_kind and store.get(where) is None:
                 yield f"{named}: its head is not in the due index"
     for (key, _), count in tasks.items():
-        yield f"{key!r}: {count} tasks are in a lane that is not there"
+        yield f"{key!r}: {count} tasks are in a lane that does not exist"
 
 
 def _audit_record(data: bytes, record: Record) -> Iterator[str]:
     if record.encode() != data:
-        yield "its record is not what its parts make"
+        yield "the record changes when it is decoded and encoded again"
     inline = 0 if record.has_external_payload else record.payload_length
     if len(record.payload) != inline:
         yield f"its record ends with {len(record.payload)} bytes of payload, not {inline}"
@@ -163,7 +163,7 @@ def _audit_record(data: bytes, record: Record) -> Iterator[str]:
     if leased != tokened or leased != (record.lease_until_us != NONE):
         yield "its state and its lease contradict each other"
     if not leased and record.lease_owner:
-        yield "it has a lease's owner and no lease"
+        yield "the task has a lease owner but no lease"
     finished = record.state in FINISHED
     if finished != (record.finished_at_us != NONE) or finished == (record.next_attempt_at_us != NONE):
         yield "its state and its times contradict each other"
@@ -174,20 +174,20 @@ def _audit_indexes(store: Store, indexed: bool) -> Iterator[str]:
         for key, _ in _all(store, kind):
             task_key, time_us = split_index_key(key)
             if not indexed:
-                yield f"{_describe_task(task_key)}: it stands in the {name} index, which this store has not"
+                yield f"{_describe_task(task_key)}: unexpected entry in the disabled {name} index"
                 continue
             level = 0 if task_key[0] else task_key[-SUFFIX_BYTES - 1]
             task_key = namespace_of_level(task_key[:-SUFFIX_BYTES]) + task_key[-SUFFIX_BYTES:]
             data = store.get(TASK + task_key)
             if data is None:
-                yield f"{_describe_task(task_key)}: the {name} index names it, and there is no such task"
+                yield f"{_describe_task(task_key)}: the {name} index refers to a missing task"
                 continue
             record = _read(data)
             if record is None:
                 continue
             if record.state == State.SCHEDULED and record.order:
                 if not _is_indexed(store, task_key, record, (level, kind, time_us)):
-                    yield f"{_describe_task(task_key)}: second index entry at {time_us} in level {level}"
+                    yield f"{_describe_task(task_key)}: second entry at {time_us} in level {level}"
                 continue
             if level or index_of(record.state, record.flags) != kind or record.index_time_us != time_us:
                 yield f"{_describe_task(task_key)}: second entry at {time_us} in the {name} index"
@@ -217,7 +217,7 @@ def _audit_payloads_and_moves(store: Store) -> Iterator[str]:
         task_key = _moved_to(origin, store.get(MOVED + origin))
         record = _read(store.get(TASK + task_key))
         if record is None or not record.has_external_payload or get_id_key(task_key, record) != origin:
-            yield f"{_describe_task(origin)}: a payload lies here without a task"
+            yield f"{_describe_task(origin)}: payload without a task"
     for key, moved in _all(store, MOVED):
         origin = key[1:]
         task_key = _moved_to(origin, moved)
@@ -234,18 +234,18 @@ def _audit_unique_keys(store: Store) -> Iterator[str]:
         origin = ns_prefix + value[-SUFFIX_BYTES:]
         record = _read(store.get(TASK + _moved_to(origin, store.get(MOVED + origin))))
         if record is not None and record.extras.get(Extra.UNIQUE_KEY) != name:
-            yield f"{named}: the task that has it does not say so"
+            yield f"{named}: the holder's record lacks this key"
         stamp_us = int.from_bytes(value[:TIME_BYTES], "little", signed=True)
         if record is None and store.get(EXPIRY + time_bytes(stamp_us) + key) is None:
-            yield f"{named}: its task is gone, and nothing ends its period"
+            yield f"{named}: the holder is deleted and the key never expires"
 
 
 def _audit_schedules(store: Store) -> Iterator[str]:
     """Check that each schedule is indexed at its next occurrence and at no other time."""
     waiting = Counter((key, at_us) for at_us, key in scan_occurrences(store))
-    expected = Counter((one.key, one.next_us) for one in schedules_in(store) if one.next_us is not None)
+    expected = Counter((item.key, item.next_us) for item in schedules_in(store) if item.next_us is not None)
     for key, _ in (waiting - expected) | (expected - waiting):
-        yield f"schedule {key[1:]!r}: it does not wait for its next time, or for another one"
+        yield f"schedule {key[1:]!r}: the occurrence index does not match its next time"
 
 
 def _audit_counters(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[str]:
@@ -253,12 +253,12 @@ def _audit_counters(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterato
     for name in sorted(names):
         shown = name[1:].decode(errors="replace")
         if store.get(NAMESPACE + name) is None:
-            yield f"{shown}: it has tasks or counters and no settings"
+            yield f"{shown}: the namespace has tasks or counters but no settings"
         counted = decoded_counts(store.get(COUNTER + name))
         for state in State:
-            there = counts[name, state]
-            if counted[state] != there:
-                yield f"{shown}: {there} tasks are {state.name.lower()}, counted as {counted[state]}"
+            actual_count = counts[name, state]
+            if counted[state] != actual_count:
+                yield f"{shown}: {actual_count} tasks are {state.name.lower()}, counted as {counted[state]}"
 
 
 def _check_quotas(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[str]:
@@ -277,7 +277,10 @@ def _check_quotas(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[
             if quota.covers(ns_prefix[1:])
             for usage in (archive.older_copies, archive.newer_copies)
         ]
-        actual = tasks + sum(one.tasks for one in copies), sum(sizes) + sum(one.size_bytes for one in copies)
+        actual = (
+            tasks + sum(item.tasks for item in copies),
+            sum(sizes) + sum(item.size_bytes for item in copies),
+        )
         if actual != (recorded := (quota.used_tasks, quota.used_bytes)):
             yield f"quota {quota.name!r}: its tasks and bytes are {actual}, but it records {recorded}"
 

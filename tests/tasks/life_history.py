@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from tests.tasks.life_model import LifeModel, ModelTask
+from tests.tasks.life_model import LifecycleModel, ModelTask
 from tests.tasks.task_log import START_US, TaskLog
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.due import Due
@@ -61,27 +61,27 @@ class History:
     """
 
     def __init__(
-        self, seed: int, witness: TaskMachine, *, cluster_version: int = NEWEST, commands_max: int = 5
+        self, seed: int, witness: TaskMachine, *, cluster_version: int = NEWEST, max_commands: int = 5
     ) -> None:
-        """Start an empty history whose entries contain at most ``commands_max`` commands each."""
+        """Start an empty history whose entries contain at most ``max_commands`` commands each."""
         self.random = random.Random(seed)
         self.log = TaskLog(cluster_version)
-        self.model = LifeModel()
+        self.model = LifecycleModel()
         self.life = LifecycleCommands(self.log.builder)
         self.steps: list[list[Step]] = []
         self._witness = witness
-        self._commands_max = commands_max
+        self._max_commands = max_commands
         self._gone: list[ModelTask] = []
         self._etags: dict[int, tuple[str, int]] = {}
-        self._made = 0
+        self._created_count = 0
 
     def grow(self, entries: int) -> None:
         for _ in range(entries):
-            self._made = 0
+            self._created_count = 0
             self.log.now_us += self.random.choice((0, 0, 1, SECOND_US, 7 * SECOND_US))
             if self.random.random() < 0.03:
                 self.log.now_us += WINDOW_US
-            steps = [self._step() for _ in range(self.random.randint(1, self._commands_max))]
+            steps = [self._step() for _ in range(self.random.randint(1, self._max_commands))]
             entry = self.log.add(*(step.data for step in steps))
             self.steps.append(steps)
             (results,) = self._witness.apply([entry])
@@ -109,7 +109,7 @@ class History:
         every = [*self.model.tasks.values(), *self._gone[-5:]]
         return self.random.choice(every) if every else None
 
-    def _some(self, *states: State) -> list[ModelTask]:
+    def _sample(self, *states: State) -> list[ModelTask]:
         picked = [self._pick(*states) for _ in range(self.random.randint(1, 4))]
         return [task for task in picked if task is not None]
 
@@ -117,16 +117,16 @@ class History:
         return self.log.now_us + self.random.choice((-2, 0, 1, 3, 8, 500)) * SECOND_US
 
     def _token(self, count: int) -> int:
-        first = sequence_of(len(self.log.entries) + 1, self._made)
-        self._made += count
+        first = sequence_of(len(self.log.entries) + 1, self._created_count)
+        self._created_count += count
         return first
 
     def _create(self) -> Step:
-        asked = []
+        requested = []
         for _ in range(self.random.randint(1, 4)):
             due_us = max(self._soon_us(), START_US - 5 * SECOND_US)
             expire_us = self.random.choice((None, None, due_us + 1, due_us + 2 * SECOND_US))
-            asked.append(
+            requested.append(
                 NewTask(
                     self.random.choice(NAMESPACES),
                     {"k": "v" * self.random.randint(0, 3)},
@@ -136,11 +136,11 @@ class History:
                     request_id=self.random.choice(("", "", "", "s", "t")),
                 )
             )
-        command = self.log.builder.create_tasks(asked)
+        command = self.log.builder.create_tasks(requested)
         assert command.data is not None and not command.invalid
-        first = self._token(len(asked))
+        first = self._token(len(requested))
         ids: list[str | None] = []
-        for ordinal, task in enumerate(asked):
+        for ordinal, task in enumerate(requested):
             made = self._create_once(task, first + ordinal)
             ids.append(made if isinstance(made, str) else None)
 
@@ -168,27 +168,29 @@ class History:
             self.model.add(made)
             return format_id(due_us, sequence)
 
-        asked = (dict(task.metadata), task.payload, due_us, task.expire_at_us)
+        requested = (dict(task.metadata), task.payload, due_us, task.expire_at_us)
         key = task.request_id and f"{task.namespace}|{task.request_id}"
-        return self.model.once(key, asked, self.log.now_us, act)
+        return self.model.once(key, requested, self.log.now_us, act)
 
     def _lease(self) -> Step:
         now_us, until_us = self.log.now_us, self.log.now_us + self.random.choice((0, 1, 5)) * SECOND_US
         owner = self.random.choice(("worker", "ü", ""))
-        takes = self._some(State.SCHEDULED)
+        takes = self._sample(State.SCHEDULED)
         times = [(task.next_attempt_at_us or now_us) + self.random.choice((0, 0, 0, 1)) for task in takes]
         due = [Due(task_key_of(task), at_us, 0, None) for task, at_us in zip(takes, times, strict=True)]
         data = self.life.lease(owner, until_us, due)
-        asked = [(task.sequence, task.deliver_at_us, at_us) for task, at_us in zip(takes, times, strict=True)]
-        expected = self.model.lease(asked, owner, until_us, now_us, self._token(len(takes)))
+        requested = [
+            (task.sequence, task.deliver_at_us, at_us) for task, at_us in zip(takes, times, strict=True)
+        ]
+        expected = self.model.lease(requested, owner, until_us, now_us, self._token(len(takes)))
         return Step(data, lease_outcome, expected)
 
     def _settle(self) -> Step:
         now_us, items = self.log.now_us, []
         expected = []
         # Responses can be lost, so consumers resend settlements.
-        again = self._some(State.DONE) if self.random.random() < 0.3 else []
-        for task in self._some(State.LEASED) + again:
+        again = self._sample(State.DONE) if self.random.random() < 0.3 else []
+        for task in self._sample(State.LEASED) + again:
             kind = self.random.choice(list(SettleKind))
             if task.state is State.DONE and self.random.random() < 0.5:
                 kind = SettleKind.ACK
@@ -234,7 +236,7 @@ class History:
             )
             return task_key_of(response) if isinstance(response, ModelTask) else response
 
-        asked = (
+        requested = (
             where,
             kind,
             etag,
@@ -242,12 +244,12 @@ class History:
             (metadata, payload) if kind is ChangeKind.UPDATE else None,
         )
         _, asked_before, _ = self.model.requests.get(request_id, (0, None, None))
-        is_retry_across_upgrade = asked_before == asked and self.model.is_remembered(request_id, now_us)
+        is_retry_across_upgrade = asked_before == requested and self.model.is_remembered(request_id, now_us)
         if request_id and self.log.cluster_version >= 4:
             scoped_id = f"change in {task.namespace}|{request_id}"
             if self.model.is_remembered(scoped_id, now_us) or not is_retry_across_upgrade:
                 request_id = scoped_id
-        expected = self.model.once(request_id, asked, now_us, act)
+        expected = self.model.once(request_id, requested, now_us, act)
         return Step(data, _decode_change, expected)
 
     def _change_range(self) -> Step:
@@ -274,8 +276,8 @@ class History:
         )
 
     def _retire(self) -> Step:
-        forget = self._some(State.DONE, State.DEAD, State.CANCELED, State.EXPIRED)
-        expire = self._some(State.SCHEDULED)
+        forget = self._sample(State.DONE, State.DEAD, State.CANCELED, State.EXPIRED)
+        expire = self._sample(State.SCHEDULED)
         data = self.life.retire(
             [task_key_of(task) for task in forget], [task_key_of(task) for task in expire]
         )

@@ -68,7 +68,7 @@ class ModelTask:
         self.state, self.next_attempt_at_us, self.finished_at_us = state, None, now_us
 
 
-class LifeModel:
+class LifecycleModel:
     """The model's tasks by sequence number. In every method, ``now_us`` is the command's timestamp."""
 
     def __init__(self) -> None:
@@ -246,13 +246,13 @@ class LifeModel:
     def is_remembered(self, request_id: str, now_us: int) -> bool:
         return request_id in self.requests and now_us < self.requests[request_id][0] + WINDOW_US
 
-    def once(self, request_id: str, asked: object, now_us: int, act: Callable[[], object]) -> object:
+    def once(self, request_id: str, requested: object, now_us: int, act: Callable[[], object]) -> object:
         """Return the result of ``act``, or the earlier result for this request ID within the window."""
         if not request_id:
             return act()
         stamp_us, before, response = self.requests.get(request_id, (-WINDOW_US, None, None))
         if now_us < stamp_us + WINDOW_US:
-            return response if before == asked else ChangeProblem.CONFLICT
+            return response if before == requested else ChangeProblem.CONFLICT
         response = act()
-        self.requests[request_id] = (now_us, asked, response)
+        self.requests[request_id] = (now_us, requested, response)
         return response

@@ -48,21 +48,21 @@ def archive(history: History, machine: TaskMachine, namespace: str, limit: int) 
     history.log.now_us += 1
     touched = history.log.builder.set_archive(namespace, known.revision, pb.Archive(after=known.after))
     assert history.log.carry_out(machine, touched) == SET
-    assert history.log.carry_out(machine, touched) != SET, "somebody else had changed it"
+    assert history.log.carry_out(machine, touched) != SET, "a stale revision must be rejected"
     found, end = reader.finishes(namespace, known.after, limit)
     if found:
         now = reader.archive(namespace)
         assert now is not None
         moved = pb.Archive(after=end or found[-1].position)
         assert history.log.carry_out(machine, history.log.builder.set_archive(namespace, now.revision, moved))
-    return [(one.task.id, one.task.finished_at_us or 0) for one in found]
+    return [(item.task.id, item.task.finished_at_us or 0) for item in found]
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) -> None:
     """To replay one seed, run: pytest tests/tasks/test_archives.py -k '[SEED]'"""
     machine = opened(tmp_path / "state")
-    history = History(seed, machine, commands_max=1)
+    history = History(seed, machine, max_commands=1)
     archived: dict[str, list[Finished]] = {name: [] for name in NAMESPACES}
     expected: dict[str, set[Finished]] = {name: set() for name in NAMESPACES}
     for name in NAMESPACES:
@@ -96,7 +96,7 @@ def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) ->
 
 def test_copies_of_redriven_tasks_are_deleted_when_archive_is_removed(tmp_path: Path) -> None:
     machine = opened(tmp_path / "state")
-    history = History(1, machine, commands_max=1)
+    history = History(1, machine, max_commands=1)
     archive(history, machine, "a", 1)
     history.grow(200)
     archive(history, machine, "a", 10_000)
@@ -139,7 +139,7 @@ class ArchivedNamespace:
         found, end = self.reader.finishes("a", known.after, limit)
         moved = pb.Archive(after=end or found[-1].position)
         assert self.apply(self.log.builder.set_archive("a", known.revision, moved)) == SET
-        return [one.task.payload for one in found]
+        return [item.task.payload for item in found]
 
     def get_usage(self) -> tuple[int, int]:
         (quota,) = self.reader.quotas()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.storage.kv import Batch, Store
-from tests.tasks.audit import DIFFERENCES_MAX, audit
+from tests.tasks.audit import MAX_DIFFERENCES, audit
 from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
 from z4sql.tasks import keys
@@ -28,11 +28,13 @@ def machine(tmp_path: Path) -> Iterator[TaskMachine]:
 def first(store: Store, kind: bytes, fits: Callable[[bytes], bool] = lambda value: True) -> bytes:
     """Return the first key with the prefix ``kind`` whose value satisfies ``fits``."""
     found = next((key for key, value in store.scan(kind, bytes([kind[0] + 1])) if fits(value)), None)
-    assert found is not None, "the history has one"
+    assert found is not None, "the history must contain a key of this kind"
     return found
 
 
-def losing(kind: bytes, fits: Callable[[bytes], bool] = lambda value: True) -> Callable[[Store, Batch], None]:
+def deleting(
+    kind: bytes, fits: Callable[[bytes], bool] = lambda value: True
+) -> Callable[[Store, Batch], None]:
     return lambda store, batch: batch.delete(first(store, kind, fits))
 
 
@@ -46,7 +48,7 @@ def changing(kind: bytes, change: Callable[[bytes], bytes]) -> Callable[[Store, 
     return plant
 
 
-def repeating(kind: bytes) -> Callable[[Store, Batch], None]:
+def duplicating(kind: bytes) -> Callable[[Store, Batch], None]:
     """Return a function that adds a second index entry for a task, at a different time."""
 
     def plant(store: Store, batch: Batch) -> None:
@@ -56,27 +58,27 @@ def repeating(kind: bytes) -> Callable[[Store, Batch], None]:
     return plant
 
 
-def of_state(number: int) -> Callable[[bytes], bytes]:
+def with_state(number: int) -> Callable[[bytes], bytes]:
     return lambda record: record[:1] + bytes((number,)) + record[2:]
 
 
 @pytest.mark.parametrize(
     ("plant", "word"),
     [
-        (losing(keys.DUE), "not in the due index"),
-        (losing(keys.FINISH), "not in the finish index"),
-        (losing(keys.PAYLOAD), "payload"),
-        (losing(keys.MOVED), "moved"),
-        (losing(keys.COUNTER), "counted"),
-        (losing(keys.NAMESPACE), "settings"),
-        (losing(keys.TASK), "no such task"),
-        (repeating(keys.DUE), "second place"),
-        (repeating(keys.FINISH), "second place"),
-        (changing(keys.DUE, lambda value: bytes(15) + b"\1"), "another lease"),
+        (deleting(keys.DUE), "not in the due index"),
+        (deleting(keys.FINISH), "not in the finish index"),
+        (deleting(keys.PAYLOAD), "payload"),
+        (deleting(keys.MOVED), "moved"),
+        (deleting(keys.COUNTER), "counted"),
+        (deleting(keys.NAMESPACE), "settings"),
+        (deleting(keys.TASK), "missing task"),
+        (duplicating(keys.DUE), "second entry"),
+        (duplicating(keys.FINISH), "second entry"),
+        (changing(keys.DUE, lambda value: bytes(15) + b"\1"), "different lease"),
         (changing(keys.PAYLOAD, lambda value: value + b"x"), "payload"),
-        (changing(keys.MOVED, lambda value: bytes(8)), "leads"),
+        (changing(keys.MOVED, lambda value: bytes(8)), "moved key"),
         (changing(keys.COUNTER, lambda value: b"\xff" + value[1:]), "counted"),
-        (changing(keys.TASK, of_state(State.LEASED)), "contradict"),
+        (changing(keys.TASK, with_state(State.LEASED)), "contradict"),
         (changing(keys.TASK, lambda record: b"\x63" + record[1:]), "cannot be read"),
         (changing(keys.TASK, lambda record: record + b"x"), "bytes"),
         (lambda store, batch: batch.put(keys.PAYLOAD + b"\1a" + bytes(16), b"x"), "without a task"),
@@ -96,6 +98,6 @@ def test_audit_detects_injected_inconsistency(
 def test_audit_reports_index_entries_when_store_should_have_no_due_index(machine: TaskMachine) -> None:
     found = audit(machine.store, with_due_index=False)
     tasks = sum(1 for _ in machine.store.keys(keys.TASK, b"u"))
-    assert len(found) == tasks < DIFFERENCES_MAX
+    assert len(found) == tasks < MAX_DIFFERENCES
     finished = sum(record[STATE_AT] in FINISHED for _, record in machine.store.scan(keys.TASK, b"u"))
     assert sum("finish index" in difference for difference in found) == finished

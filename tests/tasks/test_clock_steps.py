@@ -26,17 +26,17 @@ def test_vectorized_time_conversion_matches_scalar_conversion(
     steps: list[tuple[int, int]], instants: list[int]
 ) -> None:
     clock = ClockSteps()
-    for count_us, offset_us in sorted(steps):
-        clock = clock.with_step(count_us, offset_us)
+    for monotonic_us, offset_us in sorted(steps):
+        clock = clock.with_step(monotonic_us, offset_us)
     assert clock.to_wall_clock_array(np.array(instants, np.int64)).tolist() == [
-        clock.to_wall_clock(one) for one in instants
+        clock.to_wall_clock(item) for item in instants
     ]
 
 
 def test_steps_are_bounded() -> None:
     clock = ClockSteps()
-    for count_us in range(MAX_STEPS + 10):
-        clock = clock.with_step(count_us, count_us)
+    for monotonic_us in range(MAX_STEPS + 10):
+        clock = clock.with_step(monotonic_us, monotonic_us)
     assert len(clock.encode()) == 16 * MAX_STEPS
     assert clock.to_wall_clock(MAX_STEPS + 10) == 2 * MAX_STEPS + 19
 
@@ -52,6 +52,6 @@ def test_clock_step_shifts_future_times_but_not_past_times(tmp_path: Path) -> No
     task = reader.get("n", before)
     assert task is not None and task.next_attempt_at_us is not None
     assert task.created_at_us == task.events[0].at_us == START_US
-    assert task.deliver_at_us == START_US + 5_000_000, "as was said when it was created"
+    assert task.deliver_at_us == START_US + 5_000_000, "the time reported at creation must not change"
     assert task.next_attempt_at_us == START_US + 5_000_000 - 2 * HOUR_US, "still four seconds from now"
     machine.close()

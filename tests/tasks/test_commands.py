@@ -171,9 +171,9 @@ def test_pause_clears_paused_until_when_it_is_in_the_past(tmp_path: Path) -> Non
 
     until_us = log.now_us + 1_000
     assert change(paused_until_us=until_us).paused
-    assert change(paused=True).paused_until_us == until_us, "it is yet to come"
+    assert change(paused=True).paused_until_us == until_us, "a future deadline must be retained"
     log.now_us = until_us
-    assert change(max_attempts=3).paused_until_us == until_us, "not asked to pause"
+    assert change(max_attempts=3).paused_until_us == until_us, "the request did not specify a pause"
     again = change(paused=True)
     assert (again.paused, again.paused_until_us) == (True, None)
     later_us = log.now_us + 1_000
@@ -192,7 +192,7 @@ def test_settings_change_is_idempotent_with_request_id(tmp_path: Path) -> None:
 
     first = change("r", max_attempts=5, paused=True)
     change("", max_attempts=7)
-    assert change("r", max_attempts=5, paused=True) == first, "the same answer"
+    assert change("r", max_attempts=5, paused=True) == first, "a retry must return the same result"
     assert TaskReader(machine.store).settings("n") == replace(first, max_attempts=7), "nothing was done"
     for settings in ({"max_attempts": 6}, {"max_attempts": 5}, {"max_attempts": 5, "paused": False}):
         with pytest.raises(RequestIdReused):

@@ -15,10 +15,10 @@ pytestmark = pytest.mark.fast
 
 INSTANTS = (-(1 << 63), -1, 0, 1, 1_650_000_000_123_456, MAX_DELIVER_AT_US, (1 << 63) - 1)
 SEQUENCES = (0, 1, 31, 32, 1 << 20, (1 << 63) - 1, 1 << 63, (1 << 64) - 1)
-PLACES = [(instant, sequence) for instant in INSTANTS for sequence in SEQUENCES]
+ID_PARTS = [(instant, sequence) for instant in INSTANTS for sequence in SEQUENCES]
 
 
-@pytest.mark.parametrize("where", PLACES)
+@pytest.mark.parametrize("where", ID_PARTS)
 def test_id_round_trips_delivery_time_and_sequence(where: tuple[int, int]) -> None:
     text = format_id(*where)
     assert len(text) == 26 and text[0] in "01234567"
@@ -27,17 +27,19 @@ def test_id_round_trips_delivery_time_and_sequence(where: tuple[int, int]) -> No
 
 
 def test_ids_and_keys_sort_in_delivery_order() -> None:
-    assert sorted(PLACES) == PLACES
-    assert [format_id(*where) for where in PLACES] == sorted(format_id(*where) for where in PLACES)
-    assert [encode_suffix(*where) for where in PLACES] == sorted(encode_suffix(*where) for where in PLACES)
+    assert sorted(ID_PARTS) == ID_PARTS
+    assert [format_id(*where) for where in ID_PARTS] == sorted(format_id(*where) for where in ID_PARTS)
+    assert [encode_suffix(*where) for where in ID_PARTS] == sorted(
+        encode_suffix(*where) for where in ID_PARTS
+    )
 
 
 def test_vectorized_id_formatting_matches_scalar_formatting() -> None:
     matrix = format_ids(
-        np.array([instant for instant, _ in PLACES], np.int64),
-        np.array([sequence for _, sequence in PLACES], np.uint64),
+        np.array([instant for instant, _ in ID_PARTS], np.int64),
+        np.array([sequence for _, sequence in ID_PARTS], np.uint64),
     )
-    assert [row.tobytes().decode() for row in matrix] == [format_id(*where) for where in PLACES]
+    assert [row.tobytes().decode() for row in matrix] == [format_id(*where) for where in ID_PARTS]
     assert format_ids(np.array([], np.int64), np.array([], np.uint64)).shape == (0, 26)
 
 

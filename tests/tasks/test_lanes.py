@@ -69,16 +69,20 @@ class Player:
     def carry_out(self, command: bytes) -> bytes:
         return self.log.carry_out(self.machine, command)
 
-    def limit(self, max_concurrency: int, per_second: float, whole_max: int, whole_per_second: float) -> None:
+    def limit(
+        self, max_concurrency: int, per_second: float, namespace_concurrency: int, whole_per_second: float
+    ) -> None:
         change = SettingsChange(
             max_concurrency_per_key=max_concurrency,
             rate_limit_per_key=per_second,
-            max_concurrency=whole_max,
+            max_concurrency=namespace_concurrency,
             rate_limit=whole_per_second,
         )
         self.carry_out(self.log.builder.set_namespace("n", change))
         self.key_limits = Limits.of(None if max_concurrency < 0 else max_concurrency, per_second)
-        self.whole_limits = Limits.of(None if whole_max < 0 else whole_max, whole_per_second)
+        self.whole_limits = Limits.of(
+            None if namespace_concurrency < 0 else namespace_concurrency, whole_per_second
+        )
         self.starts.clear()
         self.refresh()
 
@@ -89,11 +93,11 @@ class Player:
 
     def create(self) -> None:
         now_us, chance = self.log.now_us, self.random
-        asked, named = [], []
+        requested, named = [], []
         for _ in range(chance.randint(1, 8)):
             lane = chance.choice(("", "", "g1", "g2", "k1", "k2"))
             at_us = now_us + self.offset_us + chance.randint(-2, 2) * SECOND_US
-            asked.append(
+            requested.append(
                 NewTask(
                     "n",
                     deliver_at_us=chance.choice((None, at_us)),
@@ -103,7 +107,7 @@ class Player:
                 )
             )
             named.append(lane)
-        self.lanes.update(zip(self.log.create(self.machine, asked).ids, named, strict=True))
+        self.lanes.update(zip(self.log.create(self.machine, requested).ids, named, strict=True))
 
     def choose(self) -> None:
         """Queue a lease command for due tasks and some blocked ones, as a leader with a stale view might."""
@@ -137,47 +141,47 @@ class Player:
             self.held[task.id] = (take.task_key, token)
             for name, limits in (("all", self.whole_limits), (lane, self.key_limits)):
                 if name[:1] == "g":
-                    assert task.id == min(one for one in self.lanes if self.lanes[one] == lane), "order"
+                    assert task.id == min(item for item in self.lanes if self.lanes[item] == lane), "order"
                     limits = Limits(1)
                 if not name:
                     continue
                 self.starts[name].append(now_us)
-                running = sum(name in ("all", self.lanes[one]) for one in self.held)
+                running = sum(name in ("all", self.lanes[item]) for item in self.held)
                 assert running <= limits.max_concurrency, f"{running} run at once in {name}"
                 recent = sum(at_us > now_us - SECOND_US for at_us in self.starts[name])
                 if limits.interval_us:
-                    made_up_us = limits.slack_us + limits.late_us
-                    assert recent <= (SECOND_US + made_up_us) // limits.interval_us + 1, f"rate of {name}"
+                    caught_up_us = limits.slack_us + limits.late_us
+                    assert recent <= (SECOND_US + caught_up_us) // limits.interval_us + 1, f"rate of {name}"
 
     def settle(self) -> None:
         chance, now_us = self.random, self.log.now_us
-        some = chance.sample(sorted(self.held), min(len(self.held), chance.randint(1, 5)))
+        subset = chance.sample(sorted(self.held), min(len(self.held), chance.randint(1, 5)))
         ends = (*(SettleKind.ACK,) * 3, SettleKind.NACK, SettleKind.RELEASE, SettleKind.SNOOZE)
-        kinds = [chance.choice(ends) for _ in some]
+        kinds = [chance.choice(ends) for _ in subset]
         if len(self.log.entries) > 2 * LIVING_ENTRIES:
-            kinds = [SettleKind.ACK] * len(some)
+            kinds = [SettleKind.ACK] * len(subset)
         wait_us = chance.choice((0, SECOND_US, 3 * SECOND_US))
         items = [
-            Settlement(*self.held.pop(one), kind, now_us + wait_us)
-            for one, kind in zip(some, kinds, strict=True)
+            Settlement(*self.held.pop(item), kind, now_us + wait_us)
+            for item, kind in zip(subset, kinds, strict=True)
         ]
         assert not any(settle_outcome(self.carry_out(self.life.settle(items))))
-        for one, kind in zip(some, kinds, strict=True):
+        for item, kind in zip(subset, kinds, strict=True):
             if kind is SettleKind.ACK:
-                del self.lanes[one]
+                del self.lanes[item]
 
     def change(self) -> None:
         """Cancel, remove, run immediately or update a random unfinished task."""
         if not self.lanes:
             return
-        one = self.random.choice(sorted(self.lanes))
+        item = self.random.choice(sorted(self.lanes))
         kind = self.random.choice(
             (ChangeKind.CANCEL, ChangeKind.REMOVE, ChangeKind.RUN_NOW, ChangeKind.UPDATE)
         )
-        self.carry_out(self.life.change_task(TaskChange(id_key("n", one), kind, payload=b"new")))
+        self.carry_out(self.life.change_task(TaskChange(id_key("n", item), kind, payload=b"new")))
         if kind in (ChangeKind.CANCEL, ChangeKind.REMOVE):
-            del self.lanes[one]
-            self.held.pop(one, None)
+            del self.lanes[item]
+            self.held.pop(item, None)
 
     def set_clock(self) -> None:
         self.offset_us += self.random.choice((-2, 3)) * SECOND_US
@@ -287,9 +291,9 @@ def test_replicas_agree_for_any_batching_of_the_log(tmp_path: Path, seed: int) -
 def test_task_that_expires_before_lease_unblocks_next_task(tmp_path: Path, fields: dict[str, Any]) -> None:
     player = Player(tmp_path / "state", 0)
     over_us = player.log.now_us + SECOND_US
-    asked = [NewTask("n", expire_at_us=over_us, **fields), NewTask("n", **fields)]
-    first, second = player.log.create(player.machine, asked).ids
-    task_keys = [id_key("n", one) for one in (first, second)]
+    requested = [NewTask("n", expire_at_us=over_us, **fields), NewTask("n", **fields)]
+    first, second = player.log.create(player.machine, requested).ids
+    task_keys = [id_key("n", item) for item in (first, second)]
     player.log.now_us = over_us
     for task_key, state in zip(task_keys, (State.EXPIRED, State.LEASED), strict=True):
         (record,) = TaskReader(player.machine.store).records_at([task_key])
@@ -306,8 +310,8 @@ def test_task_stays_in_due_index_when_moved_to_another_queue_of_its_key(tmp_path
     """The task changes from a wall-clock time to due now. The rate limit delays it equally in both cases."""
     player = Player(tmp_path / "state", 0)
     player.limit(-1, 1, -1, 0)
-    asked = [NewTask("n", deliver_at_us=player.log.now_us, limit_key="k") for _ in range(2)]
-    first, second = [id_key("n", one) for one in player.log.create(player.machine, asked).ids]
+    requested = [NewTask("n", deliver_at_us=player.log.now_us, limit_key="k") for _ in range(2)]
+    first, second = [id_key("n", item) for item in player.log.create(player.machine, requested).ids]
     player.carry_out(
         player.life.lease("w", player.log.now_us + 9 * SECOND_US, [Due(first, player.log.now_us, 0, None)])
     )
@@ -316,14 +320,14 @@ def test_task_stays_in_due_index_when_moved_to_another_queue_of_its_key(tmp_path
 
 
 BUGS = {
-    "limits are the leader's affair": ("free = self.max_concurrency - running", "free = UNLIMITED"),
-    "so are rates": ("return min(free, in_time)", "return free"),
-    "so is order": ("or not queue.head[0].endswith(suffix)", ""),
-    "a retry loses its turn in a group": ("return suffix[:TIME_BYTES] if self.is_group else", "return"),
+    "concurrency limit is ignored": ("free = self.max_concurrency - running", "free = UNLIMITED"),
+    "rate limit is ignored": ("return min(free, in_time)", "return free"),
+    "group order is ignored": ("or not queue.head[0].endswith(suffix)", ""),
+    "retry loses its position in a group": ("return suffix[:TIME_BYTES] if self.is_group else", "return"),
     "no next head": ("queue.head = first", "queue.head = None"),
-    "a place that ended stays taken": ("lane.running -= 1", "pass"),
-    "a raised limit is not told to lanes": ("        self._touch(key[:at], key[at:])", "        pass"),
-    "the batch's own changes are not seen": ("if item[0] not in unwritten", "if True"),
+    "concurrency slot is never released": ("lane.running -= 1", "pass"),
+    "lanes ignore a raised limit": ("        self._touch(key[:at], key[at:])", "        pass"),
+    "unwritten changes are ignored": ("if item[0] not in unwritten", "if True"),
 }
 
 

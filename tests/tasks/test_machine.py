@@ -54,12 +54,12 @@ def keys(machine: TaskMachine, prefix: bytes) -> list[bytes]:
 
 
 def test_created_task_is_read_back_with_all_fields(machine: TaskMachine, log: TaskLog) -> None:
-    asked = NewTask("n", {"user": "ü"}, b"\0payload", START_US + 5, request_id="r")
-    (task_id,) = log.create(machine, [asked]).ids
+    requested = NewTask("n", {"user": "ü"}, b"\0payload", START_US + 5, request_id="r")
+    (task_id,) = log.create(machine, [requested]).ids
     task = TaskReader(machine.store).get("n", task_id.lower())
     assert task is not None
     assert (task.id, task.namespace, task.deliver_at_us) == (task_id, "n", START_US + 5)
-    assert (task.metadata, task.payload, task.request_id) == (asked.metadata, asked.payload, "r")
+    assert (task.metadata, task.payload, task.request_id) == (requested.metadata, requested.payload, "r")
     assert (task.created_at_us, task.state, task.next_attempt_at_us) == (
         START_US,
         State.SCHEDULED,

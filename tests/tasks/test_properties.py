@@ -57,17 +57,17 @@ class Model:
     settings: dict[str, NamespaceSettings] = field(default_factory=dict)
     requests: dict[tuple[Hashable, str], tuple[int, object, object]] = field(default_factory=dict)
 
-    def create(self, asked: list[NewTask], request_id: str, now_us: int, first: int) -> CreateResult:
-        content = [self.content(task) for task in asked]
-        scope = frozenset(task.namespace for task in asked)
+    def create(self, requested: list[NewTask], request_id: str, now_us: int, first: int) -> CreateResult:
+        content = [self.content(task) for task in requested]
+        scope = frozenset(task.namespace for task in requested)
         known = self.find(scope, request_id, now_us)
         if known is not None:
             if known[0] == content:
                 assert isinstance(known[1], CreateResult)
                 return known[1]
-            return CreateResult([""] * len(asked), dict.fromkeys(range(len(asked)), Conflict("")))
-        created = CreateResult([""] * len(asked), {})
-        for position, task in enumerate(asked):
+            return CreateResult([""] * len(requested), dict.fromkeys(range(len(requested)), Conflict("")))
+        created = CreateResult([""] * len(requested), {})
+        for position, task in enumerate(requested):
             self.settings.setdefault(task.namespace, NamespaceSettings(created_at_us=now_us))
             before = self.find(task.namespace, task.request_id, now_us)
             if before is None:
@@ -135,25 +135,25 @@ def test_machine_matches_model_for_any_batching_of_the_log(
             made.append([])
             expected.append([])
             continue
-        data, outcomes, answers, count = [], [], [], 0
+        data, outcomes, responses, count = [], [], [], 0
         for pause_us, (what, how) in commands:  # type: ignore[misc]
             log.now_us += pause_us
             if isinstance(how, SettingsChange):
                 name, request_id = what
                 data.append(log.builder.set_namespace(name, how, request_id))
                 outcomes.append(None)
-                answers.append(model.change(name, how, request_id, log.now_us))
+                responses.append(model.change(name, how, request_id, log.now_us))
                 continue
             command = log.builder.create_tasks(what, how)
             assert command.data is not None
             repeated = model.find(frozenset(task.namespace for task in what), how, log.now_us) is not None
             data.append(command.data)
             outcomes.append(command)
-            answers.append(model.create(what, how, log.now_us, sequence_of(index, count)))
+            responses.append(model.create(what, how, log.now_us, sequence_of(index, count)))
             count += 0 if repeated else len(what)
         log.add(*data)
         made.append(outcomes)
-        expected.append(answers)
+        expected.append(responses)
     directory = Path(tempfile.mkdtemp())
     try:
         _check(directory, log, model, made, expected, slices, restart_at)
@@ -171,10 +171,10 @@ def _check(
     restart_at: int,
 ) -> None:
     one_by_one, sliced = opened(directory / "a"), opened(directory / "b")
-    for entry, commands, answers in zip(log.entries, made, expected, strict=True):
+    for entry, commands, responses in zip(log.entries, made, expected, strict=True):
         (results,) = one_by_one.apply([entry])
         assert [_decode_result(*pair) for pair in zip(commands, results, strict=True)] == [
-            _comparable(response) for response in answers
+            _comparable(response) for response in responses
         ]
     sizes = iter(slices)
     at, restarted = 0, False

@@ -30,7 +30,7 @@ from z4sql.tasks.record import (
     task_id_of,
 )
 
-PLACE = b"\1n" + encode_suffix(7, 9)
+TASK_KEY = b"\1n" + encode_suffix(7, 9)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_record_round_trips_for_any_payload_size(size: int) -> None:
     )
     assert inline_payload(record, read_header(record)) == (None if size > 4096 else payload)
     assert len(record) < 4096 + 200
-    task = Task.from_record(PLACE, record, payload)
+    task = Task.from_record(TASK_KEY, record, payload)
     assert (task.namespace, task.deliver_at_us, task.created_at_us) == ("n", 7, 5)
     assert (task.metadata, task.payload, task.request_id) == ({"a": "é"}, payload, "r1")
     assert (task.state, task.attempts, task.next_attempt_at_us) == (State.SCHEDULED, 0, 7)
@@ -91,7 +91,7 @@ def test_every_part_of_an_attempted_and_moved_task_is_read() -> None:
     assert len(header) == HEADER_BYTES
     record = header + b"{}" + b"owner" + b"error!" + b"req"
     record += (-8).to_bytes(8, "little", signed=True) + events + b"load"
-    task = Task.from_record(PLACE, record, b"load")
+    task = Task.from_record(TASK_KEY, record, b"load")
     assert (task.lease_owner, task.last_error) == ("owner", "error!")
     assert (task.request_id, inline_payload(record, read_header(record))) == ("req", b"load")
     assert (task.attempts, task.lease_until_us, task.last_attempt_at_us) == (3, 30, 20)
@@ -104,7 +104,7 @@ def test_every_part_of_an_attempted_and_moved_task_is_read() -> None:
     )
     assert task.deliver_at_us == 7
     assert Record(record).encode() == record
-    assert task.id == task_id_of(PLACE, record) == format_id(-8, 9)
+    assert task.id == task_id_of(TASK_KEY, record) == format_id(-8, 9)
 
 
 def test_missing_or_truncated_payload_raises_error(tmp_path: Path) -> None:
@@ -112,12 +112,12 @@ def test_missing_or_truncated_payload_raises_error(tmp_path: Path) -> None:
     store = Store.open(tmp_path, wal=False)
     for stored in (b"", bytes(4999)):
         batch = Batch()
-        batch.put(TASK + PLACE, record)
+        batch.put(TASK + TASK_KEY, record)
         if stored:
-            batch.put(PAYLOAD + PLACE, stored)
+            batch.put(PAYLOAD + TASK_KEY, stored)
         store.write(batch)
         with pytest.raises(InvariantViolation):
-            TaskReader(store).task_at(PLACE)
+            TaskReader(store).task_at(TASK_KEY)
     store.close()
 
 

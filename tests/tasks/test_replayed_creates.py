@@ -42,36 +42,36 @@ def again(task: NewTask) -> NewTask:
     return replace(task, metadata=dict(reversed(list(task.metadata.items()))))
 
 
-def create(machine: TaskMachine, log: TaskLog, asked: list[NewTask], request_id: str) -> CreateResult:
-    command = log.builder.create_tasks(asked, request_id)
+def create(machine: TaskMachine, log: TaskLog, requested: list[NewTask], request_id: str) -> CreateResult:
+    command = log.builder.create_tasks(requested, request_id)
     return command.outcome(None if command.data is None else log.apply(machine, command))
 
 
 @examples(60)
 @given(st.lists(tasks, min_size=1, max_size=9), moves, st.booleans())
 def test_retry_returns_original_result_after_clock_advances(
-    asked: list[NewTask], move_us: int, each: bool
+    requested: list[NewTask], move_us: int, each: bool
 ) -> None:
     """If ``each`` is true, every task has its own request ID and the batch has none."""
     if each:
-        asked = [replace(task, request_id=f"r{at}") for at, task in enumerate(asked)]
+        requested = [replace(task, request_id=f"r{at}") for at, task in enumerate(requested)]
     request_id = "" if each else "batch"
     with tempfile.TemporaryDirectory() as directory:
         machine, log = opened(Path(directory) / "state"), TaskLog()
-        first = create(machine, log, asked, request_id)
+        first = create(machine, log, requested, request_id)
         log.now_us += move_us
-        second = create(machine, log, [again(task) for task in asked], request_id)
+        second = create(machine, log, [again(task) for task in requested], request_id)
         assert second.ids == first.ids
         assert {at: str(problem) for at, problem in second.problems.items()} == {
             at: str(problem) for at, problem in first.problems.items()
         }
         reader = TaskReader(machine.store)
-        for at, (task, task_id) in enumerate(zip(asked, first.ids, strict=True)):
+        for at, (task, task_id) in enumerate(zip(requested, first.ids, strict=True)):
             if not task_id:
                 assert isinstance(first.problems[at], InvalidTask)
                 continue
             stored = reader.get(task.namespace, task_id)
-            assert stored is not None, "an id that was answered is a task's"
+            assert stored is not None, "every returned ID must belong to a task"
             assert (stored.payload, stored.metadata) == (task.payload, task.metadata)
         made = sum(1 for task_id in first.ids if task_id)
         assert reader.count("a") + reader.count("b") == made
@@ -81,22 +81,22 @@ def test_retry_returns_original_result_after_clock_advances(
 @examples(60)
 @given(st.lists(tasks, min_size=1, max_size=5), st.lists(tasks, min_size=1, max_size=5))
 def test_batch_fingerprints_match_only_when_content_is_equal(
-    one: list[NewTask], other: list[NewTask]
+    item: list[NewTask], other: list[NewTask]
 ) -> None:
     builder = TaskLog().builder
 
-    def valid(asked: list[NewTask]) -> list[NewTask]:
-        bad = builder.create_tasks(asked, "r").invalid
-        return [task for at, task in enumerate(asked) if at not in bad]
+    def valid(requested: list[NewTask]) -> list[NewTask]:
+        bad = builder.create_tasks(requested, "r").invalid
+        return [task for at, task in enumerate(requested) if at not in bad]
 
     def content(task: NewTask) -> tuple[object, ...]:
         delay_ms = task.tts_seconds * 1000 + task.tts_ms
         time = ("in", delay_ms) if delay_ms else ("at", task.deliver_at_us)
         return (task.namespace, task.metadata, task.payload, time, task.expire_at_us)
 
-    same = [*map(content, valid(one))] == [*map(content, valid(other))]
+    same = [*map(content, valid(item))] == [*map(content, valid(other))]
     prints = [
-        pb.Command.FromString(builder.create_tasks(asked, "r").data or b"").fingerprint
-        for asked in (one, other)
+        pb.Command.FromString(builder.create_tasks(requested, "r").data or b"").fingerprint
+        for requested in (item, other)
     ]
     assert (prints[0] == prints[1]) == same

@@ -204,7 +204,7 @@ def test_ended_schedule_can_be_set_again_only_with_same_timing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("plan", "field", "says"),
+    ("plan", "field", "fragment"),
     [
         (pb.Schedule(), "cron", "exactly one"),
         (pb.Schedule(cron="0 9 * * *", every_ms=5_000), "cron", "exactly one"),
@@ -229,10 +229,10 @@ def test_ended_schedule_can_be_set_again_only_with_same_timing() -> None:
         (pb.Schedule(every_ms=5_000, catch_up_within_ms=5), "catch_up_within_ms", "catch_up = all"),
     ],
 )
-def test_invalid_schedule_reports_field_and_reason(plan: pb.Schedule, field: str, says: str) -> None:
+def test_invalid_schedule_reports_field_and_reason(plan: pb.Schedule, field: str, fragment: str) -> None:
     with pytest.raises(InvalidTask) as caught:
         validate_plan(plan, None, us("2026-12-24T00:00"))
-    assert caught.value.field == field and says in caught.value.problem
+    assert caught.value.field == field and fragment in caught.value.problem
 
 
 @pytest.mark.parametrize(

@@ -64,12 +64,12 @@ class Model:
 
     def holder(self, key: str, now_us: int) -> str | None:
         task_id, until_us = self.held.get(key, ("", 0))
-        one = self.tasks.get(task_id)
-        if one is not None:
-            one.expire(now_us)
-        if one is not None and one.state not in FINISHED:
+        item = self.tasks.get(task_id)
+        if item is not None:
+            item.expire(now_us)
+        if item is not None and item.state not in FINISHED:
             return task_id
-        frees = one is not None and one.state in (State.CANCELED, State.EXPIRED)
+        frees = item is not None and item.state in (State.CANCELED, State.EXPIRED)
         return task_id if until_us > now_us and not frees else None
 
 
@@ -98,16 +98,16 @@ class World:
         """Lease up to three due tasks and return their IDs."""
         now_us, reader = self.log.now_us, TaskReader(self.machine.store)
         due = DueReader(self.machine.store).due(b"n", after=None, until_us=now_us, limit=3)
-        due = [one for one in due if not one.lease_token]
+        due = [item for item in due if not item.lease_token]
         tokens = lease_outcome(self.log.carry_out(self.machine, self.life.lease("w", now_us + 10**13, due)))
         leased = []
-        for one, token in zip(due, tokens, strict=True):
-            task = reader.task_at(one.task_key)
+        for item, token in zip(due, tokens, strict=True):
+            task = reader.task_at(item.task_key)
             assert task is not None
             if not token:
                 assert task.expire_at_us is not None and task.expire_at_us <= now_us
                 continue
-            self.leases[task.id] = Settlement(one.task_key, token, SettleKind.ACK)
+            self.leases[task.id] = Settlement(item.task_key, token, SettleKind.ACK)
             leased.append(task.id)
         return leased
 
@@ -118,13 +118,13 @@ class World:
     def ask(self) -> None:
         """Create random tasks and compare the results with the model."""
         chance, now_us, model = self.random, self.log.now_us, self.model
-        asked, expected = [], []
+        requested, expected = [], []
         for _ in range(chance.randint(1, 3)):
             key, on_existing = chance.choice(KEYS), chance.choice(("", "skip", "replace", "refuse"))
             period_us = chance.choice((0, MINUTE_US, 40 * MINUTE_US))
             payload = bytes(chance.choice((0, 1, 5_000)))
             expire_us = chance.choice((None, None, now_us + 2 * MINUTE_US))
-            asked.append(
+            requested.append(
                 NewTask(
                     *("n", {}, payload, chance.choice((None, now_us + MINUTE_US))),
                     expire_at_us=expire_us,
@@ -139,14 +139,14 @@ class World:
             new = ModelTask(key, payload=payload, expire_us=expire_us)
             if holder is None or (on_existing == "replace" and state is not State.SCHEDULED):
                 # Later tasks in the batch can collide with this one, whose ID is not yet known.
-                model.held[key] = (f"new {len(asked) - 1}", now_us + period_us if period_us else 0)
-                model.tasks[f"new {len(asked) - 1}"] = new
+                model.held[key] = (f"new {len(requested) - 1}", now_us + period_us if period_us else 0)
+                model.tasks[f"new {len(requested) - 1}"] = new
             elif on_existing == "replace":
                 model.held[key] = (holder, now_us + period_us if period_us else 0)
                 model.tasks[holder] = new
-        created = self.create(*asked)
+        created = self.create(*requested)
         names = {f"new {at}": task_id for at, task_id in enumerate(created.ids)}
-        model.tasks = {names.get(name, name): one for name, one in model.tasks.items()}
+        model.tasks = {names.get(name, name): item for name, item in model.tasks.items()}
         model.held = {key: (names.get(name, name), until) for key, (name, until) in model.held.items()}
         for at, (key, on_existing, _, _, holder, state) in enumerate(expected):
             holder = names.get(holder or "", holder)
@@ -182,35 +182,35 @@ class World:
         self.check()
 
     def change_one(self, task_id: str) -> None:
-        model, one = self.model, self.model.tasks[task_id]
+        model, item = self.model, self.model.tasks[task_id]
         kind = self.random.choice((ChangeKind.CANCEL, ChangeKind.REMOVE, ChangeKind.REDRIVE))
-        now_us, (holder, until_us) = self.log.now_us, model.held.get(one.key, ("", 0))
+        now_us, (holder, until_us) = self.log.now_us, model.held.get(item.key, ("", 0))
         if kind is ChangeKind.CANCEL:
-            expected = ChangeProblem.WRONG_STATE if one.state in FINISHED else None
+            expected = ChangeProblem.WRONG_STATE if item.state in FINISHED else None
         elif kind is ChangeKind.REMOVE:
             expected = None
-        elif one.state not in FINISHED or one.state is State.DONE:
+        elif item.state not in FINISHED or item.state is State.DONE:
             expected = ChangeProblem.WRONG_STATE
         else:
             if holder in model.tasks:
                 model.tasks[holder].expire(now_us)
             unfinished = holder in model.tasks and model.tasks[holder].state not in FINISHED
             expected = ChangeProblem.UNIQUE_KEY_HELD if unfinished else None
-        assert self.change(task_id, kind) == expected, f"{kind.name} of a task {one.state.name} at {now_us}"
+        assert self.change(task_id, kind) == expected, f"{kind.name} of a task {item.state.name} at {now_us}"
         if expected is not None:
             return
         self.leases.pop(task_id, None)
         if kind is ChangeKind.CANCEL:
-            one.state = State.CANCELED
+            item.state = State.CANCELED
         elif kind is ChangeKind.REDRIVE:
-            one.state = State.SCHEDULED
-            if one.expire_us is not None and one.expire_us <= now_us:
-                one.expire_us = None
-            model.held[one.key] = (task_id, until_us)
+            item.state = State.SCHEDULED
+            if item.expire_us is not None and item.expire_us <= now_us:
+                item.expire_us = None
+            model.held[item.key] = (task_id, until_us)
         else:
             del model.tasks[task_id]
             if holder == task_id:
-                del model.held[one.key]
+                del model.held[item.key]
 
     def retire(self) -> None:
         """Expire overdue tasks and delete finished ones."""
@@ -222,24 +222,24 @@ class World:
             for task_id, task in stored.items()
             if task.state is State.SCHEDULED and task.expire_at_us is not None and task.expire_at_us <= now_us
         }
-        task_keys = [[stored[task_id].task_key for task_id in sorted(some)] for some in (over, late)]
+        task_keys = [[stored[task_id].task_key for task_id in sorted(subset)] for subset in (over, late)]
         self.log.carry_out(self.machine, self.life.retire(*task_keys))
         assert not any(reader.get("n", task_id) for task_id in over)
         for task_id in late:
             self.model.tasks[task_id].state = State.EXPIRED
         for task_id in over:
-            one = self.model.tasks.pop(task_id)
-            if self.model.held.get(one.key, ("",))[0] == task_id and one.state not in (
+            item = self.model.tasks.pop(task_id)
+            if self.model.held.get(item.key, ("",))[0] == task_id and item.state not in (
                 State.DONE,
                 State.DEAD,
             ):
-                del self.model.held[one.key]
+                del self.model.held[item.key]
 
     def check(self) -> None:
-        for task_id, one in self.model.tasks.items():
+        for task_id, item in self.model.tasks.items():
             task = self.task(task_id)
-            assert (task.state, task.unique_key) == (one.state, one.key)
-            assert task.payload == one.payload
+            assert (task.state, task.unique_key) == (item.state, item.key)
+            assert task.payload == item.payload
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -254,7 +254,7 @@ def test_unique_key_is_held_by_one_task_at_a_time(tmp_path: Path, seed: int) -> 
         count = world.random.choice((1, 2, 5, 30))
         replica.apply(world.log.entries[at : at + count])
         at += count
-    hashes = [TaskReader(one.store).state_hash(with_due_index=False) for one in (replica, world.machine)]
+    hashes = [TaskReader(item.store).state_hash(with_due_index=False) for item in (replica, world.machine)]
     assert hashes[0] == hashes[1]
     replica.close()
     # No unique keys remain after all tasks have finished and been deleted.
@@ -297,10 +297,10 @@ def test_replace_updates_scheduled_task_and_preserves_its_id(tmp_path: Path) -> 
 def test_retry_returns_original_key_holder_after_it_is_canceled(tmp_path: Path) -> None:
     world = World(tmp_path / "state")
     (task_id,) = world.create(NewTask("n", unique_key="k")).ids
-    asked = NewTask("n", payload=b"x", request_id="r", unique_key="k")
-    assert world.create(asked).ids == [task_id]
+    requested = NewTask("n", payload=b"x", request_id="r", unique_key="k")
+    assert world.create(requested).ids == [task_id]
     assert world.change(task_id, ChangeKind.CANCEL) is None
-    assert world.create(asked).ids == [task_id]
+    assert world.create(requested).ids == [task_id]
     assert world.create(NewTask("n", unique_key="k")).ids != [task_id]
 
 

@@ -355,10 +355,10 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
                 f"invalid backup: its state is at log index {machine.applied_index}, expected "
                 f"{info.applied_index}"
             )
-        count_us = now_us - machine.clock.offset_us
-        _release_all_leases(machine, count_us, paused=paused)
+        monotonic_us = now_us - machine.clock.offset_us
+        _release_all_leases(machine, monotonic_us, paused=paused)
         machine.prepare_bootstrap(FIRST_NODE, Index(machine.applied_index + _MAX_LATER_ENTRIES))
-        due = sum(DueReader(machine.store).count_due(name, count_us) for name in _namespaces(machine))
+        due = sum(DueReader(machine.store).count_due(name, monotonic_us) for name in _namespaces(machine))
         machine.sync()
         clusters = (info.cluster_id, *info.former_cluster_ids)
         return Seed(machine.applied_index, Term(machine.applied_term), clusters), due
@@ -366,12 +366,12 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
         machine.close()
 
 
-def _release_all_leases(machine: TaskMachine, count_us: int, *, paused: bool) -> None:
+def _release_all_leases(machine: TaskMachine, monotonic_us: int, *, paused: bool) -> None:
     """Release all leases of the old cluster by applying ordinary commands.
 
     If `paused` is set, also pause every namespace.
     """
-    builder = CommandBuilder(lambda: count_us, lambda: machine.clock_us, lambda: machine.cluster_version)
+    builder = CommandBuilder(lambda: monotonic_us, lambda: machine.clock_us, lambda: machine.cluster_version)
     lifecycle = LifecycleCommands(builder)
     if paused:
         # This also makes timed pauses indefinite.

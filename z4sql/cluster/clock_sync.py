@@ -157,13 +157,15 @@ class ClockSynchronizer:
         own = time.own()
         clocks = {self._host.config.name: own, **responses}
         agreed = agree(clocks.values(), max(len(voters) - len(clocks), 0), offset_us)
-        if agreed.count_us > STEP_US and machine.clock_us:
-            _log.info("clock_caught_up", by=_format_signed(agreed.count_us), by_s=agreed.count_us / 1e6)
-        if self._leadership.is_ready_leader and agreed.count_us <= STEP_US:
-            time.slew(agreed.count_us)
+        if agreed.monotonic_us > STEP_US and machine.clock_us:
+            _log.info(
+                "clock_caught_up", by=_format_signed(agreed.monotonic_us), by_s=agreed.monotonic_us / 1e6
+            )
+        if self._leadership.is_ready_leader and agreed.monotonic_us <= STEP_US:
+            time.slew(agreed.monotonic_us)
         else:
-            time.at_least(time.count_us() + agreed.count_us)
-        wall_clock_us = agreed.count_us + offset_us + agreed.offset_us
+            time.at_least(time.monotonic_us() + agreed.monotonic_us)
+        wall_clock_us = agreed.monotonic_us + offset_us + agreed.offset_us
         differing = {name: reply.differs_us(wall_clock_us) for name, reply in clocks.items()}
         differing = {name: ahead_us for name, ahead_us in differing.items() if abs(ahead_us) > STEP_US}
         for name in sorted(differing.keys() - time.differing.keys()):

@@ -63,7 +63,7 @@ class HostMonitor:
         )
         self._silences_us: deque[int] = deque(maxlen=_WINDOW_SAMPLES)
         self._syncs_s: deque[tuple[float, ...]] = deque(maxlen=_WINDOW_SAMPLES)
-        self._queued_max = Gauge(
+        self._max_queued = Gauge(
             "z4_raft_max_queued_commands", "Queue length above which commands are rejected."
         )
         self._pending = Gauge(
@@ -139,7 +139,7 @@ class HostMonitor:
 
     def _export(self, reading: HostSample) -> None:
         status, report = reading.status, reading.report
-        self._queued_max.set(reading.max_queued_commands)
+        self._max_queued.set(reading.max_queued_commands)
         self._pending.set(status.pending_commands)
         self._reads.set(status.pending_reads)
         self._unapplied.set(report.unapplied)

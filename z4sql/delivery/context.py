@@ -135,9 +135,9 @@ class DeliveryContext:
 
         self.log.propose(command, applied)
 
-    def clock_us(self, count_us: int) -> int:
-        """Convert the monotonic cluster time ``count_us`` to wall-clock time, using the current offset."""
-        return count_us + self.state.clock().offset_us
+    def clock_us(self, monotonic_us: int) -> int:
+        """Convert monotonic cluster time to wall-clock time, using the current offset."""
+        return monotonic_us + self.state.clock().offset_us
 
     def settings(self, namespace: str) -> NamespaceSettings:
         """Return the settings of a namespace, or the defaults if it does not exist."""

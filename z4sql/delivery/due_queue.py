@@ -492,7 +492,7 @@ class DueQueue:
         else:
             if selected:
                 self._next_round_s = self._loop.time() + ROUND_SPACING_S
-            next_us = self._next_due.next_us(now.count_us, self.cursor)
+            next_us = self._next_due.next_us(now.monotonic_us, self.cursor)
             next_us = min(NEVER_US if next_us is None else next_us, levels.wake_us)
             self._asleep_before = cursor_before(self._name, next_us)
             if next_us != NEVER_US:
@@ -506,7 +506,7 @@ class DueQueue:
         Returns:
             The tasks to lease, the cursor at which the next round starts, and whether more tasks may be due.
         """
-        now_us, leasing = now.count_us, self._leasing
+        now_us, leasing = now.monotonic_us, self._leasing
         found = self._context.due.due(self._name, after=self.cursor, until_us=now_us, limit=limit)
         candidates = [due for due in found if leasing.get(due.task_key) != due.next_attempt_at_us]
         has_more = len(found) == limit
@@ -548,7 +548,7 @@ class DueQueue:
             self.on_insert(due_task.cursor[:-1], ())
 
     def _sleep_until(self, timestamp_us: int) -> None:
-        delay_s = (timestamp_us - self._context.builder.count_us()) / 1e6
+        delay_s = (timestamp_us - self._context.builder.monotonic_us()) / 1e6
         self._timer = self._loop.call_later(min(max(delay_s, _MIN_SLEEP_S), MAX_SLEEP_S), self.wake)
 
     def _propose(self, eligible: Mapping[Consumer, int], selected: list[Due]) -> bool:

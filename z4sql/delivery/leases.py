@@ -171,7 +171,7 @@ class LeaseTable:
             elif self.is_ending(due):
                 continue
             elif due.lease_token:
-                self._expire_lease(due, settings, now.count_us)
+                self._expire_lease(due, settings, now.monotonic_us)
             else:
                 self._expire(due)
         return selected

@@ -129,7 +129,9 @@ class Levels:
         """
         order: list[Due | bytes] = []
         used = 0
-        waiting = {number for number, level in self._levels.items() if level.first(now.count_us) is not None}
+        waiting = {
+            number for number, level in self._levels.items() if level.first(now.monotonic_us) is not None
+        }
         if plain:
             waiting.add(0)
         while waiting and len(order) < limit:
@@ -137,7 +139,7 @@ class Levels:
             if number:
                 level = self._levels[number]
                 order.append(level.take())
-                ended = level.first(now.count_us) is None
+                ended = level.first(now.monotonic_us) is None
             else:
                 order.append(plain[used])
                 used += 1
@@ -217,7 +219,7 @@ class Levels:
             additional: list[_Candidate] = []
             if count > 0:
                 lane = Lane(self._ns_prefix, name, self._store.get(LANE + self._ns_prefix + name))
-                capacity = lane.limits(settings).capacity(lane.running, lane.next_start_us, now.count_us)
+                capacity = lane.limits(settings).capacity(lane.running, lane.next_start_us, now.monotonic_us)
                 # Heads of lower priorities yield their capacity, so they are not subtracted.
                 capacity -= sum(priority == highest for priority, _ in known)
                 task_keys = [
@@ -240,7 +242,7 @@ class Levels:
         for queue, head in sorted(lane.heads.items()):
             if len(found) >= count:
                 break
-            until_us = now.clock_us if head.by_clock else now.count_us
+            until_us = now.clock_us if head.by_clock else now.monotonic_us
             lo = lane.waiting_key(queue, head.at_us, head.suffix)
             keys = self._store.keys(lo, lane.queue_key(queue) + time_bytes(until_us + 1))
             try:
@@ -271,5 +273,5 @@ def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
 def _due(task_key: bytes, record: bytes, index_entry: bytes, now: ClusterMoment) -> Due:
     """Return the due entry of a task with a priority or a lane, found at the cursor ``index_entry``."""
     at_us, by_clock, expire_at_us = read_wait_times(record)
-    ahead_us = now.clock_us - now.count_us if by_clock else None
+    ahead_us = now.clock_us - now.monotonic_us if by_clock else None
     return Due(task_key, at_us, 0, None if expire_at_us == NONE else expire_at_us, ahead_us, index_entry)

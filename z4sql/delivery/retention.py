@@ -115,11 +115,11 @@ class Retention:
         return self._queues.cursor_of(name) or self._floors.get(namespace_prefix(name.encode()))
 
     async def _sweep(self) -> None:
-        ahead_s = self._context.builder.count_us() / 1e6 - self._loop.time()
+        ahead_s = self._context.builder.monotonic_us() / 1e6 - self._loop.time()
         while True:
             self._worked_s = 0.0
             self._leases.survey()
-            previous_s, ahead_s = ahead_s, self._context.builder.count_us() / 1e6 - self._loop.time()
+            previous_s, ahead_s = ahead_s, self._context.builder.monotonic_us() / 1e6 - self._loop.time()
             if abs(ahead_s - previous_s) > _STEP_S:
                 self._queues.wake_all()
             try:

@@ -101,7 +101,9 @@ class Peer:
         with _using("peer_data_dir"):
             self._trust.start(cluster.state.stored_version())
         self._background_tasks.append(asyncio.create_task(self._trust.run()))
-        await self._feed.start(anew=not settings.sql_enabled or cluster.disks.tightest().is_low)
+        await self._feed.start(
+            discard_checkpoints=not settings.sql_enabled or cluster.disks.tightest().is_low
+        )
         # A removed peer rejects every call, so that its clients move to another peer.
         methods.find_rejection = lambda: removed(self.host.absence) if self.host.is_removed else None
         cluster.health.mark_started()

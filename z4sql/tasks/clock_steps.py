@@ -31,7 +31,7 @@ _STEP: Final = struct.Struct("<qq")
 class ClusterMoment(NamedTuple):
     """A point in time, as monotonic cluster time and as wall-clock time, both in microseconds."""
 
-    count_us: int
+    monotonic_us: int
     clock_us: int
 
 
@@ -63,26 +63,30 @@ class ClockSteps:
         """Return True if the clock was ever changed. Otherwise, monotonic and wall-clock time are equal."""
         return bool(self._counts)
 
-    def with_step(self, count_us: int, offset_us: int) -> ClockSteps:
-        """Return a copy of the history in which ``offset_us`` applies from monotonic time ``count_us``."""
+    def with_step(self, monotonic_us: int, offset_us: int) -> ClockSteps:
+        """Return a copy of the history in which ``offset_us`` applies from ``monotonic_us`` on."""
         return ClockSteps(
-            (*self._counts, count_us)[-MAX_STEPS:],
+            (*self._counts, monotonic_us)[-MAX_STEPS:],
             (*self._offsets, offset_us)[-MAX_STEPS:],
         )
 
-    def to_wall_clock(self, count_us: int) -> int:
+    def to_wall_clock(self, monotonic_us: int) -> int:
         """Convert a monotonic cluster time to wall-clock time. Future times use the current offset."""
-        if not self._counts or count_us == NONE:
-            return count_us
-        at = bisect_right(self._counts, count_us)
-        return count_us + self._offsets[at - 1] if at else count_us
+        if not self._counts or monotonic_us == NONE:
+            return monotonic_us
+        at = bisect_right(self._counts, monotonic_us)
+        return monotonic_us + self._offsets[at - 1] if at else monotonic_us
 
-    def to_wall_clock_array(self, counts_us: NDArray[np.int64]) -> NDArray[np.int64]:
+    def to_wall_clock_array(self, monotonic_times_us: NDArray[np.int64]) -> NDArray[np.int64]:
         """Convert an array of monotonic cluster times to wall-clock times. `NONE` values are preserved."""
         if not self._counts:
-            return counts_us
-        at = np.searchsorted(np.array(self._counts, np.int64), counts_us, side="right")
-        return np.where(counts_us == NONE, counts_us, counts_us + np.array((0, *self._offsets), np.int64)[at])
+            return monotonic_times_us
+        at = np.searchsorted(np.array(self._counts, np.int64), monotonic_times_us, side="right")
+        return np.where(
+            monotonic_times_us == NONE,
+            monotonic_times_us,
+            monotonic_times_us + np.array((0, *self._offsets), np.int64)[at],
+        )
 
     def show(self, header: Header) -> None:
         """Convert the monotonic timestamps in a record header to wall-clock time, in place."""

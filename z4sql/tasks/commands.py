@@ -289,7 +289,7 @@ class CommandBuilder:
     The arguments are functions because every create and every lease calls them.
 
     Args:
-        count_us: Returns the monotonic cluster time.
+        monotonic_us: Returns the monotonic cluster time.
         machine_clock_us: Returns the stamp of the last applied command.
         cluster_version: Returns the cluster version of the state.
         offset_us: Returns the wall-clock time minus the monotonic cluster time.
@@ -297,14 +297,14 @@ class CommandBuilder:
 
     def __init__(
         self,
-        count_us: Callable[[], int],
+        monotonic_us: Callable[[], int],
         machine_clock_us: Callable[[], int],
         cluster_version: Callable[[], int],
         offset_us: Callable[[], int] = lambda: 0,
     ) -> None:
         self.cluster_version = cluster_version
         self.offset_us = offset_us
-        self.count_us = count_us
+        self.monotonic_us = monotonic_us
         self._machine_clock_us = machine_clock_us
         self._last_stamp_us = 0
 
@@ -313,7 +313,7 @@ class CommandBuilder:
 
         The result is never less than an earlier result or than the stamp of the last applied command.
         """
-        stamp = max(self.count_us(), self._last_stamp_us, self._machine_clock_us())
+        stamp = max(self.monotonic_us(), self._last_stamp_us, self._machine_clock_us())
         self._last_stamp_us = stamp
         return stamp
 

@@ -421,17 +421,17 @@ class Lane:
         is_full = self.running >= limits.max_concurrency
         if queue.head is None or is_full or not queue.index_entry:
             return (queue.head is None or is_full) and not queue.index_entry
-        ahead_us = now.clock_us - now.count_us
+        ahead_us = now.clock_us - now.monotonic_us
         _, by_clock, at_us, _ = _WAITING_VALUE.unpack(queue.head[1])
-        from_us = self.starts_from_us(at_us - by_clock * ahead_us, limits, now.count_us)
+        from_us = self.starts_from_us(at_us - by_clock * ahead_us, limits, now.monotonic_us)
         index, index_time_us = _split_index_entry(queue.index_entry)
-        return from_us <= index_time_us - (index == AT_TIME) * ahead_us <= max(from_us, now.count_us)
+        return from_us <= index_time_us - (index == AT_TIME) * ahead_us <= max(from_us, now.monotonic_us)
 
     def is_up_to_date(self, settings: NamespaceSettings | None, now: ClusterMoment) -> bool:
         """Return True if the lane is up to date, so that `LaneTable.refresh` would change nothing."""
         limits = self.limits(settings)
         if not self.waiting and not self.running and self.next_start_us:
-            return limits.next_start_us(self.next_start_us, now.count_us) > 0
+            return limits.next_start_us(self.next_start_us, now.monotonic_us) > 0
         return all(self.is_correctly_indexed(queue, limits, now) for queue in self.queues.values())
 
     def queue(self, priority: int, by_clock: bool) -> _Queue:
@@ -686,7 +686,7 @@ class LaneTable:
 
         When leasing several tasks, the caller must update the namespace's leased count after each one.
         """
-        ns_prefix, name, stamp_us = task_key[:-SUFFIX_BYTES], order[1:], self.now.count_us
+        ns_prefix, name, stamp_us = task_key[:-SUFFIX_BYTES], order[1:], self.now.monotonic_us
         settings = self.limited.get(ns_prefix)
         namespace_lane: Lane | None = None
         limits = _NO_LIMITS
@@ -734,7 +734,7 @@ class LaneTable:
         self, ns_prefix: bytes, name: bytes, settings: NamespaceSettings | None
     ) -> bool:
         """Count one more running task under a limit key and return True, or return False at its limit."""
-        lane, stamp_us = self._touch(ns_prefix, name), self.now.count_us
+        lane, stamp_us = self._touch(ns_prefix, name), self.now.monotonic_us
         limits = lane.limits(settings)
         if limits.capacity(lane.running, lane.next_start_us, stamp_us) <= 0:
             return False
@@ -791,7 +791,7 @@ class LaneTable:
         for lane in self._touched:
             limits = lane.limits(self.limited.get(lane.ns_prefix))
             if lane.next_start_us:
-                lane.next_start_us = limits.next_start_us(lane.next_start_us, self.now.count_us)
+                lane.next_start_us = limits.next_start_us(lane.next_start_us, self.now.monotonic_us)
             is_full = lane.running >= limits.max_concurrency
             for queue in lane.queues.values():
                 first = queue.ahead[0] if queue.ahead else queue.first(self._store)
@@ -881,7 +881,7 @@ class LaneTable:
         self._batch.put(key, b"")
         # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
         cursor = key[1:-1]
-        if index == AT_TIME and (ahead_us := self.now.clock_us - self.now.count_us):
+        if index == AT_TIME and (ahead_us := self.now.clock_us - self.now.monotonic_us):
             at_us = int.from_bytes(time, "big") - BIAS - ahead_us
             cursor = level + time_bytes(at_us) + suffix[:-1]
         known = self.insertions.get(level)

@@ -334,7 +334,7 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
             token + ordinal,
             owner=owner,
             until_us=until_us,
-            stamp_us=now.count_us,
+            stamp_us=now.monotonic_us,
             clock_us=now.clock_us,
         )
         order = order_of(data)
@@ -566,7 +566,7 @@ def _change(
     by_clock: bool = False,
 ) -> bytes:
     """Apply a change that the task's state allows, and return the task's new or last key."""
-    stamp_us = now.count_us
+    stamp_us = now.monotonic_us
     match kind:
         case ChangeKind.REMOVE:
             table.remove(task_key, record)
@@ -627,7 +627,7 @@ def key_holder(table: TaskTable, ns_prefix: bytes, name: bytes, now: ClusterMome
     If the holder is scheduled (for a retry, for example) and is past its expire_at, it can never run. This
     function then expires it, which frees the key.
     """
-    holder = table.unique_keys.holder(ns_prefix, name, now.count_us)
+    holder = table.unique_keys.holder(ns_prefix, name, now.monotonic_us)
     if holder is None or holder.record is None:
         return holder
     return None if _expire(table, table.resolve_key(holder.id_key), Record(holder.record), now) else holder
@@ -684,7 +684,7 @@ def _expire(table: TaskTable, task_key: bytes, record: Record, now: ClusterMomen
     """Expire a task if it is scheduled and past its expire_at, and return True if it was expired."""
     if record.state != State.SCHEDULED or not NONE < record.expire_at_us <= now.clock_us:
         return False
-    record.add_event(EventKind.EXPIRED, now.count_us)
-    finish(record, State.EXPIRED, now.count_us)
+    record.add_event(EventKind.EXPIRED, now.monotonic_us)
+    finish(record, State.EXPIRED, now.monotonic_us)
     table.put(task_key, record)
     return True

@@ -519,7 +519,7 @@ class _ApplyBatch:
                 return self._set_quota(command.set_quota, first)
             case "set_schedule":
                 name = namespace_prefix(command.set_schedule.namespace.encode())
-                self._namespaces.ensure_exist(self._batch, {name}, now.count_us)
+                self._namespaces.ensure_exist(self._batch, {name}, now.monotonic_us)
                 self._schedules.set(command.set_schedule)
                 return b""
             case "delete_namespace":

@@ -316,7 +316,7 @@ class NamespaceTable:
             names = [name, *match_namespaces(name, self._known)] if self.applies_patterns else [name]
         changed = {
             namespace: merge_settings(
-                self._settings(namespace) or self._new(namespace, now.count_us), change, now.clock_us
+                self._settings(namespace) or self._new(namespace, now.monotonic_us), change, now.clock_us
             )
             for namespace in names
         }

@@ -284,8 +284,8 @@ class TaskReader:
         """Count the tasks of a namespace that are due by wall-clock time ``until_us``, up to
         ``max_count``.
         """
-        count_us = until_us - self.clock().offset_us
-        return DueReader(self._store).count_due(namespace.encode(), count_us, max_count)
+        monotonic_us = until_us - self.clock().offset_us
+        return DueReader(self._store).count_due(namespace.encode(), monotonic_us, max_count)
 
     def namespaces(self) -> dict[str, NamespaceSettings]:
         """Return the settings of every namespace, by name."""

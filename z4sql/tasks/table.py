@@ -404,7 +404,7 @@ class TaskTable:
             self.lanes.removed(task_key, record, order)
         if (name := record.extras.get(Extra.UNIQUE_KEY)) is not None:
             keeps_period = is_retired and record.was_state in (State.DONE, State.DEAD)
-            now_us = self.lanes.now.count_us
+            now_us = self.lanes.now.monotonic_us
             self.unique_keys.deleted(origin, name, now_us, keeps_period=keeps_period)
         if self._indexed and _is_indexed_directly(record, record.was_state):
             delete(_previous_index_key(task_key, record))

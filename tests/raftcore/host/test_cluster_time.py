@@ -58,15 +58,15 @@ def test_host_continues_from_the_cluster_time_it_received() -> None:
     theirs = ClusterTime(HostClocks(lambda: passed_us[0], lambda: 1_000_000 + passed_us[0]))
     ours.at_least(8_000_000)
     ours.differing = {"b": 77}
-    asked_us = ours.count_us()
+    asked_us = ours.monotonic_us()
     answer = ours.decode_response(theirs.answer(ours.question(telling=False)), asked_us)
     assert not theirs.is_told and answer == ClockReading(-8_000_000, -6_995_000, told=False)
     theirs.answer(ours.question(telling=True))
     assert theirs.is_told and theirs.differing == {"b": 77}
     passed_us[0] += 10
-    assert theirs.count_us() == ours.count_us() == 8_000_010
+    assert theirs.monotonic_us() == ours.monotonic_us() == 8_000_010
     theirs.at_least(3)
-    assert theirs.count_us() == 8_000_010, "it never runs backwards"
+    assert theirs.monotonic_us() == 8_000_010, "it never runs backwards"
 
 
 def test_small_lag_is_corrected_gradually_and_a_pause_makes_time_uncertain() -> None:
@@ -77,7 +77,7 @@ def test_small_lag_is_corrected_gradually_and_a_pause_makes_time_uncertain() -> 
     count.slew(5_000)
     shown = []
     for _ in range(8):
-        shown.append(count.count_us() - passed_us[0])
+        shown.append(count.monotonic_us() - passed_us[0])
         passed_us[0] += 10_000_000
         wall_us[0] += 10_000_000
     assert shown == [0, 1_000, 2_000, 3_000, 4_000, 5_000, 5_000, 5_000]
@@ -86,7 +86,9 @@ def test_small_lag_is_corrected_gradually_and_a_pause_makes_time_uncertain() -> 
     assert count.is_uncertain
 
 
-@pytest.mark.parametrize("question", [b"", b"[]", b"{", b'{"count_us": "x"}', b'{"count_us": null}', b"7"])
+@pytest.mark.parametrize(
+    "question", [b"", b"[]", b"{", b'{"monotonic_us": "x"}', b'{"monotonic_us": null}', b"7"]
+)
 def test_malformed_clock_request_is_rejected(question: bytes) -> None:
     with pytest.raises(ValueError, match="."):
         ClusterTime(HostClocks()).answer(question)

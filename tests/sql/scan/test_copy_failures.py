@@ -40,7 +40,7 @@ class LoggedPeer(FeedingPeer):
 @pytest.fixture
 async def peer(tmp_path: Path) -> AsyncIterator[LoggedPeer]:
     peer = LoggedPeer(opened(tmp_path / "state"))
-    peer.feed = ChangeFeed(peer, tmp_path / "feed", tmp_path / "sql", buffer_bytes_max=64 << 10)
+    peer.feed = ChangeFeed(peer, tmp_path / "feed", tmp_path / "sql", max_buffer_bytes=64 << 10)
     await peer.feed.start()
     peer.add([NewTask("n")])
     yield peer

@@ -422,7 +422,7 @@ class TestTheNextProcess:
             assert peer.feed is not None
             await peer.feed.stop()
             peer.feed = ChangeFeed(peer, tmp_path / "feed", tmp_path / "sql")
-            await peer.feed.start(anew=True)
+            await peer.feed.start(discard_checkpoints=True)
             assert not path.exists()
 
 

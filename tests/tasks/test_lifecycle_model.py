@@ -1,6 +1,7 @@
 """Compares the task lifecycle with a dict-based model, for any batching of the log and any restarts.
 
-Each seed generates one history. To replay it, run ``pytest "tests/tasks/test_life_model.py::NAME[SEED]"``.
+Each seed generates one history. To replay it, run ``pytest
+"tests/tasks/test_lifecycle_model.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import pytest
 from tests.samples import sampled
 from tests.tasks.audit import audit
 from tests.tasks.life_history import NAMESPACES, History, task_key_of
-from tests.tasks.life_model import LifeModel, ModelTask
+from tests.tasks.life_model import LifecycleModel, ModelTask
 from tests.tasks.task_log import opened
 from z4sql.tasks.due import Due, DueReader
 from z4sql.tasks.events import EventKind
@@ -44,11 +45,11 @@ def check_history(directory: Path, seed: int, entries: int) -> None:
     history.grow(entries)
     check_state(witness, history.model, history.log.now_us)
     expected = TaskReader(witness.store)
-    for name, indexed, unwritten_max in (("sliced", True, None), ("copy", False, None), ("small", True, 1)):
+    for name, indexed, max_unwritten in (("sliced", True, None), ("copy", False, None), ("small", True, 1)):
         machine = opened(directory / name, with_due_index=indexed)
         with pytest.MonkeyPatch.context() as patched:
-            if unwritten_max is not None:
-                patched.setattr("z4sql.tasks.machine._MAX_UNWRITTEN_BYTES", unwritten_max)
+            if max_unwritten is not None:
+                patched.setattr("z4sql.tasks.machine._MAX_UNWRITTEN_BYTES", max_unwritten)
             replay(history, machine, random.Random(seed))
         found = TaskReader(machine.store)
         assert found.state_hash(with_due_index=indexed) == expected.state_hash(with_due_index=indexed)
@@ -63,16 +64,16 @@ def replay(history: History, machine: TaskMachine, chance: random.Random) -> Non
     """Apply the log in random slices, and reopen the machine at random points."""
     at, entries = 0, history.log.entries
     while at < len(entries):
-        some = entries[at : at + chance.choice((1, 2, 5, 30))]
-        for position, results in enumerate(machine.apply(some), start=at):
+        subset = entries[at : at + chance.choice((1, 2, 5, 30))]
+        for position, results in enumerate(machine.apply(subset), start=at):
             history.check(position, results)
-        at += len(some)
+        at += len(subset)
         if chance.random() < 0.1:
             machine.close()
             machine.open()
 
 
-def check_state(machine: TaskMachine, model: LifeModel, now_us: int) -> None:
+def check_state(machine: TaskMachine, model: LifecycleModel, now_us: int) -> None:
     reader, due = TaskReader(machine.store), DueReader(machine.store)
     assert audit(machine.store) == []
     for name in NAMESPACES:
@@ -93,7 +94,7 @@ def check_state(machine: TaskMachine, model: LifeModel, now_us: int) -> None:
             if task.index_time_us <= now_us
         ]
         # The clock never steps here, so wall-clock due times equal monotonic cluster times.
-        found_due = [one._replace(offset_us=None) for one in page_of_due(due, name.encode(), now_us)]
+        found_due = [item._replace(offset_us=None) for item in page_of_due(due, name.encode(), now_us)]
         assert found_due == ready
         first = unfinished[0].index_time_us if unfinished else None
         assert due.next_due_us(name.encode()) == first

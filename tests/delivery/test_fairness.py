@@ -37,7 +37,7 @@ class SteadyConsumer:
     def ask(self, count: int) -> None:
         self._consumer.add_credit(count)
 
-    async def had(self, count: int) -> list[str]:
+    async def wait_for_tasks(self, count: int) -> list[str]:
         """Wait for at least ``count`` deliveries and return their namespaces."""
         while len(self.received_tasks) < count:
             await self._wake.wait()
@@ -56,7 +56,7 @@ def test_no_namespace_waits_for_the_backlog_of_another(tmp_path: Path, credit: i
         busy = [name for name in names if name != "idle"]
         for name in busy:
             await world.create([NewTask(name) for _ in range(BACKLOG)])
-        received_tasks = await SteadyConsumer(world, names, credit).had(BACKLOG)
+        received_tasks = await SteadyConsumer(world, names, credit).wait_for_tasks(BACKLOG)
         for count in range(credit, BACKLOG, 7):
             counts = [Counter(received_tasks[:count])[name] for name in busy]
             assert max(counts) - min(counts) <= credit, (count, counts)
@@ -96,14 +96,14 @@ def test_unary_calls_lease_from_namespaces_round_robin(tmp_path: Path) -> None:
 def test_unary_calls_with_pattern_do_not_rescan_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looks = 0
+    calls = 0
 
-    def looking(store: Store) -> Iterator[bytes]:
-        nonlocal looks
-        looks += 1
+    def counting(store: Store) -> Iterator[bytes]:
+        nonlocal calls
+        calls += 1
         return namespaces_in(store)
 
-    monkeypatch.setattr(due_queue, "namespaces_in", looking)
+    monkeypatch.setattr(due_queue, "namespaces_in", counting)
 
     async def play() -> None:
         world = World(tmp_path / "state", 5)
@@ -112,7 +112,7 @@ def test_unary_calls_with_pattern_do_not_rescan_namespaces(
         # This namespace is created while no consumer is connected.
         await world.create([NewTask("mail.b")])
         assert "mail.b" in [await leased_by_call(world, "mail.*") for _ in range(2)]
-        assert looks == 1
+        assert calls == 1
         await world.configure("mail.c", SettingsChange(max_attempts=3))
         await world.create([NewTask("mail.c")])
         assert "mail.c" in [await leased_by_call(world, "mail.*") for _ in range(3)]
@@ -125,9 +125,9 @@ def test_pattern_matches_existing_and_future_namespaces(tmp_path: Path) -> None:
         world = World(tmp_path / "state", 2)
         await world.create([NewTask("mail.a") for _ in range(9)] + [NewTask("mailbox"), NewTask("other")])
         consumer = SteadyConsumer(world, ["mail.*", "named"], 4)
-        await consumer.had(9)
+        await consumer.wait_for_tasks(9)
         await world.create([NewTask("mail.b", priority=3), NewTask("named"), NewTask("mail.")])
-        received_tasks = Counter(await consumer.had(12))
+        received_tasks = Counter(await consumer.wait_for_tasks(12))
         assert received_tasks == {"mail.a": 9, "mail.b": 1, "named": 1, "mail.": 1}
         await asyncio.sleep(5)
         assert len(consumer.received_tasks) == 12
@@ -142,7 +142,7 @@ def test_consumer_without_initial_credit_receives_tasks_of_new_namespaces(tmp_pa
         consumer = SteadyConsumer(world, ["mail.*"], 0)
         await world.create([NewTask("mail.b")])
         consumer.ask(2)
-        assert {*await consumer.had(2)} == {"mail.a", "mail.b"}
+        assert {*await consumer.wait_for_tasks(2)} == {"mail.a", "mail.b"}
 
     run(play())
 
@@ -152,10 +152,10 @@ def test_idle_namespace_does_not_accumulate_share(tmp_path: Path) -> None:
         world = World(tmp_path / "state", 1)
         await world.create([NewTask("a") for _ in range(2 * BACKLOG)])
         consumer = SteadyConsumer(world, ["a", "b"], 4)
-        await consumer.had(BACKLOG)
+        await consumer.wait_for_tasks(BACKLOG)
         await world.create([NewTask("b") for _ in range(BACKLOG)])
         first = len(consumer.received_tasks)
-        received_tasks = (await consumer.had(first + 100))[first:]
+        received_tasks = (await consumer.wait_for_tasks(first + 100))[first:]
         assert abs(Counter(received_tasks)["a"] - 50) <= 8, received_tasks
 
     run(play())
@@ -168,11 +168,11 @@ def test_registering_pattern_defers_reading_its_namespaces(
     turn, looked = 0, Counter[int]()
     has_levels = DueReader.has_levels
 
-    def looking(due: DueReader, ns_prefix: bytes, count: int) -> bool:
+    def counting(due: DueReader, ns_prefix: bytes, count: int) -> bool:
         looked[turn] += 1
         return has_levels(due, ns_prefix, count)
 
-    monkeypatch.setattr(DueReader, "has_levels", looking)
+    monkeypatch.setattr(DueReader, "has_levels", counting)
 
     async def play() -> None:
         nonlocal turn
@@ -181,7 +181,7 @@ def test_registering_pattern_defers_reading_its_namespaces(
         turn = 1
         consumer = SteadyConsumer(world, ["mail.*"], 10)
         turn = 2
-        assert len({*await consumer.had(100)}) == 100
+        assert len({*await consumer.wait_for_tasks(100)}) == 100
 
     run(play())
     assert not looked[1] and looked[2] >= 100

@@ -136,7 +136,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
         ends = proofs - {"again"}
         assert len(ends) <= 1 and ends <= {states[task_id]}, f"{task_id} {proofs} {states[task_id]}; {replay}"
     lies = denied & set(ends_of.values())
-    assert not lies, f"answered as stale, and was done: {lies}; {replay}"
-    assert most <= CREDIT + 5, f"{most} were held at once; {replay}"
+    assert not lies, f"reported as stale, but applied: {lies}; {replay}"
+    assert most <= CREDIT + 5, f"{most} tasks were held concurrently; {replay}"
     assert outcomes.count(Outcome.DONE) > COUNT // 3, replay
-    assert outcomes.count(Outcome.DONE) < len(outcomes), f"nothing went wrong; {replay}"
+    assert outcomes.count(Outcome.DONE) < len(outcomes), f"no injected fault affected an outcome; {replay}"

@@ -64,23 +64,23 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
         try:
             deadline = time.monotonic() + 120
             while len(calls) < count // 4:
-                assert time.monotonic() < deadline, f"only {len(calls)} were begun"
+                assert time.monotonic() < deadline, f"only {len(calls)} handlers started"
                 time.sleep(0.001)
             lost.kill() if how == "kill" else lost.stop()
             while open_ones := list(client.list(namespace, states=["scheduled", "leased"])):
-                assert time.monotonic() < deadline, f"{len(open_ones)} are open: {open_ones[:3]}"
+                assert time.monotonic() < deadline, f"{len(open_ones)} tasks are unfinished: {open_ones[:3]}"
                 time.sleep(0.05)
         finally:
             worker.stop()
             thread.join(60)
-        assert not thread.is_alive(), "the worker hangs"
+        assert not thread.is_alive(), "the worker did not stop"
         assert {task.state for task in client.list(namespace)} == {"done"}
         while len(times := [task.deliver_at for task in client.list(ticks.namespace)]) < 2:
-            assert time.monotonic() < deadline, f"only {times} were made"
+            assert time.monotonic() < deadline, f"too few tasks were created: {times}"
             time.sleep(0.05)
         assert times == [ticks.next_times[0] + timedelta(seconds=at) for at in range(len(times))]
         client.schedules.delete(ticks.namespace)
-    assert calls == Counter(ids), "each was handled once"
+    assert calls == Counter(ids), "each task must be handled exactly once"
     lost.start()
     cluster.wait_healthy(lost)
 
@@ -107,7 +107,7 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
         assert len(said) == count
         done = {task.id async for task in client.list("acks", states=["done"])}
         wrong = [one for one, outcome in said.items() if outcome is Outcome.DONE and one not in done]
-        assert not wrong, f"answered as done, and are not: {wrong[:3]}"
+        assert not wrong, f"acks were confirmed for unfinished tasks: {wrong[:3]}"
         # Leases survive the failover, and resending an ack that was already applied returns DONE.
         assert set(said.values()) == {Outcome.DONE}
         assert len(done) == count

@@ -14,7 +14,7 @@ _BEGINNING = """
 import asyncio, multiprocessing, os, signal, sys, threading, time
 from pathlib import Path
 
-def look():
+def record_threads():
     for thread in Path("/proc/self/task").iterdir():
         try:
             at_fork.add((thread / "comm").read_text().strip())
@@ -23,7 +23,7 @@ def look():
 
 at_fork = set()
 # Handlers for what comes before a fork run in reverse order: this one after the client's.
-os.register_at_fork(before=look)
+os.register_at_fork(before=record_threads)
 
 from z4sql.client import AsyncClient, Client, Z4Error
 

@@ -112,7 +112,7 @@ def test_each_committed_row_creates_one_task_when_the_relay_is_killed_at_any_ste
                 database.commit()
             relay = begun(address, cluster, last_step)
             relay.join(60)
-            assert relay.exitcode == -9, f"it was not killed at step {last_step}"
+            assert relay.exitcode == -9, f"the relay was not killed at step {last_step}"
         large = (b"x" * ((1 << 20) + 1),)
         database.execute("INSERT INTO z4_outbox (namespace, payload) VALUES ('mails', %s)", large)
         database.commit()

@@ -33,4 +33,6 @@ def test_orphan_processes_of_handlers_are_reaped() -> None:
         assert f"PPid:\t{template}\n" in status.read_text()
         os.kill(int(orphan), signal.SIGKILL)
         wait_for(lambda: not status.exists())
-        assert call(Task.from_message(pb.Task())).split()[1] == template.encode(), "it is there still"
+        assert call(Task.from_message(pb.Task())).split()[1] == template.encode(), (
+            "the template process must survive"
+        )

@@ -195,7 +195,7 @@ def test_batches_of_large_tasks_are_split_by_size() -> None:
             batcher.add(NewTask("n", payload=bytes(5 << 20)).to_request())
 
     _run(create())
-    assert max(sizes) < 6 << 20 and len(sizes) <= 13, "cut, and not too small"
+    assert max(sizes) < 6 << 20 and len(sizes) <= 13, "batches must be split, but not into tiny ones"
 
 
 @pytest.mark.parametrize("answers", [None, 1])

@@ -60,7 +60,7 @@ input()
             ports.free_ports(13)
         assert len(theirs) == 8 and not theirs & ports._reserved
         other.communicate("\n")
-    assert ports.free_ports(1), "what a process had is free when it has ended"
+    assert ports.free_ports(1), "ports must be released when their process exits"
 
 
 def test_clusters_that_start_concurrently_get_different_ports() -> None:

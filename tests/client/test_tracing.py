@@ -112,7 +112,7 @@ def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) ->
         assert parent_of(work) == process.context.span_id
         assert process.attributes is not None
         assert process.attributes["messaging.destination.name"] == namespace
-        assert "7" not in map(str, process.attributes.values()), "metadata stay with the task"
+        assert "7" not in map(str, process.attributes.values()), "metadata must not be copied to the span"
     process = spans["process process"].context
     assert seen_elsewhere == f"{metadata['traceparent']} {process.trace_id} {process.span_id}"
     failed = spans["process plain"]

@@ -56,7 +56,7 @@ def running(worker: Worker) -> Iterator[None]:
 def wait_for(condition: Callable[[], bool], timeout_s: float = 60.0) -> None:
     deadline = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < deadline, "it did not come true"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.02)
 
 
@@ -637,7 +637,9 @@ def test_handler_process_is_reused_and_stops_with_its_lease_or_worker(
         lost = client.create("extended")
         assert began() == lost
         client.cancel("extended", lost)
-        assert client.wait("processes", client.create("processes", payload=b"third")), "a client works there"
+        assert client.wait("processes", client.create("processes", payload=b"third")), (
+            "a client must work in the handler's process"
+        )
         assert began() == "third"
         next_one = client.create("extended")
         assert began() == next_one

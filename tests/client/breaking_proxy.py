@@ -14,16 +14,16 @@ class BreakingProxy:
     def __init__(self, target: str, address: str = "127.0.0.1:0") -> None:
         self.target = target
         """Where new connections are forwarded."""
-        self.drops = False
+        self.drops_all = False
         """Whether everything is dropped in both directions, including the end of a connection."""
         self.received = bytearray()
         """All bytes that clients have sent."""
         self._address = address
-        self._pairs: set[asyncio.StreamWriter] = set()
+        self._writers: set[asyncio.StreamWriter] = set()
         self._server: asyncio.Server | None = None
-        self.deaf = False
+        self.drops_responses = False
         """Whether the peer's responses are silently discarded."""
-        self.shut = False
+        self.rejects_connections = False
         """Whether new connections are reset immediately."""
 
     async def __aenter__(self) -> BreakingProxy:
@@ -33,48 +33,50 @@ class BreakingProxy:
     async def __aexit__(self, *_: object) -> None:
         assert self._server is not None
         self._server.close()
-        self.cut()
+        self.disconnect_all()
 
     @property
     def address(self) -> str:
         assert self._server is not None
         return "{}:{}".format(*self._server.sockets[0].getsockname())
 
-    def cut(self) -> None:
-        for writer in list(self._pairs):
+    def disconnect_all(self) -> None:
+        for writer in list(self._writers):
             writer.transport.abort()
-        self._pairs.clear()
+        self._writers.clear()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self.shut:
+        if self.rejects_connections:
             writer.transport.abort()
             return
         try:
-            there_reader, there_writer = await asyncio.open_connection(*self.target.split(":"))
+            upstream_reader, upstream_writer = await asyncio.open_connection(*self.target.split(":"))
         except OSError:
             writer.transport.abort()
             return
-        self._pairs |= {writer, there_writer}
+        self._writers |= {writer, upstream_writer}
         with contextlib.suppress(OSError):
             await asyncio.gather(
-                self._pass(reader, there_writer, False), self._pass(there_reader, writer, True)
+                self._forward(reader, upstream_writer, False), self._forward(upstream_reader, writer, True)
             )
 
-    async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, back: bool) -> None:
+    async def _forward(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_response: bool
+    ) -> None:
         while data := await reader.read(1 << 16):
-            if not back:
+            if not is_response:
                 self.received += data
-            if self.drops or (back and self.deaf):
+            if self.drops_all or (is_response and self.drops_responses):
                 continue
             writer.write(data)
-        if not self.drops:
+        if not self.drops_all:
             writer.close()
 
 
 def pin(client: AsyncClient, proxy: BreakingProxy | str) -> None:
     """Send all calls of `client` to one address, without probing it."""
 
-    async def only_there(_: float) -> str:
+    async def find_pinned_address(_: float) -> str:
         return proxy if isinstance(proxy, str) else proxy.address
 
-    client._connection._find_leader = only_there  # type: ignore[method-assign]
+    client._connection._find_leader = find_pinned_address  # type: ignore[method-assign]

@@ -37,10 +37,10 @@ def run(address: str, endpoint: str, last_step: int | None) -> None:
         if next(steps) == last_step:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def stepping(function: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any, **named: Any) -> Any:
+    def count_steps(function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
             step()
-            result = function(*arguments, **named)
+            result = function(*args, **kwargs)
             step()
             return result
 
@@ -52,5 +52,5 @@ def run(address: str, endpoint: str, last_step: int | None) -> None:
         (psycopg.Transaction, "__exit__"),
         (Client, "create_many"),
     ):
-        setattr(kind, name, stepping(getattr(kind, name)))
+        setattr(kind, name, count_steps(getattr(kind, name)))
     relay.main(address, endpoint)

@@ -18,8 +18,8 @@ from z4sql.client import AsyncClient, Delivery, NewTask, Outcome
 from z4sql.testing import TestCluster
 
 COUNT = 120
-CREDIT = 30
-ANSWERS_BETWEEN = 3
+PREFETCH = 30
+RESPONSES_BETWEEN_FAULTS = 3
 """The minimum number of completed settlements between two connection breaks."""
 
 
@@ -74,44 +74,47 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
     truth: dict[str, set[str]] = {}
     denied: set[tuple[str, int, str]] = set()
     async with (
-        cluster.async_client() as near,
+        cluster.async_client() as direct,
         BreakingProxy(cluster.address) as proxy,
-        AsyncClient(proxy.address, timeout_s=3) as far,
+        AsyncClient(proxy.address, timeout_s=3) as proxied,
     ):
-        pin(far, proxy)
-        await near.namespaces.set(
+        pin(proxied, proxy)
+        await direct.namespaces.set(
             namespace, max_attempts=1000, min_backoff=timedelta(0), max_backoff=timedelta(0)
         )
-        await near.create_many([NewTask(namespace, payload=b"%d" % n) for n in range(COUNT)])
+        await direct.create_many([NewTask(namespace, payload=b"%d" % n) for n in range(COUNT)])
         ended = asyncio.Event()
-        said: list[asyncio.Task[Outcome]] = []
+        settlements: list[asyncio.Task[Outcome]] = []
 
-        async def break_off() -> None:
+        async def break_connections() -> None:
             while not ended.is_set():
-                answered = sum(one.done() for one in said)
+                responded = sum(one.done() for one in settlements)
                 await asyncio.sleep(choice.random() * 0.4)
                 # A busy machine reconnects slowly. Require progress between breaks, or the test never
                 # finishes.
-                while not ended.is_set() and sum(one.done() for one in said) < answered + ANSWERS_BETWEEN:
+                while (
+                    not ended.is_set()
+                    and sum(one.done() for one in settlements) < responded + RESPONSES_BETWEEN_FAULTS
+                ):
                     await asyncio.sleep(0.01)
                 match choice.randrange(3):
                     case 0:
-                        proxy.deaf = True
+                        proxy.drops_responses = True
                         await asyncio.sleep(choice.random() * 0.3)
-                        proxy.deaf = False
+                        proxy.drops_responses = False
                         # The stream cannot continue, because bytes are missing from it.
-                        proxy.cut()
+                        proxy.disconnect_all()
                     case _:
-                        proxy.cut()
+                        proxy.disconnect_all()
 
         async def finished() -> bool:
-            return not [task async for task in near.list(namespace, states=["scheduled", "leased"])]
+            return not [task async for task in direct.list(namespace, states=["scheduled", "leased"])]
 
-        most = 0
-        breaking = asyncio.create_task(break_off())
+        max_held = 0
+        breaking = asyncio.create_task(break_connections())
         async with (
             asyncio.timeout(120),
-            far.consume(namespace, prefetch=CREDIT, lease=timedelta(seconds=2)) as tasks,
+            proxied.consume(namespace, prefetch=PREFETCH, lease=timedelta(seconds=2)) as tasks,
         ):
             while not await finished():
                 waiting = asyncio.ensure_future(anext(tasks))
@@ -120,23 +123,25 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
                     waiting.cancel()
                     await asyncio.wait([waiting])
                     continue
-                said.append(
+                settlements.append(
                     asyncio.create_task(
                         settle(waiting.result(), random.Random(choice.random()), truth, denied)
                     )
                 )
-                most = max(most, sum(not one.done() for one in said))
+                max_held = max(max_held, sum(not one.done() for one in settlements))
             ended.set()
             await breaking
-            outcomes = await asyncio.wait_for(asyncio.gather(*said), 15)
-        ends_of = {task.id: (task.id, task.attempts, task.state) async for task in near.list(namespace)}
-        states = {task_id: end[2] for task_id, end in ends_of.items()}
+            outcomes = await asyncio.wait_for(asyncio.gather(*settlements), 15)
+        outcomes_by_task = {
+            task.id: (task.id, task.attempts, task.state) async for task in direct.list(namespace)
+        }
+        states = {task_id: end[2] for task_id, end in outcomes_by_task.items()}
     assert len(states) == COUNT and set(states.values()) <= {"done", "dead"}, replay
     for task_id, proofs in truth.items():
         ends = proofs - {"again"}
         assert len(ends) <= 1 and ends <= {states[task_id]}, f"{task_id} {proofs} {states[task_id]}; {replay}"
-    lies = denied & set(ends_of.values())
-    assert not lies, f"reported as stale, but applied: {lies}; {replay}"
-    assert most <= CREDIT + 5, f"{most} tasks were held concurrently; {replay}"
+    false_outcomes = denied & set(outcomes_by_task.values())
+    assert not false_outcomes, f"reported as stale, but applied: {false_outcomes}; {replay}"
+    assert max_held <= PREFETCH + 5, f"{max_held} tasks were held concurrently; {replay}"
     assert outcomes.count(Outcome.DONE) > COUNT // 3, replay
     assert outcomes.count(Outcome.DONE) < len(outcomes), f"no injected fault affected an outcome; {replay}"

@@ -147,16 +147,16 @@ async def test_errors_identify_invalid_arguments_and_unreachable_endpoints(clien
         client.consume("x", prefetch=0)
     with pytest.raises(ValueError, match="limit: must not be negative"):
         client.consume("x", limit=-1)
-    async with AsyncClient("127.0.0.1:1", timeout_s=0.3) as nowhere:
-        for ask in (nowhere.consume("x").__aenter__, partial(nowhere.get, "x", "0" * 26)):
+    async with AsyncClient("127.0.0.1:1", timeout_s=0.3) as unreachable:
+        for call_method in (unreachable.consume("x").__aenter__, partial(unreachable.get, "x", "0" * 26)):
             with pytest.raises(Unavailable, match=r"no response from 127\.0\.0\.1:1 within 0.3 s"):
-                await ask()
+                await call_method()
         with pytest.raises(Unavailable, match="check the endpoints"):
-            await nowhere.create("x")
-    async with AsyncClient("nowhere.invalid:1", timeout_s=3) as nowhere:
+            await unreachable.create("x")
+    async with AsyncClient("nowhere.invalid:1", timeout_s=3) as unreachable:
         # Nothing was sent, so the error must not be `OutcomeUnknown`.
         with pytest.raises(Unavailable, match="(resolving|resolution failed for) nowhere.invalid"):
-            await nowhere.create("x")
+            await unreachable.create("x")
 
 
 async def test_delivery_stays_open_when_a_nack_or_extension_is_rejected(client: AsyncClient) -> None:
@@ -259,17 +259,17 @@ async def test_consumer_reconnects_and_receives_every_task_when_the_connection_b
     for start in range(0, count, 100):
         await asyncio.gather(*(client.create("mended") for _ in range(start, start + 100)))
     done: set[str] = set()
-    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as far:
-        pin(far, proxy)
-        async with far.consume("mended", prefetch=50) as deliveries:
+    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as proxied:
+        pin(proxied, proxy)
+        async with proxied.consume("mended", prefetch=50) as deliveries:
             outcomes: list[asyncio.Task[Outcome]] = []
 
-            async def cut() -> None:
+            async def disconnect_all() -> None:
                 for _ in range(6):
                     await asyncio.sleep(0.15)
-                    proxy.cut()
+                    proxy.disconnect_all()
 
-            cutting = asyncio.create_task(cut())
+            cutting = asyncio.create_task(disconnect_all())
             while len(done) < count:
                 async with asyncio.timeout(20):
                     delivery = await anext(deliveries)
@@ -278,11 +278,11 @@ async def test_consumer_reconnects_and_receives_every_task_when_the_connection_b
                 outcomes.append(asyncio.create_task(delivery.ack()))
             await cutting
             async with asyncio.timeout(60):
-                said = await asyncio.gather(*outcomes)
-    assert set(said) <= set(Outcome) and said.count(Outcome.DONE) >= count // 2
+                settlements = await asyncio.gather(*outcomes)
+    assert set(settlements) <= set(Outcome) and settlements.count(Outcome.DONE) >= count // 2
     left = [task.id async for task in client.list("mended", states=["scheduled", "leased"])]
     # Only tasks whose ack was stale or had an unknown outcome may still be unfinished.
-    assert len(left) <= len(said) - said.count(Outcome.DONE)
+    assert len(left) <= len(settlements) - settlements.count(Outcome.DONE)
 
 
 async def test_leases_survive_a_brief_disconnect_but_not_a_long_one(
@@ -290,24 +290,24 @@ async def test_leases_survive_a_brief_disconnect_but_not_a_long_one(
 ) -> None:
     ids = [await client.create("waiting") for _ in range(10)]
 
-    async def all_are(state: str) -> None:
+    async def wait_for_state(state: str) -> None:
         async with asyncio.timeout(60):
             while {task.state async for task in client.list("waiting")} != {state}:
                 await asyncio.sleep(0.02)
 
-    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as far:
-        pin(far, proxy)
-        async with far.consume("waiting", prefetch=10) as deliveries:
-            await all_are("leased")
-            proxy.cut()
+    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as proxied:
+        pin(proxied, proxy)
+        async with proxied.consume("waiting", prefetch=10) as deliveries:
+            await wait_for_state("leased")
+            proxy.disconnect_all()
             first = await anext(deliveries)
             assert first.task.attempts == 1
             assert await first.ack() is Outcome.DONE
             await client.delete("waiting", first.task.id)
-            proxy.shut = True
-            proxy.cut()
-            await all_are("scheduled")
-            proxy.shut = False
+            proxy.rejects_connections = True
+            proxy.disconnect_all()
+            await wait_for_state("scheduled")
+            proxy.rejects_connections = False
             # The buffered tasks are redelivered, and the iterator must not be a generator their old leases.
             seen = []
             for _ in ids[1:]:
@@ -322,16 +322,16 @@ async def test_lease_is_released_when_it_cannot_be_verified_after_a_reconnect(
 ) -> None:
     await client.create("unasked")
 
-    async def unanswered(*_: object) -> Outcome:
+    async def extend_without_response(*_: object) -> Outcome:
         return Outcome.UNKNOWN
 
-    monkeypatch.setattr(Delivery, "extend", unanswered)
-    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as far:
-        pin(far, proxy)
-        async with far.consume("unasked", lease=timedelta(minutes=10)) as deliveries, asyncio.timeout(60):
+    monkeypatch.setattr(Delivery, "extend", extend_without_response)
+    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as proxied:
+        pin(proxied, proxy)
+        async with proxied.consume("unasked", lease=timedelta(minutes=10)) as deliveries, asyncio.timeout(60):
             while not deliveries._leases.open:
                 await asyncio.sleep(0.02)
-            proxy.cut()
+            proxy.disconnect_all()
             while deliveries._stream.start.session_stream == 1:
                 await asyncio.sleep(0.02)
             delivery = await anext(deliveries)
@@ -343,30 +343,30 @@ async def test_ack_times_out_as_unknown_when_its_response_is_lost(
     cluster: TestCluster, client: AsyncClient
 ) -> None:
     task_id = await client.create("deaf")
-    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=1.5) as far:
-        pin(far, proxy)
-        async with far.consume("deaf") as deliveries:
+    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=1.5) as proxied:
+        pin(proxied, proxy)
+        async with proxied.consume("deaf") as deliveries:
             delivery = await anext(deliveries)
-            proxy.deaf = True
+            proxy.drops_responses = True
             async with asyncio.timeout(20):
                 assert await delivery.ack() is Outcome.UNKNOWN
             assert (await client.get("deaf", task_id, linearizable=True)).state == "done"
-            proxy.deaf = False
-            proxy.cut()
+            proxy.drops_responses = False
+            proxy.disconnect_all()
 
 
 async def test_timed_out_ack_is_resent_until_it_is_applied(cluster: TestCluster, client: AsyncClient) -> None:
     """The caller receives UNKNOWN, but the client keeps resending, so the task does not run twice."""
     task_id = await client.create("unheard")
-    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=0.5) as far:
-        pin(far, proxy)
-        async with far.consume("unheard") as deliveries:
+    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=0.5) as proxied:
+        pin(proxied, proxy)
+        async with proxied.consume("unheard") as deliveries:
             delivery = await anext(deliveries)
-            proxy.shut = True
-            proxy.cut()
+            proxy.rejects_connections = True
+            proxy.disconnect_all()
             assert await delivery.ack() is Outcome.UNKNOWN
             assert (await client.get("unheard", task_id, linearizable=True)).state == "leased"
-            proxy.shut = False
+            proxy.rejects_connections = False
             async with asyncio.timeout(60):
                 while (task := await client.get("unheard", task_id, linearizable=True)).state != "done":
                     await asyncio.sleep(0.02)
@@ -377,17 +377,17 @@ async def test_ack_is_resent_and_confirmed_when_its_response_is_lost(
     cluster: TestCluster, client: AsyncClient
 ) -> None:
     task_id = await client.create("lost_answer")
-    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as far:
-        pin(far, proxy)
-        async with far.consume("lost_answer") as deliveries:
+    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as proxied:
+        pin(proxied, proxy)
+        async with proxied.consume("lost_answer") as deliveries:
             delivery = await anext(deliveries)
-            proxy.deaf = True
+            proxy.drops_responses = True
             acknowledging = asyncio.create_task(delivery.ack())
             async with asyncio.timeout(60):
                 while (await client.get("lost_answer", task_id)).state != "done":
                     await asyncio.sleep(0.02)
-                proxy.deaf = False
-                proxy.cut()
+                proxy.drops_responses = False
+                proxy.disconnect_all()
                 assert await acknowledging is Outcome.DONE
     assert (await client.get("lost_answer", task_id)).attempts == 1
 
@@ -401,8 +401,8 @@ async def test_single_task_changes_respect_state_and_etag(client: AsyncClient) -
         await client.cancel("changed", task_id, etag=task.etag)
     updated = await client.update("changed", task_id, metadata={"b": "2"}, payload=b"new")
     assert (updated.metadata, updated.payload) == ({"b": "2"}, b"new")
-    kept = await client.update("changed", task_id, payload=b"newer")
-    assert (kept.metadata, kept.payload) == ({"b": "2"}, b"newer")
+    unchanged = await client.update("changed", task_id, payload=b"newer")
+    assert (unchanged.metadata, unchanged.payload) == ({"b": "2"}, b"newer")
     assert (await client.cancel("changed", task_id)).state == "canceled"
     with pytest.raises(PreconditionFailed, match="canceled"):
         await client.run_now("changed", task_id)

@@ -67,8 +67,10 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
                 assert time.monotonic() < deadline, f"only {len(calls)} handlers started"
                 time.sleep(0.001)
             lost.kill() if how == "kill" else lost.stop()
-            while open_ones := list(client.list(namespace, states=["scheduled", "leased"])):
-                assert time.monotonic() < deadline, f"{len(open_ones)} tasks are unfinished: {open_ones[:3]}"
+            while unfinished := list(client.list(namespace, states=["scheduled", "leased"])):
+                assert time.monotonic() < deadline, (
+                    f"{len(unfinished)} tasks are unfinished: {unfinished[:3]}"
+                )
                 time.sleep(0.05)
         finally:
             worker.stop()
@@ -89,7 +91,7 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
     count = 500
     async with AsyncClient(addresses(cluster), timeout_s=20) as client:
         created = await client.create_many([NewTask("acks") for _ in range(count)])
-        said: dict[str, Outcome] = {}
+        outcomes: dict[str, Outcome] = {}
         async with client.consume("acks", prefetch=count, lease=timedelta(minutes=10), limit=count) as tasks:
             held = [delivery async for delivery in tasks]
             assert {delivery.task.id for delivery in held} == set(created)
@@ -97,19 +99,19 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
 
             async def acknowledge(at: int) -> None:
                 await asyncio.sleep(at * 0.001)
-                said[held[at].task.id] = await held[at].ack()
+                outcomes[held[at].task.id] = await held[at].ack()
 
             acks = [asyncio.create_task(acknowledge(at)) for at in range(count)]
             await asyncio.sleep(0.2)
             await asyncio.to_thread(lost.kill)
             async with asyncio.timeout(40):
                 await asyncio.gather(*acks)
-        assert len(said) == count
+        assert len(outcomes) == count
         done = {task.id async for task in client.list("acks", states=["done"])}
-        wrong = [one for one, outcome in said.items() if outcome is Outcome.DONE and one not in done]
+        wrong = [one for one, outcome in outcomes.items() if outcome is Outcome.DONE and one not in done]
         assert not wrong, f"acks were confirmed for unfinished tasks: {wrong[:3]}"
         # Leases survive the failover, and resending an ack that was already applied returns DONE.
-        assert set(said.values()) == {Outcome.DONE}
+        assert set(outcomes.values()) == {Outcome.DONE}
         assert len(done) == count
     lost.start()
     await asyncio.to_thread(cluster.wait_healthy, lost)
@@ -125,11 +127,11 @@ async def test_client_abandons_a_hung_leader_before_the_connection_times_out(clu
             lost.send_signal(signal.SIGSTOP)
             try:
                 async with asyncio.timeout(12):
-                    said = await asyncio.gather(*(delivery.ack() for delivery in held))
+                    outcomes = await asyncio.gather(*(delivery.ack() for delivery in held))
                     assert await client.create("hung")
             finally:
                 lost.send_signal(signal.SIGCONT)
-            assert set(said) <= {Outcome.DONE, Outcome.UNKNOWN}
+            assert set(outcomes) <= {Outcome.DONE, Outcome.UNKNOWN}
             done = [task async for task in client.list("hung", states=["done"])]
             assert len(done) == 20
     await asyncio.to_thread(cluster.wait_healthy, lost)

@@ -10,7 +10,7 @@ import pytest
 
 from z4sql.testing import TestCluster
 
-_BEGINNING = """
+_PREAMBLE = """
 import asyncio, multiprocessing, os, signal, sys, threading, time
 from pathlib import Path
 
@@ -22,7 +22,7 @@ def record_threads():
             pass
 
 at_fork = set()
-# Handlers for what comes before a fork run in reverse order: this one after the client's.
+# The hooks that precede a fork run in reverse order, so this one runs after the hook of the client.
 os.register_at_fork(before=record_threads)
 
 from z4sql.client import AsyncClient, Client, Z4Error
@@ -51,8 +51,8 @@ def cluster() -> Iterator[TestCluster]:
 
 def _run(cluster: TestCluster, program: str) -> None:
     """Run `program` in a new process, because gRPC activity in the test process would interfere."""
-    words = [sys.executable, "-c", _BEGINNING + program, cluster.address]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=60, check=False)
+    argv = [sys.executable, "-c", _PREAMBLE + program, cluster.address]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
 
 
@@ -116,13 +116,13 @@ from z4sql.client import Worker
 
 worker, handled = Worker(sys.argv[1]), threading.Event()
 
-@worker.handler("beside")
+@worker.handler("concurrent")
 def handle(task):
     forked(lambda: time.sleep(0.05))
     handled.set()
 
 client = Client(sys.argv[1], timeout_s=10)
-client.create("beside")
+client.create("concurrent")
 running = threading.Thread(target=worker.run, daemon=True)
 running.start()
 assert handled.wait(60)
@@ -130,7 +130,7 @@ for _ in range(12):
     forked(lambda: time.sleep(0.05))
 worker.stop()
 running.join()
-forked(lambda: client.create("beside"))
+forked(lambda: client.create("concurrent"))
 client.close()
 """,
     )
@@ -231,22 +231,22 @@ shared = AsyncClient(sys.argv[1], timeout_s=10)
 async def make():
     return await shared.create("loops")
 
-async def make_beside():
+async def create_in_other_loop():
     try:
         await asyncio.to_thread(asyncio.run, make())
     except Z4Error as problem:
         return str(problem)
 
-async def make_and_ask():
+async def create_in_both_loops():
     await make()
-    return await make_beside()
+    return await create_in_other_loop()
 
-# One loop after the other, as for each test or each request; not two at once.
+# Consecutive loops can share a client, but concurrent loops cannot.
 for _ in range(2):
     asyncio.run(make())
-assert "another event loop" in asyncio.run(make_and_ask())
+assert "another event loop" in asyncio.run(create_in_both_loops())
 
-# Nobody closes these.
+# These clients are never closed.
 for _ in range(3):
     Client(sys.argv[1], timeout_s=10).create("loops")
 deadline = time.monotonic() + 30
@@ -255,19 +255,19 @@ while any(thread.name == "z4-client" for thread in threading.enumerate()):
     time.sleep(0.01)
 
 client = Client(sys.argv[1], timeout_s=10)
-told = []
+errors = []
 
 def follow(key, value):
     try:
         client.keys.get(key)
     except RuntimeError as problem:
-        told.append(str(problem))
+        errors.append(str(problem))
 
 with client.keys.mirror("ends/", follow):
     client.keys.set("ends/1", "1")
-    while not told:
+    while not errors:
         time.sleep(0.01)
-assert "own thread" in told[0]
+assert "own background thread" in errors[0]
 
 class Owner:
     def __del__(self):

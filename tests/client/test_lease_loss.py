@@ -67,7 +67,7 @@ async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
     async with AsyncClient(proxy.address, timeout_s=60) as holder, holder.keys.lease(ttl=SHORT) as lease:
         await holder.keys.set("lock", "holder", lease=lease.name, expected_version=0)
         waiting = asyncio.create_task(lease.lost.wait())
-        proxy.drops = True
+        proxy.drops_all = True
         async with asyncio.timeout(90):
             while True:
                 with suppress(PreconditionFailed):
@@ -75,8 +75,8 @@ async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
                     break
                 await asyncio.sleep(0.01)
         assert lease.lost.is_set() and waiting.done()
-        proxy.drops = False
-        proxy.cut()
+        proxy.drops_all = False
+        proxy.disconnect_all()
         await until(lambda: lease.lost.remaining_s() > 0)
         assert lease.lost.is_set(), "a renewal must not hide the loss"
         lease.lost.clear()
@@ -101,16 +101,16 @@ async def test_delivery_is_lost_before_a_rival_receives_the_task(
         delivery = await anext(held)
         await delivery.extend()
         assert lease is SHORT or not delivery.lost.is_set()
-        proxy.drops, proxy.shut = fault == "drop", fault == "reset"
-        if proxy.shut:
-            proxy.cut()
+        proxy.drops_all, proxy.rejects_connections = fault == "drop", fault == "reset"
+        if proxy.rejects_connections:
+            proxy.disconnect_all()
         hanging = asyncio.create_task(delivery.extend())
         async with rival.consume(namespace) as taken, asyncio.timeout(90):
             second = await anext(taken)
             assert delivery.lost.is_set()
             await second.ack()
-        proxy.drops = proxy.shut = False
-        proxy.cut()
+        proxy.drops_all = proxy.rejects_connections = False
+        proxy.disconnect_all()
         assert await hanging is Outcome.STALE
         assert delivery.lost.is_set()
 
@@ -142,10 +142,10 @@ async def test_async_and_thread_handlers_stop_while_the_worker_is_cut_off(
         await rival.create(name)
     async with running(worker):
         await until(lambda: len(started) == 2)
-        proxy.drops = True
+        proxy.drops_all = True
         await until(lambda: len(stopped) == 2)
-        proxy.drops = False
-        proxy.cut()
+        proxy.drops_all = False
+        proxy.disconnect_all()
 
 
 PROCESS_WORKER = """
@@ -179,11 +179,11 @@ async def test_process_is_stopped_before_a_rival_receives_its_task(
 ) -> None:
     namespace, file = tmp_path.name, tmp_path / "pid"
     await rival.create(namespace)
-    words = [sys.executable, "-c", HIDE + program, proxy.address, namespace]
-    holder = await asyncio.create_subprocess_exec(*words, cwd=tmp_path)
+    argv = [sys.executable, "-c", HIDE + program, proxy.address, namespace]
+    holder = await asyncio.create_subprocess_exec(*argv, cwd=tmp_path)
     try:
         await until(lambda: file.exists() and file.read_text())
-        proxy.drops = True
+        proxy.drops_all = True
         async with rival.consume(namespace) as taken, asyncio.timeout(90):
             await anext(taken)
             with pytest.raises(ProcessLookupError):
@@ -213,7 +213,7 @@ async def test_connected_worker_keeps_its_leases_across_a_stall_and_a_reconnect(
         await asyncio.sleep(0.5)
         ctypes.PyDLL(None).sleep(6)
         await asyncio.sleep(2)
-        proxy.cut()
+        proxy.disconnect_all()
         for name, task_id in ids.items():
             await rival.wait(name, task_id, timeout_s=90)
     assert calls == [1, 1]

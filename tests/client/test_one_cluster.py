@@ -26,7 +26,7 @@ from z4sql.rpc.forwarding import Dialer
 TOKEN = "secret-token"
 
 
-def advertised(peer: PeerProcess) -> str:
+def get_advertised_address(peer: PeerProcess) -> str:
     return f"127.0.0.2:{peer.ports.service}"
 
 
@@ -63,22 +63,22 @@ async def payloads(peer: PeerProcess, namespace: str) -> list[bytes]:
         return [task.payload async for task in client.list(namespace, with_payload=True)]
 
 
-async def z4t(endpoints: str, *words: str | Path) -> CompletedProcess[str]:
-    return await asyncio.to_thread(run_cli, "z4t", "-t", endpoints, *words)
+async def z4t(endpoints: str, *argv: str | Path) -> CompletedProcess[str]:
+    return await asyncio.to_thread(run_cli, "z4t", "-t", endpoints, *argv)
 
 
-@pytest.mark.parametrize("drops", [False, True], ids=["other-cluster", "black-hole"])
+@pytest.mark.parametrize("drops_all", [False, True], ids=["other-cluster", "black-hole"])
 async def test_calls_stay_at_the_endpoint_when_the_advertised_address_leads_elsewhere(
-    peers: list[PeerProcess], drops: bool, monkeypatch: pytest.MonkeyPatch
+    peers: list[PeerProcess], drops_all: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ours, other = peers
-    namespace = f"tunnel-{drops}"
+    own_peer, other = peers
+    namespace = f"tunnel-{drops_all}"
     monkeypatch.setenv("Z4_TOKEN", TOKEN)
     async with AsyncClient(other.service_address, timeout_s=60) as client:
         await client.create(namespace, payload=b"other")
-    async with BreakingProxy(other.service_address, advertised(ours)) as elsewhere:
-        elsewhere.drops = drops
-        async with AsyncClient(ours.service_address, timeout_s=60, token=TOKEN) as client:
+    async with BreakingProxy(other.service_address, get_advertised_address(own_peer)) as elsewhere:
+        elsewhere.drops_all = drops_all
+        async with AsyncClient(own_peer.service_address, timeout_s=60, token=TOKEN) as client:
             await client.create(namespace, payload=b"ours")
             async with asyncio.timeout(60):
                 while not elsewhere.received:
@@ -88,11 +88,11 @@ async def test_calls_stay_at_the_endpoint_when_the_advertised_address_leads_else
                 assert dict(keys) == {namespace: b"ours"}
                 assert (await anext(deliveries)).task.payload == b"ours"
         for command in ("status", "member list", "check"):
-            assert (await z4t(ours.service_address, *command.split())).returncode == 0, command
-        purge = await z4t(ours.service_address, "namespace", "purge", namespace, "--yes")
+            assert (await z4t(own_peer.service_address, *command.split())).returncode == 0, command
+        purge = await z4t(own_peer.service_address, "namespace", "purge", namespace, "--yes")
         assert purge.returncode == 0, purge.stderr
         assert b"authorization" not in elsewhere.received
-    assert (await payloads(ours, namespace), await payloads(other, namespace)) == ([], [b"other"])
+    assert (await payloads(own_peer, namespace), await payloads(other, namespace)) == ([], [b"other"])
 
 
 async def test_endpoints_of_two_clusters_are_an_error_that_names_both(
@@ -113,26 +113,26 @@ async def test_endpoints_of_two_clusters_are_an_error_that_names_both(
             with pytest.raises(ClusterMismatch) as raised:
                 await call
             assert all(name in str(raised.value) for name in names)
-    for words in (["status"], ["check"], ["top"], ["voters", "1"], ["backup", str(tmp_path / "backup")]):
-        result = await z4t(",".join(endpoints), *words)
+    for argv in (["status"], ["check"], ["top"], ["voters", "1"], ["backup", str(tmp_path / "backup")]):
+        result = await z4t(",".join(endpoints), *argv)
         assert result.returncode == USAGE and all(name in result.stderr for name in names), result
 
 
 async def test_client_rejects_a_cluster_that_takes_over_one_of_its_endpoints(
     peers: list[PeerProcess],
 ) -> None:
-    ours, other = peers
+    own_peer, other = peers
     ids = [cluster_id(peer) for peer in peers]
     async with (
-        BreakingProxy(ours.service_address) as first,
-        BreakingProxy(ours.service_address) as second,
+        BreakingProxy(own_peer.service_address) as first,
+        BreakingProxy(own_peer.service_address) as second,
         AsyncClient([first.address, second.address], timeout_s=60) as client,
     ):
         await client.create("takeover", payload=b"before")
         request = pb.CreateTaskRequest(namespace="takeover")
-        first.target, second.shut = other.service_address, True
-        first.cut()
-        second.cut()
+        first.target, second.rejects_connections = other.service_address, True
+        first.disconnect_all()
+        second.disconnect_all()
         async with asyncio.timeout(60):
             while client._connection.current is not None:
                 await asyncio.sleep(0.01)
@@ -156,7 +156,7 @@ async def test_consumer_abandons_its_leases_when_all_endpoints_move_to_a_new_clu
         ):
             before = await anext(deliveries)
             proxy.target = new.service_address
-            proxy.cut()
+            proxy.disconnect_all()
             after = await anext(deliveries)
             assert after.task.payload == new.name.encode()
             assert before.lost.is_set()

@@ -22,19 +22,19 @@ from tests.client.killed_relay import RELAY, STEPS, load, run
 from z4sql.client import AccessDenied, NewTask, Unavailable, Z4Error
 from z4sql.testing import TestCluster
 
-_FORKING = get_context("forkserver")
-_FORKING.set_forkserver_preload(["tests.client.killed_relay"])
+_FORK_CONTEXT = get_context("forkserver")
+_FORK_CONTEXT.set_forkserver_preload(["tests.client.killed_relay"])
 
 
-def program(name: str) -> str | None:
-    places = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
-    return shutil.which(name, path=os.pathsep.join([*map(str, places), os.environ["PATH"]]))
+def find_program(name: str) -> str | None:
+    directories = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
+    return shutil.which(name, path=os.pathsep.join([*map(str, directories), os.environ["PATH"]]))
 
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
     """Start PostgreSQL with the outbox table, and yield its connection string."""
-    initdb, postgres = program("initdb"), program("postgres")
+    initdb, postgres = find_program("initdb"), find_program("postgres")
     if initdb is None or postgres is None:
         pytest.skip("PostgreSQL is not installed")
     # PostgreSQL refuses to run as root.
@@ -79,15 +79,15 @@ def cluster() -> Iterator[TestCluster]:
         yield started
 
 
-def begun(address: str, cluster: TestCluster, last_step: int | None = None) -> ForkServerProcess:
-    relay = _FORKING.Process(target=run, args=(address, cluster.address, last_step))
+def start_relay(address: str, cluster: TestCluster, last_step: int | None = None) -> ForkServerProcess:
+    relay = _FORK_CONTEXT.Process(target=run, args=(address, cluster.address, last_step))
     relay.start()
     return relay
 
 
 def finish(address: str, cluster: TestCluster) -> None:
     """Run a relay until it has processed all remaining rows."""
-    relay = begun(address, cluster)
+    relay = start_relay(address, cluster)
     with psycopg.connect(address, autocommit=True) as database:
         deadline = time.monotonic() + 60
         while database.execute("SELECT 1 FROM z4_outbox WHERE error IS NULL LIMIT 1").fetchone():
@@ -110,7 +110,7 @@ def test_each_committed_row_creates_one_task_when_the_relay_is_killed_at_any_ste
                 if number == 2:
                     database.rollback()
                 database.commit()
-            relay = begun(address, cluster, last_step)
+            relay = start_relay(address, cluster, last_step)
             relay.join(60)
             assert relay.exitcode == -9, f"the relay was not killed at step {last_step}"
         large = (b"x" * ((1 << 20) + 1),)
@@ -120,8 +120,8 @@ def test_each_committed_row_creates_one_task_when_the_relay_is_killed_at_any_ste
         ((error,),) = database.execute("SELECT error FROM z4_outbox").fetchall()
         assert error.startswith("payload: has 1048577 bytes")
         database.execute("DELETE FROM z4_outbox")
-    made = Counter(task.payload.decode() for task in cluster.client.list("mails", with_payload=True))
-    assert made == {f"{step} {number}": 1 for step in range(STEPS) for number in range(2)}
+    created_ids = Counter(task.payload.decode() for task in cluster.client.list("mails", with_payload=True))
+    assert created_ids == {f"{step} {number}": 1 for step in range(STEPS) for number in range(2)}
 
 
 def test_relay_creates_no_duplicates_after_a_long_outage(address: str, cluster: TestCluster) -> None:
@@ -131,7 +131,7 @@ def test_relay_creates_no_duplicates_after_a_long_outage(address: str, cluster: 
     with psycopg.connect(address) as database:
         database.execute("INSERT INTO z4_outbox (namespace) VALUES ('rested'), ('rested')")
     # Step 8 is after the tasks are created and before their rows are deleted.
-    relay = begun(address, cluster, 8)
+    relay = start_relay(address, cluster, 8)
     relay.join(60)
     with client.consume("rested", limit=2) as tasks:
         for delivery in tasks:
@@ -170,8 +170,8 @@ def test_problem_row_does_not_block_other_rows(address: str, cluster: TestCluste
         finish(address, cluster)
         ((error,),) = database.execute("DELETE FROM z4_outbox RETURNING error").fetchall()
         assert error.startswith("payload: is too large")
-    made = [task.metadata for task in cluster.client.list("odd")]
-    assert made == [{"customer": "42", "a": "null", "b": '{"c": "d"}'}, {"customer": "42"}, {}]
+    created_ids = [task.metadata for task in cluster.client.list("odd")]
+    assert created_ids == [{"customer": "42", "a": "null", "b": '{"c": "d"}'}, {"customer": "42"}, {}]
 
 
 def test_relay_accepts_either_a_text_or_a_binary_payload(address: str, cluster: TestCluster) -> None:
@@ -183,8 +183,8 @@ def test_relay_accepts_either_a_text_or_a_binary_payload(address: str, cluster: 
         with pytest.raises(psycopg.errors.CheckViolation):
             database.execute(insert, (text, b"both"))
         finish(address, cluster)
-    made = [task.payload for task in cluster.client.list("payloads", with_payload=True)]
-    assert made == [text.encode(), b"\xff\\"]
+    created_ids = [task.payload for task in cluster.client.list("payloads", with_payload=True)]
+    assert created_ids == [text.encode(), b"\xff\\"]
 
 
 def test_relay_records_permission_errors_in_the_rows(address: str, cluster: TestCluster) -> None:

@@ -35,7 +35,7 @@ def wait_for(condition: Callable[[], bool], timeout_s: float = 60.0) -> None:
         time.sleep(0.02)
 
 
-def ended(client: Client, namespace: str, task_id: str) -> str:
+def wait_for_outcome(client: Client, namespace: str, task_id: str) -> str:
     """Wait for a task to finish, and return its result or, if it failed, its state and error."""
     try:
         return client.wait(namespace, task_id, timeout_s=60).decode()
@@ -90,24 +90,24 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
         text=True,
     )
     try:
-        assert {name: ended(client, "typescript", ids[name]) for name in expected} == expected
+        assert {name: wait_for_outcome(client, "typescript", ids[name]) for name in expected} == expected
         assert client.get("typescript", ids["long"]).attempts == 1
         more = client.create_many([NewTask("typescript", payload=b"x")] * 100)
-        assert {ended(client, "typescript", str(task_id)) for task_id in more} == {"undefined 1 1"}
+        assert {wait_for_outcome(client, "typescript", str(task_id)) for task_id in more} == {"undefined 1 1"}
         assert "from node" in {event.detail for event in client.get("typescript", str(more[0])).events}
-        amid = client.create("typescript", payload=b"long")
-        wait_for(lambda: client.get("typescript", amid).state == "leased")
+        interrupted = client.create("typescript", payload=b"long")
+        wait_for(lambda: client.get("typescript", interrupted).state == "leased")
         cluster.restart(crash=True)
         # If the lease expires before the peer is back, the task is redelivered.
-        assert ended(client, "typescript", amid) == "kept"
+        assert wait_for_outcome(client, "typescript", interrupted) == "kept"
         stuck = client.create("typescript", payload=b"stuck")
         # A leased task's handler may not have started yet, so wait for its output.
         assert worker.stdout is not None
         assert "stuck\n" in iter(worker.stdout.readline, "")
         worker.send_signal(signal.SIGTERM)
         # The worker releases the task immediately instead of letting its lease expire.
-        said, _ = worker.communicate(timeout=60)
-        assert said.splitlines()[-1] == "stopped", said
+        output, _ = worker.communicate(timeout=60)
+        assert output.splitlines()[-1] == "stopped", output
         assert client.get("typescript", stuck).last_error.startswith("the worker stopped")
     finally:
         worker.kill()
@@ -122,8 +122,8 @@ def test_typescript_worker_stops_when_its_request_is_rejected(cluster: TestClust
         console.log(error instanceof Rejected, error.code, error.message);
     """
     run = ["node", "--input-type=module", "--eval", program]
-    said = subprocess.run(run, cwd=package, capture_output=True, text=True, timeout=60, check=True)
-    assert said.stdout.startswith("true invalid_argument namespaces:"), said
+    output = subprocess.run(run, cwd=package, capture_output=True, text=True, timeout=60, check=True)
+    assert output.stdout.startswith("true invalid_argument namespaces:"), output
 
 
 def test_shell_worker_settles_tasks_by_exit_code(cluster: TestCluster, tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ def test_shell_worker_settles_tasks_by_exit_code(cluster: TestCluster, tmp_path:
         start_new_session=True,
     )
     try:
-        assert [ended(client, "shell", task_id) for task_id in ids] == [
+        assert [wait_for_outcome(client, "shell", task_id) for task_id in ids] == [
             "done with größer\n",
             "dead: exit code 1",
             "done with later\n",
@@ -170,12 +170,12 @@ async def test_typescript_worker_aborts_a_handler_before_a_rival_receives_its_ta
     """
     async with BreakingProxy(cluster.address) as proxy, cluster.async_client() as rival, asyncio.timeout(90):
         await rival.create("cut-off")
-        words = ["node", "--input-type=module", "--eval", program, proxy.address]
-        worker = await asyncio.create_subprocess_exec(*words, cwd=package, stdout=subprocess.PIPE)
+        argv = ["node", "--input-type=module", "--eval", program, proxy.address]
+        worker = await asyncio.create_subprocess_exec(*argv, cwd=package, stdout=subprocess.PIPE)
         try:
             assert worker.stdout is not None
             assert await worker.stdout.readline() == b"started\n"
-            proxy.drops = True
+            proxy.drops_all = True
             async with rival.consume("cut-off") as deliveries:
                 await anext(deliveries)
                 received_ms = time.time() * 1000
@@ -195,6 +195,6 @@ def test_typescript_worker_rejects_endpoints_of_two_clusters(cluster: TestCluste
     """
     with TestCluster() as other:
         run = ["node", "--input-type=module", "--eval", program, cluster.address, other.address]
-        said = subprocess.run(run, cwd=package, capture_output=True, text=True, timeout=60, check=True)
-        assert said.stdout.startswith("cluster_mismatch"), said
-        assert all(one.client.cluster_info().cluster_id in said.stdout for one in (cluster, other))
+        output = subprocess.run(run, cwd=package, capture_output=True, text=True, timeout=60, check=True)
+        assert output.stdout.startswith("cluster_mismatch"), output
+        assert all(one.client.cluster_info().cluster_id in output.stdout for one in (cluster, other))

@@ -18,8 +18,8 @@ from z4sql.proto import z4_pb2 as pb
 
 def leave_an_orphan(_: Task) -> str:
     """Leave an orphan process, and return its ID and that of the process that forks handlers."""
-    words = ["sh", "-c", "sleep 1000 >&2 & echo $!"]
-    orphan = subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+    argv = ["sh", "-c", "sleep 1000 >&2 & echo $!"]
+    orphan = subprocess.run(argv, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
     return f"{orphan} {os.getppid()}"
 
 

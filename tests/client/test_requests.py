@@ -68,9 +68,9 @@ def test_lease_duration_is_rounded_up(lease: timedelta) -> None:
 def test_invalid_task_error_names_the_field(
     fields: dict[str, Any], kind: type[Exception], field: str
 ) -> None:
-    with pytest.raises(kind) as refused:
+    with pytest.raises(kind) as raised:
         NewTask(**({"namespace": "n"} | fields)).to_request()
-    assert str(refused.value).startswith(field)
+    assert str(raised.value).startswith(field)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_invalid_task_error_names_the_field(
     ],
 )
 def test_out_of_range_number_error_names_the_field(setting: dict[str, Any]) -> None:
-    async def ask() -> None:
+    async def invoke() -> None:
         async with AsyncClient("127.0.0.1:1") as client:
             if "lease" in setting:
                 client.consume("n", **setting)
@@ -97,7 +97,7 @@ def test_out_of_range_number_error_names_the_field(setting: dict[str, Any]) -> N
 
     (name,) = setting
     with pytest.raises(InvalidArgument, match=rf"^{name}: "):
-        _run(ask())
+        _run(invoke())
 
 
 @pytest.mark.parametrize(
@@ -116,15 +116,15 @@ def test_out_of_range_number_error_names_the_field(setting: dict[str, Any]) -> N
     ],
 )
 def test_invalid_endpoint_is_rejected_before_connecting(endpoint: str) -> None:
-    async def make() -> None:
+    async def create_client() -> None:
         AsyncClient(["127.0.0.1:6355", "[::1]:6355", endpoint])
 
     with pytest.raises(ValueError, match="^endpoints: invalid address"):
-        _run(make())
+        _run(create_client())
 
 
 @pytest.mark.parametrize(
-    ("ask", "kind", "field"),
+    ("invoke", "kind", "field"),
     [
         (lambda client: client.get(5, "id"), TypeError, "namespace: must be str, got int"),
         (lambda client: client.get("n", 7), TypeError, "task_id: must be str"),
@@ -168,15 +168,15 @@ def test_invalid_endpoint_is_rejected_before_connecting(endpoint: str) -> None:
     ],
 )
 def test_invalid_argument_error_names_the_field(
-    ask: Callable[[AsyncClient], Any], kind: type[Exception], field: str
+    invoke: Callable[[AsyncClient], Any], kind: type[Exception], field: str
 ) -> None:
-    async def asking() -> None:
+    async def run_call() -> None:
         async with AsyncClient("127.0.0.1:1") as client:
-            await ask(client)
+            await invoke(client)
 
-    with pytest.raises(kind) as refused:
-        _run(asking())
-    assert str(refused.value).startswith(field)
+    with pytest.raises(kind) as raised:
+        _run(run_call())
+    assert str(raised.value).startswith(field)
 
 
 def test_batches_of_large_tasks_are_split_by_size() -> None:
@@ -198,22 +198,27 @@ def test_batches_of_large_tasks_are_split_by_size() -> None:
     assert max(sizes) < 6 << 20 and len(sizes) <= 13, "batches must be split, but not into tiny ones"
 
 
-@pytest.mark.parametrize("answers", [None, 1])
-def test_failed_batch_completes_all_of_its_futures(answers: int | None) -> None:
-    kind = OSError if answers is None else str
+@pytest.mark.parametrize("responses", [None, 1])
+def test_failed_batch_completes_all_of_its_futures(responses: int | None) -> None:
+    kind = OSError if responses is None else str
 
     async def send(_: list[pb.CreateTaskRequest]) -> Created:
-        if answers is None:
+        if responses is None:
             raise OSError("no such file")
-        return ["t"] * answers
+        return ["t"] * responses
 
     async def create() -> None:
         batcher = Batcher(SimpleNamespace(send=send))
         waiting = [batcher.add(NewTask("n").to_request()) for _ in range(4)]
         async with asyncio.timeout(20):
-            ends = await asyncio.gather(*waiting, return_exceptions=True)
+            outcomes = await asyncio.gather(*waiting, return_exceptions=True)
         # The first two tasks were sent immediately as separate batches, and the others as one batch.
-        assert [type(end) for end in ends] == [kind, kind, kind, OSError if answers is None else ValueError]
+        assert [type(end) for end in outcomes] == [
+            kind,
+            kind,
+            kind,
+            OSError if responses is None else ValueError,
+        ]
 
     _run(create())
 
@@ -221,15 +226,15 @@ def test_failed_batch_completes_all_of_its_futures(answers: int | None) -> None:
 def test_invalid_certificate_files_are_rejected_before_connecting(tmp_path: Path) -> None:
     (tmp_path / "words.crt").write_text("hello")
 
-    async def make(tls: Tls) -> None:
+    async def create_client(tls: Tls) -> None:
         AsyncClient("127.0.0.1:6355", tls=tls)
 
     with pytest.raises(OSError, match="missing.crt"):
-        _run(make(Tls(tmp_path / "missing.crt")))
+        _run(create_client(Tls(tmp_path / "missing.crt")))
     with pytest.raises(ValueError, match=r"^ca_file: .*words.crt is not in PEM format"):
-        _run(make(Tls(tmp_path / "words.crt")))
+        _run(create_client(Tls(tmp_path / "words.crt")))
     with pytest.raises(ValueError, match="together"):
-        _run(make(Tls(key_file=tmp_path / "words.crt")))
+        _run(create_client(Tls(key_file=tmp_path / "words.crt")))
 
 
 def _run(work: Coroutine[Any, Any, None]) -> None:
@@ -237,7 +242,7 @@ def _run(work: Coroutine[Any, Any, None]) -> None:
 
 
 def test_every_call_raises_closed_after_the_client_is_closed(recwarn: pytest.WarningsRecorder) -> None:
-    async def ended() -> None:
+    async def run_scenario() -> None:
         unhandled: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
         client = AsyncClient("127.0.0.1:1")
@@ -266,7 +271,7 @@ def test_every_call_raises_closed_after_the_client_is_closed(recwarn: pytest.War
         gc.collect()
         assert not unhandled
 
-    asyncio.run(ended())
+    asyncio.run(run_scenario())
     client = Client("127.0.0.1:1")
     client.close()
     client.close()
@@ -285,13 +290,13 @@ def test_every_call_raises_closed_after_the_client_is_closed(recwarn: pytest.War
 
 def test_unresolvable_endpoints_and_invalid_client_options_raise_clear_errors() -> None:
     with Client("nobody.invalid:6355", timeout_s=1) as client:
-        for ask in (
+        for invoke in (
             lambda: client.create("n"),
             lambda: client.namespaces.pause("n"),
             lambda: next(client.keys.watch("n")),
         ):
             with pytest.raises(Unavailable, match=r"nobody\.invalid:6355"):
-                ask()
+                invoke()
     for impossible in ("a", "host:99999", "", ":6355", "host:"):
         with pytest.raises(ValueError, match=re.escape(repr(impossible))):
             Client(impossible)
@@ -305,9 +310,9 @@ def test_unresolvable_endpoints_and_invalid_client_options_raise_clear_errors() 
 def test_closing_a_client_fails_pending_calls_with_client_errors() -> None:
     """A `CancelledError` that the caller did not request would propagate through its whole task."""
 
-    async def ended() -> list[object]:
-        silent = await asyncio.start_server(lambda _reader, _writer: None, "127.0.0.1", 0)
-        address = f"127.0.0.1:{silent.sockets[0].getsockname()[1]}"
+    async def run_scenario() -> list[object]:
+        unresponsive = await asyncio.start_server(lambda _reader, _writer: None, "127.0.0.1", 0)
+        address = f"127.0.0.1:{unresponsive.sockets[0].getsockname()[1]}"
         client, probing = AsyncClient(address), AsyncClient(address)
         pin(client, address)
         calls = [
@@ -316,15 +321,15 @@ def test_closing_a_client_fails_pending_calls_with_client_errors() -> None:
             client.namespaces.pause("n"),
             probing.cancel("n", "t"),
         ]
-        asked = [asyncio.ensure_future(call) for call in calls]
-        await asyncio.wait(asked, timeout=1)
+        requested = [asyncio.ensure_future(call) for call in calls]
+        await asyncio.wait(requested, timeout=1)
         await client.close()
         await probing.close()
-        answers = await asyncio.gather(*asked, return_exceptions=True)
-        silent.close()
-        return [type(answer) for answer in answers]
+        responses = await asyncio.gather(*requested, return_exceptions=True)
+        unresponsive.close()
+        return [type(response) for response in responses]
 
-    assert asyncio.run(ended()) == [Closed, OutcomeUnknown, OutcomeUnknown, Closed]
+    assert asyncio.run(run_scenario()) == [Closed, OutcomeUnknown, OutcomeUnknown, Closed]
 
 
 def test_tasks_are_split_into_commands_by_count_and_size() -> None:

@@ -76,12 +76,12 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
         yield Secured(peer.service_address, authority, users)
 
 
-def client_of(secured: Secured, name: str) -> Client:
+def create_client(secured: Secured, name: str) -> Client:
     return Client(secured.address, token=TOKENS[name], tls=Tls(secured.authority))
 
 
 def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured) -> None:
-    with client_of(secured, "producer") as producer, client_of(secured, "consumer") as consumer:
+    with create_client(secured, "producer") as producer, create_client(secured, "consumer") as consumer:
         task_id = producer.create("mail")
         with consumer.consume("mail", limit=1) as deliveries:
             for delivery in deliveries:
@@ -109,11 +109,11 @@ async def test_consumer_reconnects_with_the_new_token_from_its_file(
     former, new, ended = TOKENS["renewed"], new_token(), asyncio.Event()
     file, lost = tmp_path / "token", ClusterConnection.on_call_failed
 
-    def noted(*given: Any, **named: Any) -> bool:
+    def record_failure(*args: Any, **kwargs: Any) -> bool:
         ended.set()
-        return lost(*given, **named)
+        return lost(*args, **kwargs)
 
-    monkeypatch.setattr(ClusterConnection, "on_call_failed", noted)
+    monkeypatch.setattr(ClusterConnection, "on_call_failed", record_failure)
     file.write_text(f"{former}\n")
     tls = Tls(secured.authority)
     async with (
@@ -133,20 +133,20 @@ async def test_consumer_reconnects_with_the_new_token_from_its_file(
 
 
 def test_denied_task_does_not_fail_the_rest_of_its_batch(secured: Secured) -> None:
-    with client_of(secured, "shop") as shop:
+    with create_client(secured, "shop") as shop:
         names = ["shop.a", "mail", "shop.b", "shop.a"]
-        made = shop.create_many([NewTask(name) for name in names])
-        assert [type(one) for one in made] == [str, AccessDenied, str, str]
+        created_ids = shop.create_many([NewTask(name) for name in names])
+        assert [type(one) for one in created_ids] == [str, AccessDenied, str, str]
         with pytest.raises(AccessDenied, match="'mail'"):
             shop.create_many([NewTask("mail")])
 
-    async def at_once() -> list[str | BaseException]:
+    async def create_concurrently() -> list[str | BaseException]:
         tls = Tls(secured.authority)
         async with AsyncClient(secured.address, token=TOKENS["shop"], tls=tls) as client:
             # These creates are batched together.
             return await asyncio.gather(*map(client.create, names * 5), return_exceptions=True)
 
-    assert [type(one) for one in asyncio.run(at_once())] == [str, AccessDenied, str, str] * 5
+    assert [type(one) for one in asyncio.run(create_concurrently())] == [str, AccessDenied, str, str] * 5
 
 
 def test_unknown_token_is_rejected_immediately(secured: Secured) -> None:
@@ -173,8 +173,8 @@ def test_z4t_accepts_a_token_and_ca_from_flags_or_the_environment(
     file = tmp_path / "token"
     file.write_text(TOKENS["root"] + "\n")
     monkeypatch.setenv("Z4_ENDPOINT", secured.address)
-    shown = ["--token-file", str(file), "--ca", str(secured.authority)]
-    assert z4t.main([*shown, "task", "create", "cli", "--in", "3h"]) == 0
+    flags = ["--token-file", str(file), "--ca", str(secured.authority)]
+    assert z4t.main([*flags, "task", "create", "cli", "--in", "3h"]) == 0
     task_id = capsys.readouterr().out.strip()
     monkeypatch.setenv("Z4_TLS_CA_FILE", str(secured.authority))
     monkeypatch.setenv("Z4_TOKEN", TOKENS["root"])

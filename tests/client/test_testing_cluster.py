@@ -58,18 +58,18 @@ def test_restart_during_a_handler_does_not_use_an_attempt(
     caplog.set_level(logging.INFO, "z4.worker")
     namespace = f"restarted_{crash}"
     worker = Worker(cluster.address, timeout_s=30)
-    began, restarted = threading.Event(), threading.Event()
+    started_s, restarted = threading.Event(), threading.Event()
 
     @worker.handler(namespace)
     def handle(_: Task) -> None:
-        began.set()
+        started_s.set()
         assert restarted.wait(60)
 
     at, task_id = cluster.clock.now(), cluster.client.create(namespace)
     running = threading.Thread(target=worker.run)
     running.start()
     try:
-        assert began.wait(60)
+        assert started_s.wait(60)
         cluster.restart(crash=crash)
         restarted.set()
         deadline = time.monotonic() + 60
@@ -89,10 +89,10 @@ def test_restart_during_a_handler_does_not_use_an_attempt(
 
 
 def test_clocks_with_the_same_file_share_their_offset(tmp_path: Path) -> None:
-    ours, theirs = Clock(tmp_path / "clock"), Clock(tmp_path / "clock")
-    ours.advance(days=2)
-    assert abs(theirs.now_us() - ours.now_us()) < 60_000_000
-    assert theirs.now_us() > time.time_ns() // 1000 + 2 * 86_400_000_000 - 1_000_000
+    own_process, other_process = Clock(tmp_path / "clock"), Clock(tmp_path / "clock")
+    own_process.advance(days=2)
+    assert abs(other_process.now_us() - own_process.now_us()) < 60_000_000
+    assert other_process.now_us() > time.time_ns() // 1000 + 2 * 86_400_000_000 - 1_000_000
 
 
 @pytest.mark.long

@@ -55,10 +55,10 @@ input()
         [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as other:
         assert other.stdout is not None
-        theirs = {int(word) for word in other.stdout.readline().split()}
+        other_ports = {int(word) for word in other.stdout.readline().split()}
         with pytest.raises(ports.NoFreePort):
             ports.free_ports(13)
-        assert len(theirs) == 8 and not theirs & ports._reserved
+        assert len(other_ports) == 8 and not other_ports & ports._reserved
         other.communicate("\n")
     assert ports.free_ports(1), "ports must be released when their process exits"
 
@@ -76,10 +76,15 @@ input()
         [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as other:
         assert other.stdout is not None
-        theirs = PeerPorts(*map(int, other.stdout.readline().split()))
-        assert reserve_ports([theirs]) == [theirs.service, theirs.peer, theirs.sql, theirs.metrics]
+        other_ports = PeerPorts(*map(int, other.stdout.readline().split()))
+        assert reserve_ports([other_ports]) == [
+            other_ports.service,
+            other_ports.peer,
+            other_ports.sql,
+            other_ports.metrics,
+        ]
         other.communicate("\n")
-    assert reserve_ports([theirs]) == []
+    assert reserve_ports([other_ports]) == []
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,7 @@ def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) ->
     seen: dict[str, str] = {}
     all_seen = threading.Event()
 
-    def look(task: Task) -> None:
+    def record_context(task: Task) -> None:
         with tracer.start_as_current_span(f"work {task.namespace}"):
             seen[task.namespace] = current_traceparent.get()
         if len(seen) == 4:
@@ -64,16 +64,16 @@ def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) ->
         @worker.handler("async")
         async def handle(task: Task) -> None:
             await asyncio.sleep(0.01)
-            look(task)
+            record_context(task)
 
         @worker.handler("plain")
         def handle_in_thread(task: Task) -> None:
-            look(task)
+            record_context(task)
             raise OSError("no route")
 
         @worker.handler("wordless")
-        def handle_without_words(task: Task) -> None:
-            look(task)
+        def handle_unprintable_error(task: Task) -> None:
+            record_context(task)
             raise _Exits
 
         @worker.handler("process", process=True)
@@ -81,7 +81,7 @@ def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) ->
             context = trace.get_current_span().get_span_context()
             return f"{current_traceparent.get()} {context.trace_id} {context.span_id}"
 
-        worker.handler("untraced")(look)
+        worker.handler("untraced")(record_context)
         with tracer.start_as_current_span("order") as order:
             metadata: dict[str, str] = {"customer": "7"}
             propagate.inject(metadata)
@@ -101,15 +101,15 @@ def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) ->
     spans = {span.name: span for span in exporter.get_finished_spans()}
     origin = order.get_span_context()
 
-    def parent_of(span: ReadableSpan) -> int | None:
+    def get_parent(span: ReadableSpan) -> int | None:
         return None if span.parent is None else span.parent.span_id
 
     for namespace in ("async", "plain"):
         process, work = spans[f"process {namespace}"], spans[f"work {namespace}"]
         assert process.kind is trace.SpanKind.CONSUMER
-        assert (process.context.trace_id, parent_of(process)) == (origin.trace_id, origin.span_id)
+        assert (process.context.trace_id, get_parent(process)) == (origin.trace_id, origin.span_id)
         assert [link.context.span_id for link in process.links] == [origin.span_id]
-        assert parent_of(work) == process.context.span_id
+        assert get_parent(work) == process.context.span_id
         assert process.attributes is not None
         assert process.attributes["messaging.destination.name"] == namespace
         assert "7" not in map(str, process.attributes.values()), "metadata must not be copied to the span"

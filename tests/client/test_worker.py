@@ -159,20 +159,20 @@ def test_sync_handlers_run_concurrently_in_threads(cluster: TestCluster) -> None
 def test_concurrency_limits_the_number_of_running_handlers(cluster: TestCluster) -> None:
     client = cluster.client
     worker = Worker(cluster.address)
-    now, most = 0, 0
+    now, max_running = 0, 0
 
     @worker.handler("bounded", concurrency=3)
     async def handle(_: Task) -> None:
-        nonlocal now, most
+        nonlocal now, max_running
         now += 1
-        most = max(most, now)
+        max_running = max(max_running, now)
         await asyncio.sleep(0.02)
         now -= 1
 
     ids = [client.create("bounded") for _ in range(30)]
     with running(worker):
         wait_for(lambda: all(state(client, "bounded", one) == "done" for one in ids))
-    assert most == 3
+    assert max_running == 3
 
 
 def test_worker_extends_the_lease_of_a_long_running_handler(cluster: TestCluster) -> None:
@@ -214,7 +214,7 @@ def test_handler_is_canceled_when_its_task_is_canceled(cluster: TestCluster) -> 
     assert state(client, "taken", task_id) == "canceled"
 
 
-class _Wordless(Exception):
+class _Unprintable(Exception):
     def __str__(self) -> str:
         raise RuntimeError("no words")
 
@@ -231,10 +231,10 @@ def _retry_in(after_s: float) -> Exception:
 
 
 @pytest.mark.parametrize(
-    ("name", "fail", "said"),
+    ("name", "fail", "error_pattern"),
     [
         ("surrogates", lambda: ValueError("no \ud800"), r"ValueError: no \?"),
-        ("wordless", _Wordless, "_Wordless: <unprintable _Wordless>"),
+        ("wordless", _Unprintable, "_Unprintable: <unprintable _Unprintable>"),
         ("by_itself", asyncio.CancelledError, "the handler was canceled"),
         ("too_late", lambda: _retry_in(float("inf")), "ValueError: after_s: must be between 0 and 31622400"),
         ("own_verdict", lambda: _Later("soon"), "^soon$"),
@@ -247,7 +247,7 @@ def test_task_is_retried_after_any_kind_of_handler_failure(
     caplog: pytest.LogCaptureFixture,
     name: str,
     fail: Callable[[], BaseException],
-    said: str,
+    error_pattern: str,
     plain: bool,
 ) -> None:
     # pytest cannot send a captured log with surrogates to the process that reports the results.
@@ -259,16 +259,16 @@ def test_task_is_retried_after_any_kind_of_handler_failure(
     async def handle(_: Task) -> None:
         raise fail()
 
-    def handle_plainly(_: Task) -> None:
+    def handle_sync(_: Task) -> None:
         raise fail()
 
-    worker.handler(namespace)(handle_plainly if plain else handle)
+    worker.handler(namespace)(handle_sync if plain else handle)
     task_id = client.create(namespace)
     with running(worker):
         wait_for(lambda: client.get(namespace, task_id).last_error != "")
     task = client.get(namespace, task_id)
     assert (task.state, task.attempts) == ("scheduled", 1)
-    assert re.search(said, task.last_error), task.last_error
+    assert re.search(error_pattern, task.last_error), task.last_error
 
 
 def test_worker_continues_when_a_log_handler_blocks_and_then_fails(cluster: TestCluster) -> None:
@@ -305,11 +305,11 @@ def test_worker_continues_when_a_log_handler_blocks_and_then_fails(cluster: Test
 def test_worker_retries_tasks_when_a_thread_cannot_be_started(
     cluster: TestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client, start, refused = cluster.client, threading.Thread.start, []
+    client, start, raised = cluster.client, threading.Thread.start, []
 
     def start_later(thread: threading.Thread) -> None:
-        if thread.name == "z4 threadless" and len(refused) < 5:
-            refused.append(thread)
+        if thread.name == "z4 threadless" and len(raised) < 5:
+            raised.append(thread)
             raise RuntimeError("can't start new thread")
         start(thread)
 
@@ -336,46 +336,46 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
 ) -> None:
     """With all handlers in one worker, none causes another to lose its lease or delays shutdown."""
     client = cluster.client
-    made = {}
+    created_ids = {}
     for namespace in (*KINDS, *ENDLESS, BLOCKING):
         client.namespaces.set(namespace, min_backoff=timedelta(hours=1))
         if namespace != BLOCKING:
-            made[namespace] = client.create(namespace)
+            created_ids[namespace] = client.create(namespace)
 
-    def task_of(namespace: str) -> Task:
-        return client.get(namespace, made[namespace], linearizable=True)
+    def get_task(namespace: str) -> Task:
+        return client.get(namespace, created_ids[namespace], linearizable=True)
 
-    at_work = {"created", "leased", "extended"}
+    active_events = {"created", "leased", "extended"}
     log = tmp_path / "log"
     # The worker must ignore proxy variables.
     environment = {**os.environ, "http_proxy": "http://127.0.0.1:9", "grpc_proxy": "http://127.0.0.1:9"}
-    words = [sys.executable, "-m", "tests.client.unruly_handlers", cluster.address]
+    argv = [sys.executable, "-m", "tests.client.unruly_handlers", cluster.address]
     with (
         log.open("w") as written,
-        subprocess.Popen(words, stdout=written, stderr=written, env=environment) as worker,
+        subprocess.Popen(argv, stdout=written, stderr=written, env=environment) as worker,
     ):
         try:
             for namespace, kind in KINDS.items():
                 wait_for(
-                    lambda one=namespace: task_of(one).events[-1].kind not in at_work,  # type: ignore[misc]
+                    lambda one=namespace: get_task(one).events[-1].kind not in active_events,  # type: ignore[misc]
                     timeout_s=30,
                 )
-                task = task_of(namespace)
+                task = get_task(namespace)
                 assert (task.state, task.attempts) == ("done" if kind.error is None else kind.state, 1), task
                 assert re.search(kind.error or "^$", task.last_error), task
-            made[BLOCKING] = client.create(BLOCKING)
+            created_ids[BLOCKING] = client.create(BLOCKING)
             for namespace in (*ENDLESS, BLOCKING):
-                wait_for(lambda one=namespace: task_of(one).state == "leased")
+                wait_for(lambda one=namespace: get_task(one).state == "leased")
             # Wait longer than a lease, to show that leases are renewed while the handlers' loop is blocked.
             time.sleep(1.5 * LEASE_S)
-            assert {task_of(namespace).attempts for namespace in (*ENDLESS, BLOCKING)} == {1}
+            assert {get_task(namespace).attempts for namespace in (*ENDLESS, BLOCKING)} == {1}
             worker.send_signal(signal.SIGTERM)
             assert worker.wait(60) == 0, log.read_text()
         finally:
             worker.kill()
     assert "ended well" in log.read_text()
     for namespace in (*ENDLESS, BLOCKING):
-        task = task_of(namespace)
+        task = get_task(namespace)
         assert (task.state, task.attempts) == ("scheduled", 1) and "the worker stopped" in task.last_error, (
             task
         )
@@ -401,17 +401,17 @@ def test_coroutine_returned_by_a_sync_handler_is_awaited(cluster: TestCluster) -
 def test_task_is_acked_when_its_handler_suppresses_cancellation_and_returns(cluster: TestCluster) -> None:
     client = cluster.client
     worker = Worker(cluster.address, grace_s=0.1)
-    began = threading.Event()
+    started_s = threading.Event()
 
     @worker.handler("hurried")
     async def handle(_: Task) -> None:
-        began.set()
+        started_s.set()
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.sleep(60)
 
     task_id = client.create("hurried")
     with running(worker):
-        assert began.wait(60)
+        assert started_s.wait(60)
     assert state(client, "hurried", task_id) == "done"
 
 
@@ -484,7 +484,7 @@ def test_worker_error_lists_the_endpoints_when_the_cluster_is_unreachable() -> N
 def test_client_works_under_gevent_or_explains_the_required_patching(
     cluster: TestCluster, patch: str
 ) -> None:
-    program = f"""
+    run_program = f"""
 import sys
 from gevent import monkey
 monkey.patch_all({patch})
@@ -506,8 +506,8 @@ for begin in (in_process, lambda: Client(sys.argv[1]), lambda: AsyncClient(sys.a
     except RuntimeError as problem:
         print(problem)
 """
-    words = [sys.executable, "-c", program, cluster.address]
-    ended = subprocess.run(words, capture_output=True, text=True, timeout=60, check=True)
+    argv = [sys.executable, "-c", run_program, cluster.address]
+    ended = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True)
     assert "Exception in thread" not in ended.stderr
     works = patch == "thread=False, select=False"
     assert ended.stdout.count("patch_all(thread=False, select=False)") == (0 if works else 3), ended
@@ -536,7 +536,7 @@ worker.run()
 
 
 @contextmanager
-def program(cluster: TestCluster, grace_s: float, tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
+def run_program(cluster: TestCluster, grace_s: float, tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
     path = tmp_path / "worker.py"
     path.write_text(PROGRAM)
     process = subprocess.Popen(
@@ -552,16 +552,16 @@ def program(cluster: TestCluster, grace_s: float, tmp_path: Path) -> Iterator[su
 def test_sigterm_finishes_running_tasks_and_leases_no_more(cluster: TestCluster, tmp_path: Path) -> None:
     client = cluster.client
     ids = [client.create("drained", payload=b"3") for _ in range(4)]
-    with program(cluster, 20, tmp_path) as process:
+    with run_program(cluster, 20, tmp_path) as process:
         assert process.stdout is not None
-        began = {process.stdout.readline().split()[1] for _ in range(2)}
+        started_s = {process.stdout.readline().split()[1] for _ in range(2)}
         process.send_signal(signal.SIGTERM)
         output, _ = process.communicate(timeout=60)
     assert process.returncode == 0
-    assert sorted(output.split()) == sorted(["ended", "ended", *began])
+    assert sorted(output.split()) == sorted(["ended", "ended", *started_s])
     states = {one: client.get("drained", one, linearizable=True) for one in ids}
-    assert {one for one, task in states.items() if task.state == "done"} == began
-    assert {task.attempts for one, task in states.items() if one not in began} == {0}
+    assert {one for one, task in states.items() if task.state == "done"} == started_s
+    assert {task.attempts for one, task in states.items() if one not in started_s} == {0}
     client.change_tasks("drained", "purge")
 
 
@@ -571,10 +571,10 @@ def test_running_tasks_are_released_when_the_grace_period_expires(
     client = cluster.client
     slow = client.create("drained", payload=b"60")
     stuck = client.create("drained-threads")
-    with program(cluster, 0.3, tmp_path) as process:
+    with run_program(cluster, 0.3, tmp_path) as process:
         assert process.stdout is not None
-        began = {process.stdout.readline().split()[1] for _ in range(2)}
-        assert began == {slow, stuck}
+        started_s = {process.stdout.readline().split()[1] for _ in range(2)}
+        assert started_s == {slow, stuck}
         process.send_signal(signal.SIGTERM)
         process.wait(60)
     assert process.returncode == 0
@@ -614,40 +614,40 @@ worker.run()
 @contextmanager
 def worker_with_processes(cluster: TestCluster) -> Iterator[tuple[subprocess.Popen[str], Callable[[], str]]]:
     """Start the worker, and yield it with a function that waits for the next started task's label."""
-    words = [sys.executable, "-c", IN_PROCESSES, cluster.address]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as program:
-        output = program.stdout
+    argv = [sys.executable, "-c", IN_PROCESSES, cluster.address]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as run_program:
+        output = run_program.stdout
         assert output is not None
         try:
-            yield program, lambda: output.readline().split()[1]
+            yield run_program, lambda: output.readline().split()[1]
         finally:
-            program.kill()
+            run_program.kill()
 
 
 def test_handler_process_is_reused_and_stops_with_its_lease_or_worker(
     cluster: TestCluster,
 ) -> None:
     client = cluster.client
-    with worker_with_processes(cluster) as (program, began):
-        assert program.stdout is not None
-        first = program.stdout.readline().split()
+    with worker_with_processes(cluster) as (run_program, started_s):
+        assert run_program.stdout is not None
+        first = run_program.stdout.readline().split()
         client.create("processes", payload=b"second")
-        second = program.stdout.readline().split()
+        second = run_program.stdout.readline().split()
         assert (first[1], second[1]) == ("first", "second") and first[2] == second[2], "it is used again"
         lost = client.create("extended")
-        assert began() == lost
+        assert started_s() == lost
         client.cancel("extended", lost)
         assert client.wait("processes", client.create("processes", payload=b"third")), (
             "a client must work in the handler's process"
         )
-        assert began() == "third"
+        assert started_s() == "third"
         next_one = client.create("extended")
-        assert began() == next_one
+        assert started_s() == next_one
         held = client.create("processes", payload=b"endless")
-        assert began() == "endless"
-        program.kill()
+        assert started_s() == "endless"
+        run_program.kill()
         # This returns only once no child holds the worker's output open, and so none holds its connections.
-        program.communicate(timeout=60)
+        run_program.communicate(timeout=60)
     wait_for(lambda: state(client, "processes", held) == "scheduled")
     client.change_tasks("processes", "purge")
     client.change_tasks("extended", "purge")
@@ -655,9 +655,9 @@ def test_handler_process_is_reused_and_stops_with_its_lease_or_worker(
 
 def test_worker_exits_with_an_error_when_it_can_no_longer_start_processes(cluster: TestCluster) -> None:
     client = cluster.client
-    with worker_with_processes(cluster) as (program, began):
-        assert began() == "first"
+    with worker_with_processes(cluster) as (run_program, started_s):
+        assert started_s() == "first"
         orphan = client.create("processes", payload=b"orphan")
-        _, problems = program.communicate(timeout=60)
-    assert program.returncode == 1 and "was killed: run the worker again" in problems
+        _, problems = run_program.communicate(timeout=60)
+    assert run_program.returncode == 1 and "was killed: run the worker again" in problems
     assert state(client, "processes", orphan) == "done"

@@ -27,7 +27,7 @@ class _Odd(BaseException):
     """An exception that does not derive from `Exception`."""
 
 
-class _Untold(Exception):
+class _Unprintable(Exception):
     """An exception whose `__str__` raises `SystemExit`."""
 
     def __str__(self) -> str:  # noqa: PLE0307 - deliberately broken
@@ -42,11 +42,11 @@ def _recurse() -> None:
     _recurse()
 
 
-def _fork(*, child_comes_back: bool) -> None:
+def _fork(*, child_returns: bool) -> None:
     child = os.fork()
     if child:
         os.waitpid(child, 0)
-    elif not child_comes_back:
+    elif not child_returns:
         os._exit(0)
 
 
@@ -56,7 +56,7 @@ def _fork_a_process() -> None:
     process.join()
 
 
-def _keep_the_interpreter_lock() -> None:
+def _hold_gil() -> None:
     """Hold the GIL for longer than a lease, which blocks all other threads of the process."""
     ctypes.PyDLL(None).sleep(int(1.5 * LEASE_S))
 
@@ -113,7 +113,7 @@ ANYWHERE = {
     "returns": Kind(lambda: "whatever"),
     "exception": Kind(lambda: _raise(ValueError("wrong")), "^ValueError: wrong$"),
     "base_exception": Kind(lambda: _raise(_Odd("odd")), "^_Odd: odd$"),
-    "untold": Kind(lambda: _raise(_Untold()), "^_Untold: <unprintable _Untold>$"),
+    "unprintable": Kind(lambda: _raise(_Unprintable()), "^_Unprintable: <unprintable _Unprintable>$"),
     "exit": Kind(lambda: sys.exit(3), "^SystemExit: 3$"),
     "interrupt": Kind(lambda: _raise(KeyboardInterrupt()), "^KeyboardInterrupt"),
     "cancelled": Kind(lambda: _raise(asyncio.CancelledError()), "^the handler was canceled$"),
@@ -127,9 +127,9 @@ ANYWHERE = {
     "retry": Kind(lambda: _raise(Retry("not yet", after_s=3600)), "^not yet$"),
     "dead_in_a_group": Kind(lambda: _raise(ExceptionGroup("", [Dead("hopeless")])), "^hopeless$", "dead"),
     "blocks": Kind(lambda: time.sleep(1.5 * LEASE_S)),
-    "keeps_the_interpreter_lock": Kind(_keep_the_interpreter_lock),
-    "forks": Kind(lambda: _fork(child_comes_back=False)),
-    "forks_and_returns_twice": Kind(lambda: _fork(child_comes_back=True)),
+    "keeps_the_interpreter_lock": Kind(_hold_gil),
+    "forks": Kind(lambda: _fork(child_returns=False)),
+    "forks_and_returns_twice": Kind(lambda: _fork(child_returns=True)),
     "forks_a_process": Kind(_fork_a_process),
     "forks_a_pool": Kind(_fork_a_pool),
     "runs_a_program": Kind(lambda: subprocess.run(["true"], check=True)),
@@ -160,7 +160,7 @@ KINDS = {
 """The expected outcome for each namespace."""
 
 
-async def _never_heed() -> None:
+async def _ignore_cancellation() -> None:
     while True:
         try:
             await asyncio.sleep(10_000)
@@ -171,7 +171,7 @@ async def _never_heed() -> None:
 ENDLESS: dict[str, Callable[[Task], object]] = {
     "endless.thread": lambda _: time.sleep(10_000),
     "endless.process": lambda _: time.sleep(10_000),
-    "endless.heedless": lambda _: _never_heed(),
+    "endless.heedless": lambda _: _ignore_cancellation(),
     "endless.executor": lambda _: asyncio.to_thread(time.sleep, 10_000),
 }
 BLOCKING = "endless.loop"

@@ -40,7 +40,7 @@ async def get_response(error: RaftError) -> tuple[int, dict[str, Any]]:
         Methods(),
         cast("Any", None),  # No test requests the health endpoints.
         None,
-        cast("Any", SimpleNamespace(answer=respond)),
+        cast("Any", SimpleNamespace(respond=respond)),
         bodies=BodyReader(),
         name="peer1",
         cluster_name="",

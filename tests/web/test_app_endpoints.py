@@ -256,7 +256,9 @@ def test_total_memory_of_request_bodies_is_bounded(port: int) -> None:
             pool.submit(sender.sendall, part)
         answered, _, _ = select.select(senders, (), (), 20)
         assert answered and answered[0].recv(100).startswith(b"HTTP/1.1 429 ")
-        assert ask(port, CREATE, {"namespace": "json"}).status == 200, "what is small has room"
+        assert ask(port, CREATE, {"namespace": "json"}).status == 200, (
+            "a small request must still be accepted"
+        )
     wait_for(
         lambda: ask(port, CREATE, {"namespace": "json", "payload_text": "x" * (1 << 20)}).status == 200,
         20,
@@ -386,7 +388,7 @@ def test_readiness_probe_reports_why_peer_is_not_ready(tmp_path: Path) -> None:
         assert created["forwardedTo"] == first.service_address
         assert passes_container_probe(second)
         first.kill()
-        wait_for(lambda: obstacle(second).startswith("leaderless: "), 10, "the leader is missed")
+        wait_for(lambda: obstacle(second).startswith("leaderless: "), 10, "the loss of the leader")
         assert ask(second.ports.service, "/livez").status == 200
         first.start()
         wait_for(lambda: ask(second.ports.service, "/readyz").status == 200, 20, "a leader again")
@@ -434,7 +436,7 @@ async def test_peer_is_ready_once_it_has_caught_up_with_leader() -> None:
     host.lacks = False
     assert await health.check_ready() == ""
     host.lacks = True
-    assert await health.check_ready() == "", "a busy leader does not empty a load balancer"
+    assert await health.check_ready() == "", "a busy leader must not make the peer unready"
     host.heard(SimpleNamespace(leader=0))  # type: ignore[arg-type]  # as above
     assert (await health.check_ready()).startswith("joining: ")
 
@@ -468,7 +470,9 @@ def test_http_uses_same_tokens_and_roles_as_grpc(tmp_path: Path) -> None:
             200,
         ]
         assert status(CREATE, PRODUCER, other) == 403
-        assert status(CREATE, "guess", b"not even JSON") == 401, "who may not call is not read"
+        assert status(CREATE, "guess", b"not even JSON") == 401, (
+            "the body of an unauthorized request must not be read"
+        )
         assert [status("/metrics", token) for token in ("", PRODUCER, PARTIAL, READER)] == [
             401,
             403,

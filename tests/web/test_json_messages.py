@@ -93,10 +93,10 @@ def test_responses_include_fields_with_default_values() -> None:
     ("text", "field", "words"),
     [
         ('{"tts_second": 5}', "tts_second", "did you mean tts_seconds?"),
-        ('{"colour": 5}', "colour", "known: request_id, namespace"),
+        ('{"colour": 5}', "colour", "valid fields: request_id, namespace"),
         ('{"namespace": 5}', "namespace", "must be a string, got 5"),
         ('{"tts_seconds": "soon"}', "tts_seconds", 'must be a 64-bit integer, got "soon"'),
-        ('{"tts_seconds": 1.5}', "tts_seconds", "is 1.5"),
+        ('{"tts_seconds": 1.5}', "tts_seconds", "got 1.5"),
         ('{"tts_seconds": 99999999999999999999}', "tts_seconds", "64-bit"),
         ('{"tts_seconds": NaN}', "tts_seconds", "integer"),
         ('{"tts_ms": -1}', "tts_ms", "unsigned"),

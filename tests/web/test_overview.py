@@ -53,15 +53,15 @@ def test_first_due_time_is_reread_only_when_it_may_have_changed(
 
     add_tasks(machine, [NewTask("mail", {}, b"", NOW_US + 20 * SECOND_US)])
     assert [since(NOW_US + second * SECOND_US) for second in range(0, 20, 5)] == [None] * 4
-    assert len(reads) == 1, "nothing has changed"
+    assert len(reads) == 1, "unchanged counts must use the cache"
     assert since(NOW_US + 21 * SECOND_US) == NOW_US + 20 * SECOND_US
-    assert len(reads) == 2, "its time has come"
+    assert len(reads) == 2, "a due time that has passed must be read again"
     add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)])
-    assert since(NOW_US + 22 * SECOND_US) == NOW_US, "another one came"
+    assert since(NOW_US + 22 * SECOND_US) == NOW_US, "a new task must invalidate the cache"
     assert since(NOW_US + 23 * SECOND_US) == NOW_US
     assert len(reads) == 3
     since(NOW_US + 1000 * SECOND_US)
-    assert len(reads) == 4, "now and then, whatever the counts say"
+    assert len(reads) == 4, "entries must expire even if the counts are unchanged"
     machine.close()
 
 
@@ -159,7 +159,7 @@ def test_blocked_group_raises_alert() -> None:
             for _ in range(12):
                 cluster.client.create("orders", group="order 7")
             cluster.clock.advance(timedelta(minutes=15))
-            wait_for(lambda: any("'order 7'" in text for text in list_alerts()), 90, "a word about the group")
+            wait_for(lambda: any("'order 7'" in text for text in list_alerts()), 90, "an alert for the group")
             (fetch_overview,) = list_alerts()
             assert fetch_overview.startswith("has 12 tasks blocked since ")
             assert fetch_overview.endswith(": no task of group 'order 7' has started recently")

@@ -226,7 +226,7 @@ def test_concurrent_overview_requests_share_sql_queries(port: int) -> None:
     before = statements()
     with ThreadPoolExecutor(10) as pool:
         assert all(content["namespaces"] for content in pool.map(fetch_overview, range(50)))
-    assert statements() - before < 50, "it may have grown too old once meanwhile"
+    assert statements() - before < 50, "the cache may expire at most once"
 
 
 def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
@@ -241,7 +241,7 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
         content: dict[str, Any] = ask(port, "/v1/overview", headers=as_user(READER)).content
         return content if content["done_last_hour"] >= number - dead else None
 
-    content = wait_for(fetch_overview, 60, "all that are done are told")
+    content = wait_for(fetch_overview, 60, "the overview to count all done tasks")
     assert [(item["example"], item["tasks"]) for item in content["errors"]] == [("no route", dead)]
     assert (content["dead"], content["done_last_hour"]) == (dead, number - dead)
     assert [item["text"] for item in content["alerts"]] == [f"has {dead} new dead tasks in the last hour"]

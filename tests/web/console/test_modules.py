@@ -88,8 +88,8 @@ def test_search_covers_all_namespaces_beyond_one_page(module_dir: Path) -> None:
         globalThis.fetch = async (_path, { body }) => {
           const { params: [after], max_rows: most } = JSON.parse(body),
             rows = all.filter(([name]) => name > after).slice(0, most),
-            answer = { columns: [{ name: "name" }, { name: "size" }, { name: "tasks_done" }], rows };
-          return { ok: true, text: async () => JSON.stringify(answer) };
+            response = { columns: [{ name: "name" }, { name: "size" }, { name: "tasks_done" }], rows };
+          return { ok: true, text: async () => JSON.stringify(response) };
         };
         return module.planSearch(new URLSearchParams({ q: "x" })).then(({ names, parts }) => [
           new Set(names).size, new Set(parts.flatMap((part) => part.names)).size, names[0] ?? ""

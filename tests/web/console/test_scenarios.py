@@ -423,7 +423,7 @@ def test_06_readers_cannot_make_changes_and_teams_see_only_their_namespaces(
         expect(page.locator("body")).not_to_contain_text("billing")
     open_view(page, "#/namespaces/mail_news")
     press(page, "Pause")
-    expect(page.get_by_role("status")).to_contain_text("Paused")
+    expect(page.get_by_role("status")).to_contain_text("Namespace paused")
     press(page, "Undo")
     expect(page.get_by_role("status")).to_contain_text("Undone")
     assert not env.client.namespaces.get("mail_news").paused
@@ -651,7 +651,7 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
 ) -> None:
     done = env.client.create("mail_edit", metadata={"a": "1"}, payload=b"first", priority=4, group="account")
     with env.run_worker("mail_edit", lambda _task: None):
-        wait_for(lambda: env.count("state = 'done'", "mail_edit"), 60, "it is done")
+        wait_for(lambda: env.count("state = 'done'", "mail_edit"), 60, "the task to finish")
     metadata = {"a": "1", "b": "two\nlines"}
     later = env.client.create("mail_edit", delay=HOUR, metadata=metadata, payload=b"old\r\nlines")
     before = env.client.get("mail_edit", later)
@@ -1082,7 +1082,7 @@ def test_schedules_can_be_run_and_paused_from_namespace_view(
     wait_for(lambda: env.client.schedules.get("weekly").paused, 10, "the pause")
     press(page, "Undo")
     expect(row.get_by_role("button", name="Pause")).to_be_visible()
-    wait_for(lambda: not env.client.schedules.get("weekly").paused, 10, "its end")
+    wait_for(lambda: not env.client.schedules.get("weekly").paused, 10, "the schedule to resume")
 
 
 @pytest.mark.long

@@ -32,7 +32,7 @@ const showEditDialog = (entry, run) => {
   });
 };
 
-function keyPanel(entry, { hasRole, runAction, reload }) {
+function keyPanel(entry, { hasRole, runAction }) {
   const { kind, payload } = formatPayload({ payload: entry.value }),
     expiry = { lease: entry.lease, ttlMs: entry.ttlMs };
   const set = (request) => call("KeyValue/SetKey", { ...expiry, ...request });

@@ -89,12 +89,12 @@ function termCondition({ key, text: value, isQuoted }) {
       ? [`${path} LIKE ?${CASE_INSENSITIVE}`, [pattern]]
       : [`${path} = ?${CASE_INSENSITIVE}`, [requested]];
   };
-  const label = value.split(/(?<=\S)\s+(?=\S)/);
+  const words = value.split(/(?<=\S)\s+(?=\S)/);
   if (isQuoted) return [`${path} = ?`, [value]];
-  if (label.length === 1 && !/^\d/.test(value)) return valueEquals(value);
+  if (words.length === 1 && !/^\d/.test(value)) return valueEquals(value);
   // The term is ambiguous: "localhost:587 refused" is part of an error, whereas "city:New York ana@example.com" is a
   // metadata value followed by plain text. Match any of these readings.
-  const parts = label.slice(1, MAX_SPLIT_WORDS).map((_, index) => [label.slice(0, index + 1), label.slice(index + 1)]);
+  const parts = words.slice(1, MAX_SPLIT_WORDS).map((_, index) => [words.slice(0, index + 1), words.slice(index + 1)]);
   return anyOf(
     valueEquals(value),
     matchAnyField(`${key}:${value}`),

@@ -765,7 +765,7 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
 
     open_view(page, f"#/tasks/mail_edit/{done}")
     press(page, "Send again")
-    expect(status).to_contain_text("Sent again")
+    expect(status).to_contain_text("Created a copy")
     expect(page.locator(".crumbs")).not_to_contain_text(done)
     sent = [task for task in env.client.list("mail_edit", with_payload=True) if task.payload == b"first"]
     assert [(task.priority, task.group) for task in sent] == [(4, "account")] * 2
@@ -779,7 +779,7 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(
     env.client.create("held", limit_key="acme")
     first, second = (env.client.create("held", group="order 7", unique_key=str(n)) for n in range(2))
     page = console.open(f"#/tasks/held/{second}")
-    expect(title(page)).to_contain_text("in its group 'order 7' the task")
+    expect(title(page)).to_contain_text("comes first in group 'order 7'")
     title(page).get_by_role("link", name=first).click()
     expect(page.locator(".crumbs")).to_contain_text(first)
     page.get_by_text("order 7find matching").get_by_role("link").click()
@@ -1132,12 +1132,12 @@ def test_keys_are_read_edited_and_deleted(env: ConsoleCluster, console: ConsoleB
 def test_peer_can_be_drained_and_returned_to_service(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     page = console.open("#/cluster")
     peer = rows(page).filter(has_text="peer2").first
-    peer.get_by_role("button", name="Drain").click()
-    expect(page.locator("main")).to_contain_text("Blocked: peer2")
+    peer.get_by_role("button", name="Drain", exact=True).click()
+    expect(page.locator("main")).to_contain_text(re.compile("Blocked: .*peer2"))
     assert [member["id"] for member in members(env) if member.get("draining")] == ["peer2"]
     expect(peer).to_contain_text(", draining")
     peer.get_by_role("button", name="Undrain").click()
-    expect(peer.get_by_role("button", name="Drain")).to_be_visible()
+    expect(peer.get_by_role("button", name="Drain", exact=True)).to_be_visible()
     assert not any(member.get("draining") for member in members(env))
 
 
@@ -1149,7 +1149,7 @@ def test_another_peer_can_be_made_the_leader(env: ConsoleCluster, console: Conso
     name = follower.locator(".peer b").inner_text()
     follower.get_by_role("button", name="Make leader").click()
     expect(page.get_by_role("status")).to_contain_text(f"{name} is now the leader")
-    expect(page.get_by_role("row").filter(has_text=name).first).to_contain_text("leader")
+    expect(page.get_by_role("row").filter(has_text=name).first.locator(".tag")).to_have_text("leader")
 
 
 def members(env: ConsoleCluster) -> list[dict[str, object]]:

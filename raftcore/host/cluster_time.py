@@ -124,7 +124,7 @@ def agree(readings: Collection[ClockReading], unreachable_count: int, offset_us:
     differences = sorted([answer.differs_us(reference_us) for answer in readings] + [0] * unreachable_count)
     low, high = differences[(len(differences) - 1) // 2], differences[len(differences) // 2]
     ahead_us = min(max(0, low), high)
-    if ahead_us > 0 and (ahead_us <= STEP_US or not any(answer.told for answer in readings)):
+    if ahead_us > 0 and (ahead_us <= STEP_US or not any(reading.told for reading in readings)):
         return ClockCorrection(gained_us + ahead_us, 0)
     return ClockCorrection(gained_us, ahead_us if abs(ahead_us) > STEP_US else 0)
 
@@ -174,7 +174,7 @@ class ClusterTime:
             passed_us,
         )
 
-    def told(self, monotonic_us: int, differing: Mapping[str, int]) -> None:
+    def adopt(self, monotonic_us: int, differing: Mapping[str, int]) -> None:
         """Adopt the leader's cluster time and its report of the members with skewed wall clocks."""
         self.at_least(monotonic_us)
         self.differing = differing
@@ -195,47 +195,47 @@ class ClusterTime:
         ahead_us = self.clocks.wall_ahead_us() + self.clocks.passed_us() - self.monotonic_us()
         return ClockReading(0, ahead_us, told=self.is_told)
 
-    def question(self, *, telling: bool) -> bytes:
+    def encode_request(self, *, telling: bool) -> bytes:
         """Encode a request for another host's clocks. If ``telling`` is true, include this host's time."""
-        told = {"monotonic_us": self.monotonic_us(), "differing": dict(self.differing)} if telling else {}
-        return json.dumps(told).encode()
+        fields = {"count_us": self.monotonic_us(), "differing": dict(self.differing)} if telling else {}
+        return json.dumps(fields).encode()
 
-    def answer(self, question: bytes) -> bytes:
+    def respond(self, request: bytes) -> bytes:
         """Return the encoded response to another host's clock request, and adopt any time that it includes.
 
         Raises:
             ValueError: If the request is malformed.
         """
-        request_fields = json.loads(question)
+        request_fields = json.loads(request)
         try:
-            monotonic_us = int(request_fields["monotonic_us"]) if "monotonic_us" in request_fields else None
+            monotonic_us = int(request_fields["count_us"]) if "count_us" in request_fields else None
             differing = {
                 str(name): int(ahead_us) for name, ahead_us in request_fields.get("differing", {}).items()
             }
         except (AttributeError, TypeError) as error:
             raise ValueError(f"malformed field: {error}") from None
         own = self.own()
-        answer = {
-            "monotonic_us": self.monotonic_us(),
+        response = {
+            "count_us": self.monotonic_us(),
             "clock_us": self.monotonic_us() + own.clock_ahead_us,
             "told": own.told,
         }
         if monotonic_us is not None:
-            self.told(monotonic_us, differing)
-        return json.dumps(answer).encode()
+            self.adopt(monotonic_us, differing)
+        return json.dumps(response).encode()
 
-    def decode_response(self, answer: bytes, sent_us: int) -> ClockReading:
+    def decode_response(self, response: bytes, sent_us: int) -> ClockReading:
         """Decode another host's response to a clock request that was sent at cluster time ``sent_us``.
 
         Raises:
             ValueError: If the response is malformed.
         """
-        told, now_us = json.loads(answer), self.monotonic_us()
+        fields, now_us = json.loads(response), self.monotonic_us()
         try:
             monotonic_us, clock_us, is_told = (
-                int(told["monotonic_us"]),
-                int(told["clock_us"]),
-                bool(told["told"]),
+                int(fields["count_us"]),
+                int(fields["clock_us"]),
+                bool(fields["told"]),
             )
         except (KeyError, TypeError) as error:
             raise ValueError(f"invalid clock response: missing or malformed field {error}") from None

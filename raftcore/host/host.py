@@ -793,8 +793,8 @@ class Host:
                 }
                 if not ended:
                     break
-                is_synchronized = any(response.told for response in readings.values())
-                if urgent and is_synchronized and 2 * (len(readings) + 1) > len(voters):
+                has_synchronized_voter = any(response.told for response in readings.values())
+                if urgent and has_synchronized_voter and 2 * (len(readings) + 1) > len(voters):
                     left_s = min(timeout_s, _STRAGGLER_WAIT_S)
         finally:
             for item in waiting:
@@ -804,13 +804,13 @@ class Host:
     async def _request_clock(self, member: Member, timeout_s: float, telling: bool) -> ClockReading | None:
         time, sent_us = self._context.time, 0
 
-        def question() -> bytes:
+        def build_request() -> bytes:
             nonlocal sent_us
             sent_us = time.monotonic_us()
-            return time.question(telling=telling)
+            return time.encode_request(telling=telling)
 
         try:
-            response = await self._context.transport.request_time(member.address, question, timeout_s)
+            response = await self._context.transport.request_time(member.address, build_request, timeout_s)
             return time.decode_response(response, sent_us)
         except (Unreachable, PeerRejected, ValueError):
             return None
@@ -910,7 +910,7 @@ class _Receiver:
         self.claimed = joining.claimed
         self.invited = replicas.join
         self.on_join_request = admission.requested
-        self.on_time_request = context.time.answer
+        self.on_time_request = context.time.respond
         self.called = context.called
         self._context = context
 

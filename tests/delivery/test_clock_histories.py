@@ -169,9 +169,9 @@ class History:
         own, responses = self.leader.time, {}
         for peer in self.peers:
             if peer.is_up and peer is not self.leader:
-                question, sent_us = own.question(telling=telling), own.monotonic_us()
+                question, sent_us = own.encode_request(telling=telling), own.monotonic_us()
                 self.now_us += self.random.randrange(2 * MS)
-                response = peer.time.answer(question)
+                response = peer.time.respond(question)
                 self.now_us += self.random.randrange(2 * MS)
                 responses[peer.name] = own.decode_response(response, sent_us)
         return responses

@@ -124,7 +124,7 @@ async def test_idle_connections_delay_no_calls_and_are_all_closed(port: int) -> 
 
 
 async def test_connections_above_the_limit_are_closed_immediately() -> None:
-    async with serve(ListenerConfig(connections_max=MAX_CONNECTIONS)) as port:
+    async with serve(ListenerConfig(max_connections=MAX_CONNECTIONS)) as port:
         unauthenticated = [open_connection(port, b"") for _ in range(4 * MAX_CONNECTIONS)]
         dropped = [asyncio.ensure_future(is_dropped(connection)) for connection in unauthenticated]
         while sum(one.done() for one in dropped) < 3 * MAX_CONNECTIONS:

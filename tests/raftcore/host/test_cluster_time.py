@@ -59,9 +59,9 @@ def test_host_continues_from_the_cluster_time_it_received() -> None:
     ours.at_least(8_000_000)
     ours.differing = {"b": 77}
     asked_us = ours.monotonic_us()
-    answer = ours.decode_response(theirs.answer(ours.question(telling=False)), asked_us)
+    answer = ours.decode_response(theirs.respond(ours.encode_request(telling=False)), asked_us)
     assert not theirs.is_told and answer == ClockReading(-8_000_000, -6_995_000, told=False)
-    theirs.answer(ours.question(telling=True))
+    theirs.respond(ours.encode_request(telling=True))
     assert theirs.is_told and theirs.differing == {"b": 77}
     passed_us[0] += 10
     assert theirs.monotonic_us() == ours.monotonic_us() == 8_000_010
@@ -91,7 +91,7 @@ def test_small_lag_is_corrected_gradually_and_a_pause_makes_time_uncertain() -> 
 )
 def test_malformed_clock_request_is_rejected(question: bytes) -> None:
     with pytest.raises(ValueError, match="."):
-        ClusterTime(HostClocks()).answer(question)
+        ClusterTime(HostClocks()).respond(question)
 
 
 def test_host_clocks_are_consistent_with_the_wall_clock() -> None:

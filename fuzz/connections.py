@@ -89,7 +89,7 @@ async def _conversation(sent: bytes) -> None:
     try:
         writer.write(sent)
         async with asyncio.timeout(_PATIENCE_S):
-            if await client.ask("/test.Service/Echo", sent) != sent:
+            if await client.call_unary("/test.Service/Echo", sent) != sent:
                 raise AssertionError("another answer than was sent")
         with suppress(ConnectionError):
             await writer.drain()
@@ -107,7 +107,7 @@ def _note(_logger: object, _name: str, event: MutableMapping[str, Any]) -> Mutab
 def main() -> None:
     structlog.configure(processors=[_note])
     _loop.set_exception_handler(lambda _, context: _problems.append(repr(context)))
-    server = serving(ListenerConfig(patience_s=1.0, malformed=((b":status", b"400"),)))
+    server = serving(ListenerConfig(client_timeout_s=1.0, malformed=((b":status", b"400"),)))
     _ports.append(_loop.run_until_complete(server.__aenter__()).port)
     atheris.Setup(sys.argv, one_input)
     atheris.Fuzz()

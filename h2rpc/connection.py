@@ -132,7 +132,7 @@ class Http2Connection(asyncio.Protocol):
         self._accept = accept
         self._limits = limits
         self._malformed_response = malformed
-        self.share = share or Share(is_known=accept is None)
+        self.share = share or Share(is_authenticated=accept is None)
         self.scheduler = scheduler or ReadScheduler()
         self._unread = b""
         """Received bytes that will be parsed in a later loop iteration."""

@@ -85,7 +85,9 @@ class GrpcApp:
         found = self._found.get(path)
         if found is None:
             details = _CallDetails(path)
-            found = next((one for each in self._handlers if (one := each.service(details)) is not None), None)
+            found = next(
+                (item for each in self._handlers if (item := each.service(details)) is not None), None
+            )
             if found is not None:
                 self._found[path] = found
         return found

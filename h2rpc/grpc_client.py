@@ -96,7 +96,9 @@ class Channel:
         )
         return ClientCall(connection, headers, self._max_message_bytes, on_writable)
 
-    async def ask(self, path: str, request: bytes | Callable[[], bytes], metadata: Metadata = ()) -> bytes:
+    async def call_unary(
+        self, path: str, request: bytes | Callable[[], bytes], metadata: Metadata = ()
+    ) -> bytes:
         """Make a unary call and return the response message.
 
         Args:

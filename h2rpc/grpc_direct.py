@@ -191,7 +191,7 @@ class UnaryCall(DirectCall):
             self._decompression.cancel()
         return super().on_closed()
 
-    def answer(self, message: bytes) -> None:
+    def respond(self, message: bytes) -> None:
         """Send the response message with status OK. Do nothing if the call has already finished."""
         engine, stream_id = self._connection.engine, self._stream_id
         if not self.has_ended and engine.respond(stream_id, _START):

@@ -45,7 +45,7 @@ class Port(Protocol):
     http1_state: ServerState
 
     @property
-    def patience_s(self) -> float: ...
+    def client_timeout_s(self) -> float: ...
 
     @property
     def ping_s(self) -> float: ...
@@ -179,7 +179,7 @@ class Http1(H11Protocol):
         scope["extensions"] = self._extensions
         _rewrite_absolute_target(scope)
         headers = scope["headers"]
-        if not self.share.is_known:
+        if not self.share.is_authenticated:
             self._port.authenticate(self, headers)
         names = [name for name, _ in headers]
         status = 0
@@ -227,7 +227,7 @@ class Http1(H11Protocol):
     async def _read_rest(self, receive: Receive) -> None:
         """Discard the rest of the request body, and abort the connection if that times out."""
         try:
-            async with asyncio.timeout(self._port.patience_s):
+            async with asyncio.timeout(self._port.client_timeout_s):
                 while (await receive()).get("more_body", False):
                     continue
         except TimeoutError:
@@ -240,7 +240,7 @@ class Http1(H11Protocol):
         limited, and the application limits the total time. uvicorn's own timer applies between requests.
         """
         self._stop_waiting()
-        timeout_s, now_s, state = self._port.patience_s, self.loop.time(), self.conn.their_state
+        timeout_s, now_s, state = self._port.client_timeout_s, self.loop.time(), self.conn.their_state
         if state is not self._awaited:
             self._awaited = state
             self._due_s = now_s + timeout_s
@@ -290,7 +290,7 @@ def _rewrite_absolute_target(scope: Scope) -> None:
         host, path = address.groups()
         scope["raw_path"] = path or b"/"
         scope["path"] = unquote(scope["raw_path"].decode("ascii"))
-        scope["headers"] = [(b"host", host), *(one for one in scope["headers"] if one[0] != b"host")]
+        scope["headers"] = [(b"host", host), *(item for item in scope["headers"] if item[0] != b"host")]
 
 
 def _socket_send_counts(transport: asyncio.Transport) -> tuple[int, int] | None:

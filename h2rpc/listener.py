@@ -87,7 +87,7 @@ class ListenerConfig:
     At the limit, an unauthenticated connection is dropped to admit a new one. If there is none, the new
     connection is closed.
     """
-    is_known: Callable[[Iterable[tuple[bytes, bytes]]], bool] = lambda _headers: True
+    is_authenticated: Callable[[Iterable[tuple[bytes, bytes]]], bool] = lambda _headers: True
     """Returns True if a request's headers authenticate the client. Other clients get lower limits."""
     shares: ConnectionShares | None = None
     """Per-user shares. A connection beyond its user's share is treated as unauthenticated."""
@@ -97,7 +97,7 @@ class ListenerConfig:
     """Maximum number of concurrent streams on an unauthenticated connection."""
     max_unauthenticated_header_bytes: int = 16 << 10
     """Maximum header size of an unauthenticated HTTP/2 request. Others get the connection's limit."""
-    patience_s: float = 5.0
+    client_timeout_s: float = 5.0
     """Timeout in seconds for each handshake step, for HTTP/1.1 headers, and for a pause in the body."""
     limits: ConnectionLimits = field(default_factory=ConnectionLimits)
     malformed: Headers = ()
@@ -190,8 +190,8 @@ class Listener:
         logging.getLogger("uvicorn.error").setLevel(logging.CRITICAL)
 
     @property
-    def patience_s(self) -> float:
-        return self.config.patience_s
+    def client_timeout_s(self) -> float:
+        return self.config.client_timeout_s
 
     @property
     def ping_s(self) -> float:
@@ -226,7 +226,7 @@ class Listener:
     def opened(self, connection: _Connection, host: str) -> None:
         """Count a connection from the client address `host`."""
         self._open.add(connection)
-        if not connection.share.is_known:
+        if not connection.share.is_authenticated:
             self._unauthenticated[connection] = host
 
     def ended(self, connection: _Connection) -> None:
@@ -243,14 +243,14 @@ class Listener:
 
         Return False if the credentials are not accepted or the user already has too many connections.
         """
-        if not self.config.is_known(headers):
+        if not self.config.is_authenticated(headers):
             return False
         if (shares := self.config.shares) is not None:
             limit = min(self.config.max_connections, connection_file_limit() - self._other_files)
             # An HTTP/1.1 request can start after its connection has ended, and would never release the slot.
             if connection not in self._open or not shares.acquire(connection, headers, limit):
                 return False
-        connection.share.is_known = True
+        connection.share.is_authenticated = True
         self._unauthenticated.pop(connection, None)
         return True
 
@@ -291,7 +291,7 @@ class Listener:
         if not self._unauthenticated:
             return False
         [(busiest, _)] = Counter(self._unauthenticated.values()).most_common(1)
-        oldest = next(one for one, host in self._unauthenticated.items() if host == busiest)
+        oldest = next(item for item, host in self._unauthenticated.items() if host == busiest)
         del self._unauthenticated[oldest]
         oldest.abort()
         return True
@@ -340,7 +340,7 @@ class _Http2(Http2Connection):
         if authenticator is not None and (rejection := authenticator.check_request(self, headers)):
             self._reject(stream_id, b"200", ended, (CONTENT_TYPE, *status_fields(rejection)))
             return None
-        if not self.share.is_known:
+        if not self.share.is_authenticated:
             if self._listener.authenticate(self, headers):
                 self.engine.widen_window()
             elif self.streams_count >= self._listener.config.max_unauthenticated_streams:
@@ -386,7 +386,7 @@ class _AcceptedSocket:
         self._tls = tls
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(accepted, self._on_readable)
-        self._timer = self._loop.call_later(listener.patience_s, self.abort)
+        self._timer = self._loop.call_later(listener.client_timeout_s, self.abort)
         self._opening: asyncio.Task[None] | None = None
         self._is_handed_over = False
         """True once a transport owns the socket."""
@@ -442,7 +442,7 @@ class _AcceptedSocket:
     async def _open(self) -> None:
         """Create the transport and perform any TLS handshake. Ignore errors of the client's connection."""
         self._is_handed_over = True
-        handshake_s = None if self._tls is None else self._listener.patience_s
+        handshake_s = None if self._tls is None else self._listener.client_timeout_s
         with suppress(OSError):
             await self._loop.connect_accepted_socket(
                 lambda: _ProtocolDetector(self._listener),
@@ -477,7 +477,7 @@ class _ProtocolDetector(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(self._listener.patience_s, self.transport.abort)
+        self._timer = loop.call_later(self._listener.client_timeout_s, self.transport.abort)
         self._host = (transport.get_extra_info("peername") or ("",))[0]
         self._listener.opened(self, self._host)
 

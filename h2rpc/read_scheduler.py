@@ -47,15 +47,15 @@ class Share:
     """A client's recent use of event loop time, and its authentication state.
 
     Args:
-        is_known: True if the client is authenticated.
+        is_authenticated: True if the client is authenticated.
         is_new_connection: True for connections that are still being opened. They have a separate queue, so
             they do not wait for other clients' requests.
     """
 
-    __slots__ = ("_since_s", "is_known", "is_new_connection", "step_s", "used_s")
+    __slots__ = ("_since_s", "is_authenticated", "is_new_connection", "step_s", "used_s")
 
-    def __init__(self, *, is_known: bool = False, is_new_connection: bool = False) -> None:
-        self.is_known = is_known
+    def __init__(self, *, is_authenticated: bool = False, is_new_connection: bool = False) -> None:
+        self.is_authenticated = is_authenticated
         self.is_new_connection = is_new_connection
         self.used_s = 0.0
         self.step_s = _FIRST_STEP_S
@@ -140,7 +140,7 @@ class ReadScheduler:
         An authenticated client is charged at least its longest recent step. An unauthenticated client can
         only request cheap work, so it is charged exactly `seconds`.
         """
-        charged_s = max(seconds, share.step_s) if share.is_known else seconds
+        charged_s = max(seconds, share.step_s) if share.is_authenticated else seconds
         self._charged_s += charged_s
         return charged_s
 
@@ -161,9 +161,11 @@ class ReadScheduler:
         """
         share, number, queue = reader.share, next(self._numbers), self._queue_of(reader)
         rank = share.rank()
-        priority = (self._turn + rank * _ITERATIONS_PER_RANK, number) if share.is_known else (rank, -number)
+        priority = (
+            (self._turn + rank * _ITERATIONS_PER_RANK, number) if share.is_authenticated else (rank, -number)
+        )
         heappush(queue.waiting, (*priority, rank, reader))
-        if isinstance(reader, Metered) and share.is_known:
+        if isinstance(reader, Metered) and share.is_authenticated:
             self._steps[reader] = number
         self._schedule_iteration()
 
@@ -194,7 +196,7 @@ class ReadScheduler:
     def _queue_of(self, reader: Reader) -> _Queue:
         if reader.share.is_new_connection:
             return self._arrivals
-        if not reader.share.is_known:
+        if not reader.share.is_authenticated:
             return self._unauthenticated
         return self._requests if reader.runs_application else self._authenticated
 

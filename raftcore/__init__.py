@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from raftcore.host.context import FIRST_SHARD
     from raftcore.host.host import Host
     from raftcore.host.machine import StateMachine, TableMachine
-    from raftcore.host.metrics import HostReport, Shares
+    from raftcore.host.metrics import HostReport, HostUtilization
     from raftcore.host.shard_creation import CreatedShard
     from raftcore.host.states import state_directory
     from raftcore.replica import ReplicaStatus

@@ -153,8 +153,8 @@ class Bus:
         """Try this host first and follow its redirects. Without a redirect, try every member in order."""
         shard = self._names.get(target) if isinstance(target, str) else target
         if shard is None:
-            known = ", ".join(sorted(self._names)) or "none"
-            raise NotAccepted(f"unknown shard {target!r} (known shards: {known})")
+            decoded = ", ".join(sorted(self._names)) or "none"
+            raise NotAccepted(f"unknown shard {target!r} (known shards: {decoded})")
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         own = self._host.config.address

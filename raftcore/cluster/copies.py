@@ -91,7 +91,7 @@ class HostReplicas:
 
     @classmethod
     def decode(cls, data: bytes) -> HostReplicas:
-        known = json.loads(data)
+        decoded = json.loads(data)
         led = {
             ShardId(int(shard)): LeaderReport(
                 each["term"],
@@ -100,9 +100,9 @@ class HostReplicas:
                 decode_membership(bytes.fromhex(each["membership"])),
                 frozenset(each["unready"]),
             )
-            for shard, each in known["led"].items()
+            for shard, each in decoded["led"].items()
         }
-        return cls({ShardId(int(shard)): NodeId(node) for shard, node in known["nodes"].items()}, led)
+        return cls({ShardId(int(shard)): NodeId(node) for shard, node in decoded["nodes"].items()}, led)
 
 
 @dataclass(slots=True, frozen=True)
@@ -122,12 +122,12 @@ class PartialShards:
 class ShardPlacement:
     """The last known placement of a shard, as the names of its leader, voters and learners.
 
-    ``listeners`` holds the learners. ``leader`` is empty if the shard has had no leader for several seconds.
+    ``leader`` is empty if the shard has had no leader for several seconds.
     """
 
     leader: str = ""
     voters: tuple[str, ...] = ()
-    listeners: tuple[str, ...] = ()
+    learners: tuple[str, ...] = ()
 
 
 def placement_of(membership: Membership, leader: str = "") -> ShardPlacement:
@@ -165,15 +165,15 @@ def merge_reports(
                 continue
             leaders[shard] = max(claims)[1]
             led[shard] = reports[leaders[shard]].led[shard]
-        known = led.get(shard)
+        decoded = led.get(shard)
         running = {name: each.nodes[shard] for name, each in reports.items() if shard in each.nodes}
         strays[shard] = {
-            name: node for name, node in running.items() if known is None or _proves_removal(known, node)
+            name: node for name, node in running.items() if decoded is None or _proves_removal(decoded, node)
         }
         founders = {member.id for member in created.membership.members}
         lost[shard] = {
             member.name
-            for member in (known.membership.members if known else ())
+            for member in (decoded.membership.members if decoded else ())
             if member.name in reports
             and running.get(member.name) != member.id
             # A founding member is not lost, because its host is about to create the replica.
@@ -247,7 +247,7 @@ class RemoteHosts:
             The reports by host name. Hosts that do not respond in time are omitted.
         """
 
-        async def ask(member: Member) -> HostReplicas | None:
+        async def query_host(member: Member) -> HostReplicas | None:
             request = json.dumps(sorted(shards)).encode()
             try:
                 if member.name == self._host.config.name:
@@ -259,7 +259,7 @@ class RemoteHosts:
                 return None
 
         targets = list(members)
-        reports = await asyncio.gather(*map(ask, targets))
+        reports = await asyncio.gather(*map(query_host, targets))
         return {member.name: each for member, each in zip(targets, reports, strict=True) if each is not None}
 
     async def execute(self, step: HostStep, at: Member, based_on: int) -> None:

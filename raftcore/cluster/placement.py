@@ -212,11 +212,11 @@ def plan(desired: DesiredState, observed: ObservedState, now: int) -> PlacementP
         ):
             replaced_in_us[name] = due_us - now
     obstacles = [*_VoterPlanner(desired, observed, hosts).obstacles()]
-    for shard, wanted in desired.shards.items():
-        if shard in observed.others and wanted.copies:
+    for shard, desired_shard in desired.shards.items():
+        if shard in observed.others and desired_shard.copies:
             obstacles += _ReplicaPlanner(shard, desired, observed, hosts).obstacles()
-        elif shard in observed.created and wanted.copies:
-            obstacles.append(f"shard {wanted.name} has no leader; see `z4t shard list`")
+        elif shard in observed.created and desired_shard.copies:
+            obstacles.append(f"shard {desired_shard.name} has no leader; see `z4t shard list`")
     return PlacementPlan(steps, tuple(obstacles), replaced_in_us)
 
 
@@ -226,11 +226,11 @@ def has_enough_voters(desired: DesiredState, membership: Membership) -> bool:
 
 
 def count_eligible_hosts(
-    wanted: DesiredShard, desired: DesiredState, observed: ObservedState, now: int
+    desired_shard: DesiredShard, desired: DesiredState, observed: ObservedState, now: int
 ) -> int:
-    """Return the number of hosts that could be voters of a new shard with the placement ``wanted``."""
+    """Return the number of hosts that could be voters of a new shard with the placement ``desired_shard``."""
     shard = ShardId(0)
-    desired = replace(desired, shards={**desired.shards, shard: wanted})
+    desired = replace(desired, shards={**desired.shards, shard: desired_shard})
     observed = replace(observed, others={**observed.others, shard: Membership(frozenset())})
     return len(_ReplicaPlanner(shard, desired, observed, _Hosts(desired, observed, now)).candidates)
 
@@ -253,8 +253,8 @@ def next_step_without(
     host = replace(desired.hosts.get(name, DesiredHost()), is_draining=True)
     desired = replace(desired, hosts={**desired.hosts, name: host})
     hosts = _Hosts(desired, observed, now)
-    for shard, wanted in desired.shards.items():
-        if wanted.copies and any(each.name == name for each in _members(observed, shard)):
+    for shard, desired_shard in desired.shards.items():
+        if desired_shard.copies and any(each.name == name for each in _members(observed, shard)):
             for step in _ReplicaPlanner(shard, desired, observed, hosts).steps():
                 if step not in observed.failed:
                     return step
@@ -313,18 +313,18 @@ def _steps(desired: DesiredState, observed: ObservedState, now: int) -> Iterator
     """Yield the possible steps in order of priority. None of them depends on an earlier one."""
     hosts = _Hosts(desired, observed, now)
     votes = _VoterPlanner(desired, observed, hosts)
-    for shard, wanted in desired.shards.items():
+    for shard, desired_shard in desired.shards.items():
         if shard not in observed.created:
-            if observed.can_create and not wanted.is_deleted:
+            if observed.can_create and not desired_shard.is_deleted:
                 yield from _creations(shard, desired, observed, hosts)
-        elif shard in observed.others and not wanted.copies and not wanted.is_deleted:
+        elif shard in observed.others and not desired_shard.copies and not desired_shard.is_deleted:
             yield from _align(shard, observed.others[shard], observed, votes)
     yield from votes.steps()
     for shard, strays in observed.strays.items():
         for name, node in strays.items():
             yield EndReplica(shard, name, node)
-    for shard, wanted in desired.shards.items():
-        if shard in observed.others and wanted.copies:
+    for shard, desired_shard in desired.shards.items():
+        if shard in observed.others and desired_shard.copies:
             yield from _ReplicaPlanner(shard, desired, observed, hosts).steps()
 
 
@@ -332,13 +332,13 @@ def _creations(
     shard: ShardId, desired: DesiredState, observed: ObservedState, hosts: _Hosts
 ) -> Iterator[CreateShard]:
     """Yield the step that creates ``shard``, with as many of its replicas as there are eligible hosts."""
-    wanted = desired.shards[shard]
-    if not wanted.copies:
+    desired_shard = desired.shards[shard]
+    if not desired_shard.copies:
         yield CreateShard(shard)
         return
     with_empty_shard = replace(observed, others={**observed.others, shard: Membership(frozenset())})
     copies, names = _ReplicaPlanner(shard, desired, with_empty_shard, hosts), set[str]()
-    while len(names) < wanted.copies and (left := copies.candidates - names):
+    while len(names) < desired_shard.copies and (left := copies.candidates - names):
         names.add(copies.ranked(left, names)[0])
     if names:
         yield CreateShard(shard, tuple(sorted(names)))
@@ -349,10 +349,10 @@ def _align(
 ) -> Iterator[Step]:
     """Yield the steps that bring the membership ``other`` of ``shard`` closer to the first shard's."""
     first, unready = observed.first, observed.unready.get(shard, ())
-    wanted = {member.name: member for member in first.members}
+    desired_shard = {member.name: member for member in first.members}
     existing = {member.name: member for member in other.members}
     yield from _corrections(shard, other, observed)
-    for name, member in wanted.items():
+    for name, member in desired_shard.items():
         is_voter = member.id in first.voters
         if name not in existing:
             yield AddReplica(shard, member, is_voter)
@@ -360,7 +360,7 @@ def _align(
             yield PromoteReplica(shard, name)
     if len(other.voters) > len(first.voters):
         voting = _voting(other)
-        for name in sorted((voting & wanted.keys()) - votes.voting):
+        for name in sorted((voting & desired_shard.keys()) - votes.voting):
             if votes.hosts.is_majority_reachable(voting - {name}):
                 yield DemoteReplica(shard, name)
 
@@ -419,17 +419,17 @@ class _VoterPlanner:
         unready = set(observed.unready.get(FIRST_SHARD, ()))
         self._spare = (self._eligible & hosts.present & desired.hosts.keys()) - self.voting - unready
         self._requested_count = desired.voters
-        self._wanted_count = min(desired.voters or len(eligible), len(eligible))
+        self._desired_count = min(desired.voters or len(eligible), len(eligible))
 
     def steps(self) -> Iterator[Step]:
         """Yield the possible promotions, leadership transfers and demotions, in order of priority."""
-        if len(self.voting & self._eligible) < self._wanted_count:
+        if len(self.voting & self._eligible) < self._desired_count:
             for name in self._ranked(self._spare):
                 yield PromoteReplica(FIRST_SHARD, name)
         if self._leader not in self._eligible:
             for name in sorted(self.leader_candidates):
                 yield MoveLeader(name)
-        if len(self.voting) > self._wanted_count:
+        if len(self.voting) > self._desired_count:
             # Demote an eligible voter only if no ineligible voter remains.
             for name in reversed(
                 self._ranked((self.voting - self._eligible or self.voting) - {self._leader})
@@ -467,7 +467,7 @@ class _ReplicaPlanner:
 
     def __init__(self, shard: ShardId, desired: DesiredState, observed: ObservedState, hosts: _Hosts) -> None:
         self._shard = shard
-        self._wanted = wanted = desired.shards[shard]
+        self._desired = desired_shard = desired.shards[shard]
         self._observed = observed
         self._hosts = hosts
         membership = observed.others[shard]
@@ -483,18 +483,18 @@ class _ReplicaPlanner:
         """The number of other partial shards on each host, by host name."""
         self._eligible = {
             name
-            for name in hosts.in_use - wanted.readers
-            if name in wanted.voters
-            or (READER not in hosts.desired[name].tags and wanted.tags <= hosts.desired[name].tags)
+            for name in hosts.in_use - desired_shard.readers
+            if name in desired_shard.voters
+            or (READER not in hosts.desired[name].tags and desired_shard.tags <= hosts.desired[name].tags)
         }
-        if len(self._eligible - wanted.avoided) >= wanted.copies:
-            self._eligible -= wanted.avoided
-        is_short = len(self._voting & self._eligible) < wanted.copies
-        known = hosts.present & desired.hosts.keys()
+        if len(self._eligible - desired_shard.avoided) >= desired_shard.copies:
+            self._eligible -= desired_shard.avoided
+        is_short = len(self._voting & self._eligible) < desired_shard.copies
+        decoded = hosts.present & desired.hosts.keys()
         self.candidates = {
             name
-            for name in (self._eligible if is_short else self._eligible & wanted.voters)
-            & known - self._voting
+            for name in (self._eligible if is_short else self._eligible & desired_shard.voters)
+            & decoded - self._voting
             if self._counts[name] < MAX_SHARDS_PER_HOST
         }
         """The hosts that may become additional voters."""
@@ -513,30 +513,31 @@ class _ReplicaPlanner:
         if self._leader not in self._eligible:
             for name in sorted(voting & self._eligible & hosts.present):
                 yield MoveLeader(name, shard)
-        if len(voting) > self._wanted.copies:
-            spare = voting - self._eligible or voting - self._wanted.voters or voting
+        if len(voting) > self._desired.copies:
+            spare = voting - self._eligible or voting - self._desired.voters or voting
             if spare == {self._leader}:
                 for name in sorted((voting - spare) & hosts.present):
                     yield MoveLeader(name, shard)
             for name in reversed(self.ranked(spare - {self._leader}, remaining)):
                 if hosts.is_majority_reachable(voting - {name}):
-                    is_reader = name in self._wanted.readers
+                    is_reader = name in self._desired.readers
                     yield (DemoteReplica if is_reader else RemoveReplica)(shard, name)
-        for name in sorted(self._wanted.readers & hosts.present - voting - self._learners):
+        for name in sorted(self._desired.readers & hosts.present - voting - self._learners):
             yield AddReplica(shard, hosts.members[name], voter=False)
-        for name in sorted(self._learners & hosts.members.keys() - self._wanted.readers - promotable):
+        for name in sorted(self._learners & hosts.members.keys() - self._desired.readers - promotable):
             yield RemoveReplica(shard, name)
 
     def obstacles(self) -> Iterator[str]:
         """Yield messages that explain how and why the shard's placement differs from the desired one."""
-        name, wanted = self._wanted.name, self._wanted
+        name, desired_shard = self._desired.name, self._desired
         for host in sorted(self._voting - self._eligible):
             yield f"cannot move the replica of {name} from {host}: no other peer is eligible"
-        if len(self._voting) < wanted.copies:
+        if len(self._voting) < desired_shard.copies:
             yield (
-                f"{name} has only {len(self._voting)} of {wanted.copies} replicas: no other peer is eligible"
+                f"{name} has only {len(self._voting)} of {desired_shard.copies} replicas: "
+                "no other peer is eligible"
             )
-        pending = wanted.voters - self._voting | wanted.readers - self._voting - self._learners
+        pending = desired_shard.voters - self._voting | desired_shard.readers - self._voting - self._learners
         for host in sorted(pending & self._hosts.members.keys() - self._hosts.present):
             yield f"{host} will receive a replica of {name} when it becomes reachable"
 
@@ -548,8 +549,8 @@ class _ReplicaPlanner:
         """
 
         def rank(name: str) -> tuple[bool, int, int, str]:
-            count_with_same_tag = self._hosts.count_with_same_tag(name, voting, self._wanted.spread)
-            return name not in self._wanted.voters, count_with_same_tag, self._counts[name], name
+            count_with_same_tag = self._hosts.count_with_same_tag(name, voting, self._desired.spread)
+            return name not in self._desired.voters, count_with_same_tag, self._counts[name], name
 
         return sorted(names, key=rank)
 

@@ -92,7 +92,7 @@ class LeaderStatus(Protocol):
     """Reports whether the application is ready to propose commands to the first shard."""
 
     @property
-    def leads(self) -> bool:
+    def is_ready_leader(self) -> bool:
         """True if this host is the leader and may propose the command that creates a shard."""
 
 
@@ -102,8 +102,8 @@ class PlacementRecords(Protocol):
     def desired_state(self) -> DesiredState:
         """Return the hosts and shards that the cluster should have."""
 
-    def places(self) -> Mapping[ShardId, ShardPlacement]:
-        """Return the last recorded result of `Reconciler.places`, which may be from an earlier leader."""
+    def placements(self) -> Mapping[ShardId, ShardPlacement]:
+        """Return the last recorded result of `Reconciler.placements`, which may be from an earlier leader."""
 
 
 class Reconciler:
@@ -174,7 +174,7 @@ class Reconciler:
         """
         await self._observe_partial_shards()
         # An election may be in progress, and the plan depends on its result.
-        while any(self.places()[shard].leader for _, shard in self._blocked_drains()):
+        while any(self.placements()[shard].leader for _, shard in self._blocked_drains()):
             await asyncio.sleep(_PAUSE_S)
             await self._observe_partial_shards()
         desired = self._desired_state()
@@ -207,13 +207,13 @@ class Reconciler:
         if not has_other_leader_candidate(self._desired_state(), self._observe(), _now(), name):
             raise MembershipError(f"cannot drain {name}: no other peer is eligible to be the leader")
 
-    def count_eligible_hosts(self, wanted: DesiredShard) -> int:
-        """Return the number of hosts that could be voters of a new shard with the placement ``wanted``.
+    def count_eligible_hosts(self, desired_shard: DesiredShard) -> int:
+        """Return the number of hosts that could be voters of the new shard ``desired_shard``.
 
         Raises:
             NotLeader: If this host is not the leader of the first shard.
         """
-        return count_eligible_hosts(wanted, self._desired_state(), self._observe(), _now())
+        return count_eligible_hosts(desired_shard, self._desired_state(), self._observe(), _now())
 
     def wake(self) -> None:
         """Make `run` check for the next step immediately instead of at its next poll."""
@@ -242,12 +242,12 @@ class Reconciler:
     def _is_in_all_global_shards(self, name: str) -> bool:
         """Return True if the host ``name`` has the same role in every global shard as in the first shard."""
         shards = {created.shard for created in self._host.created_shards()} & self._global_shards.keys()
-        if self._leader.leads and shards != self._global_shards.keys():
+        if self._leader.is_ready_leader and shards != self._global_shards.keys():
             return False
         memberships = [self._membership(shard) for shard in shards if self._host.status(shard) is not None]
-        wanted = _is_voter(self._membership(FIRST_SHARD), name)
+        desired_shard = _is_voter(self._membership(FIRST_SHARD), name)
         return len(memberships) == len(shards) and all(
-            _is_voter(membership, name) is wanted for membership in memberships
+            _is_voter(membership, name) is desired_shard for membership in memberships
         )
 
     async def remove_member(self, name: str, timeout_s: float, *, force: bool = False) -> None:
@@ -338,7 +338,7 @@ class Reconciler:
                     ) from error
                 self._failed[step] = time.monotonic(), str(error)
 
-    def places(self) -> Mapping[ShardId, ShardPlacement]:
+    def placements(self) -> Mapping[ShardId, ShardPlacement]:
         """Return the placement of the shards that only some hosts have, as last observed by this host.
 
         The result is empty unless this host is, or very recently was, the leader of the first shard.
@@ -390,7 +390,7 @@ class Reconciler:
         first, desired = self._membership(FIRST_SHARD), self._records.desired_state()
         present = [member for member in first.members if self._host.is_reachable(member.id)]
         reports = await self._others.replicas([created.shard for created in partial], present)
-        deleted = {shard for shard, wanted in desired.shards.items() if wanted.is_deleted}
+        deleted = {shard for shard, desired_shard in desired.shards.items() if desired_shard.is_deleted}
         self._partial_shards = copies = merge_reports(reports, partial, deleted, first)
         now_s = time.monotonic()
         for created in partial:
@@ -402,7 +402,7 @@ class Reconciler:
             elif shard not in self._placements:
                 # Prefer the recorded placement, because the initial members may have left long ago.
                 self._placements[shard] = (
-                    self._records.places().get(shard, placement_of(created.membership)),
+                    self._records.placements().get(shard, placement_of(created.membership)),
                     now_s,
                 )
 
@@ -430,7 +430,7 @@ class Reconciler:
                 member.name: at_us - host.member_contact_age_us(member.id) for member in first.members
             },
             created=created,
-            can_create=self._leader.leads,
+            can_create=self._leader.is_ready_leader,
             others={
                 **{shard: self._membership(shard) for shard in others},
                 **{shard: led.membership for shard, led in copies.led.items()},

@@ -84,8 +84,8 @@ class Registry:
         """Return the record of every registered host, by host name."""
         records = {}
         for name, value in self._rows(_HOST):
-            known = json.loads(value)
-            records[name] = HostRecord(known["addresses"], tuple(known["tags"]), known["release"])
+            decoded = json.loads(value)
+            records[name] = HostRecord(decoded["addresses"], tuple(decoded["tags"]), decoded["release"])
         return records
 
     def readers(self) -> set[str]:
@@ -107,8 +107,8 @@ class Registry:
             shard: DesiredShard(name, is_deleted=True) for shard, name in self._deleted().items()
         }
         for _, value in self._rows(_PLACEMENT):
-            known = json.loads(value)
-            return DesiredState(hosts, known["voters"], known["replace_after_us"], shards)
+            decoded = json.loads(value)
+            return DesiredState(hosts, decoded["voters"], decoded["replace_after_us"], shards)
         return DesiredState(hosts, shards=shards)
 
     def shards(self) -> dict[ShardId, DesiredShard]:
@@ -118,25 +118,27 @@ class Registry:
 
     def shard(self, name: str) -> ShardId | None:
         """Return the ID of the user-created shard ``name``, or None if there is none."""
-        return next((shard for shard, wanted in self.shards().items() if wanted.name == name), None)
+        return next(
+            (shard for shard, desired_shard in self.shards().items() if desired_shard.name == name), None
+        )
 
     def is_deleted(self, name: str) -> bool:
         """Return True if a shard with this name existed and there is none now."""
         return self.shard(name) is None and name in self._deleted().values()
 
-    def places(self) -> dict[ShardId, ShardPlacement]:
+    def placements(self) -> dict[ShardId, ShardPlacement]:
         """Return the last recorded placement of each user-created shard."""
         return {
             ShardId(int(name)): _decode_placement(json.loads(value))
             for name, value in self._rows(_SHARD_PLACEMENT)
         }
 
-    def holders(self, shard: ShardId) -> list[str]:
+    def replica_hosts(self, shard: ShardId) -> list[str]:
         """Return the names of the hosts last known to have a replica of ``shard``, with the leader first.
 
         If no placement has been recorded yet, return the shard's initial members.
         """
-        placement = self.places().get(shard)
+        placement = self.placements().get(shard)
         if placement is None:
             try:
                 created = self._host.created_shards()
@@ -144,7 +146,7 @@ class Registry:
                 return []
             initial = (placement_of(each.membership) for each in created if each.shard == shard)
             placement = next(initial, ShardPlacement())
-        names = (placement.leader, *placement.voters, *placement.listeners)
+        names = (placement.leader, *placement.voters, *placement.learners)
         return list(dict.fromkeys(name for name in names if name))
 
     def _deleted(self) -> dict[ShardId, str]:
@@ -167,7 +169,7 @@ class Registry:
         )
         await self._write([operation], timeout_s)
 
-    async def place(
+    async def set_voters(
         self, *, voters: int = 0, replace_after_us: int = REPLACE_AFTER_US, timeout_s: float
     ) -> None:
         """Set the number of voters in the cluster, and the delay before a failed voter is replaced.
@@ -181,12 +183,12 @@ class Registry:
         await self._write([pb.Operation(set=pb.Set(key=_PLACEMENT, value=value))], timeout_s)
 
     async def create_shard(
-        self, wanted: DesiredShard, timeout_s: float, *, shard: ShardId | None = None
+        self, desired_shard: DesiredShard, timeout_s: float, *, shard: ShardId | None = None
     ) -> ShardId:
         """Register a new shard. The reconciler then creates its replicas in the background.
 
         Args:
-            wanted: The name and the desired placement of the shard.
+            desired_shard: The name and the desired placement of the shard.
             timeout_s: How long to wait for the write, in seconds.
             shard: An ID that has never been used. By default the next free ID is assigned.
 
@@ -201,40 +203,40 @@ class Registry:
         if shard is None:
             used_ids = {created.shard for created in self._host.created_shards()} | {FIRST_SHARD}
             shard = ShardId(max(used_ids | {ShardId(int(number)) for number, _ in self._rows(_ID)}) + 1)
-        keys = [_SHARD + wanted.name.encode(), _ID + b"%d" % shard]
+        keys = [_SHARD + desired_shard.name.encode(), _ID + b"%d" % shard]
         written = await self._write(
             [
-                pb.Operation(set=pb.Set(key=keys[0], value=_encode_shard(shard, wanted))),
-                pb.Operation(set=pb.Set(key=keys[1], value=wanted.name.encode())),
+                pb.Operation(set=pb.Set(key=keys[0], value=_encode_shard(shard, desired_shard))),
+                pb.Operation(set=pb.Set(key=keys[1], value=desired_shard.name.encode())),
             ],
             timeout_s,
             [pb.Condition(key=key, expected_version=0) for key in keys],
         )
         if not written:
             raise NotAccepted(
-                f"cannot create shard {wanted.name}: another shard was created concurrently; it is safe to "
-                "retry"
+                f"cannot create shard {desired_shard.name}: another shard was created concurrently; "
+                "it is safe to retry"
             )
         return shard
 
-    async def place_shard(
-        self, shard: ShardId, previous: DesiredShard, wanted: DesiredShard, timeout_s: float
+    async def update_shard(
+        self, shard: ShardId, previous: DesiredShard, desired_shard: DesiredShard, timeout_s: float
     ) -> None:
-        """Change the desired placement of a shard from ``previous`` to ``wanted`` (compare-and-swap).
+        """Change the desired placement of a shard from ``previous`` to ``desired_shard`` (compare-and-swap).
 
         Raises:
             NotAccepted: If the stored placement is no longer ``previous``, or the write was not accepted.
             OutcomeUnknown: If the change may have taken effect.
         """
-        key = _SHARD + wanted.name.encode()
+        key = _SHARD + desired_shard.name.encode()
         written = await self._write(
-            [pb.Operation(set=pb.Set(key=key, value=_encode_shard(shard, wanted)))],
+            [pb.Operation(set=pb.Set(key=key, value=_encode_shard(shard, desired_shard)))],
             timeout_s,
             [pb.Condition(key=key, expected_value=_encode_shard(shard, previous))],
         )
         if not written:
             raise NotAccepted(
-                f"cannot update shard {wanted.name}: it was modified concurrently; it is safe to retry"
+                f"cannot update shard {desired_shard.name}: it was modified concurrently; it is safe to retry"
             )
 
     async def delete_shard(self, shard: ShardId, name: str, timeout_s: float) -> None:
@@ -242,22 +244,22 @@ class Registry:
         await self._write(_deletions([_SHARD + name.encode(), _SHARD_PLACEMENT + b"%d" % shard]), timeout_s)
 
     async def run(
-        self, own: Callable[[], HostRecord], places: Callable[[], Mapping[ShardId, ShardPlacement]]
+        self, own: Callable[[], HostRecord], placements: Callable[[], Mapping[ShardId, ShardPlacement]]
     ) -> None:
-        """Call `update_records` with the results of ``own`` and ``places`` once a second, until canceled."""
+        """Call `update_records` with the output of ``own`` and ``placements`` each second, until canceled."""
         while True:
             try:
-                await self.update_records(own(), places())
+                await self.update_records(own(), placements())
             except Exception as error:
                 # Errors are expected when the leader changes, and must not stop the loop.
                 log.debug("registry_write_failed", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(_POLL_S)
 
-    async def update_records(self, own: HostRecord, places: Mapping[ShardId, ShardPlacement]) -> None:
+    async def update_records(self, own: HostRecord, placements: Mapping[ShardId, ShardPlacement]) -> None:
         """Update this host's record in the registry if it differs from ``own``.
 
         If this host is the leader, also delete the records of hosts that are no longer members, and store
-        ``places``, the result of `Reconciler.places`.
+        ``placements``, the result of `Reconciler.placements`.
         """
         first, status = self._host.status(FIRST_SHARD), self._host.status(self._shard)
         if first is None or status is None:
@@ -272,10 +274,10 @@ class Registry:
             return
         if stale_keys := self._non_member_keys(members):
             await self._write(_deletions(stale_keys), _WRITE_TIMEOUT_S)
-        known, existing = self.places(), self.shards()
-        for shard, placement in places.items():
-            if shard in existing and known.get(shard) != placement:
-                value = json.dumps(asdict(placement)).encode()
+        decoded, existing = self.placements(), self.shards()
+        for shard, placement in placements.items():
+            if shard in existing and decoded.get(shard) != placement:
+                value = _encode_placement(placement)
                 row = pb.Set(key=_SHARD_PLACEMENT + b"%d" % shard, value=value)
                 await self._write([pb.Operation(set=row)], _WRITE_TIMEOUT_S)
 
@@ -315,10 +317,10 @@ def shards_in(machine: KvMachine) -> dict[ShardId, DesiredShard]:
     """Return the desired placement of each user-created shard in the registry state ``machine``."""
     shards = {}
     for name, value in _rows(machine, _SHARD):
-        known: dict[str, Any] = json.loads(value)
-        tags, voters, readers, avoided = (frozenset(known[each]) for each in _SETS)
-        shards[ShardId(known["id"])] = DesiredShard(
-            name, known["copies"], known["spread"], tags, voters, readers, avoided
+        decoded: dict[str, Any] = json.loads(value)
+        tags, voters, readers, avoided = (frozenset(decoded[each]) for each in _SETS)
+        shards[ShardId(decoded["id"])] = DesiredShard(
+            name, decoded["copies"], decoded["spread"], tags, voters, readers, avoided
         )
     return shards
 
@@ -341,13 +343,21 @@ def build_delete_hosts_command(machine: KvMachine) -> bytes:
     return pb.Command(batch=pb.Batch(operations=_deletions(keys))).SerializeToString()
 
 
-def _encode_shard(shard: ShardId, wanted: DesiredShard) -> bytes:
-    sets = {name: sorted(getattr(wanted, name)) for name in _SETS}
-    return json.dumps({"id": shard, "copies": wanted.copies, "spread": wanted.spread, **sets}).encode()
+def _encode_shard(shard: ShardId, desired_shard: DesiredShard) -> bytes:
+    sets = {name: sorted(getattr(desired_shard, name)) for name in _SETS}
+    return json.dumps(
+        {"id": shard, "copies": desired_shard.copies, "spread": desired_shard.spread, **sets}
+    ).encode()
 
 
-def _decode_placement(known: Mapping[str, Any]) -> ShardPlacement:
-    return ShardPlacement(known["leader"], tuple(known["voters"]), tuple(known["listeners"]))
+def _encode_placement(placement: ShardPlacement) -> bytes:
+    # The stored key for the learners is "listeners", which peers of every release read.
+    fields = {"leader": placement.leader, "voters": placement.voters, "listeners": placement.learners}
+    return json.dumps(fields).encode()
+
+
+def _decode_placement(decoded: Mapping[str, Any]) -> ShardPlacement:
+    return ShardPlacement(decoded["leader"], tuple(decoded["voters"]), tuple(decoded["listeners"]))
 
 
 def _deletions(keys: Iterable[bytes]) -> list[pb.Operation]:

@@ -241,10 +241,10 @@ class Follower:
         A snapshot with the same index but a different id does replace it. The sender has lost the earlier
         snapshot, and no other replica will offer that one. Thesis §5.
         """
-        wanted, meta = self._raft.installing, message.meta
-        if wanted is None or self._raft.installing_from != message.src:
+        pending, meta = self._raft.installing, message.meta
+        if pending is None or self._raft.installing_from != message.src:
             return True
-        return meta.index > wanted.index or (meta.index == wanted.index and meta.id != wanted.id)
+        return meta.index > pending.index or (meta.index == pending.index and meta.id != pending.id)
 
     def installed(self, index: Index) -> None:
         """Replace the pending acknowledgement with one for a snapshot installed up to ``index``.

@@ -449,9 +449,11 @@ class Leader:
         lag = raft.log.last - progress.match
         if progress.state is not _REPLICATE or lag > raft.config.max_promote_lag:
             raise NotCaughtUp(f"cannot promote learner {id}: it is {lag} entries behind")
-        silent_us = raft.now - progress.contact
-        if silent_us >= raft.config.election_timeout_us:
-            raise NotCaughtUp(f"cannot promote learner {id}: it last responded {silent_us} microseconds ago")
+        contact_age_us = raft.now - progress.contact
+        if contact_age_us >= raft.config.election_timeout_us:
+            raise NotCaughtUp(
+                f"cannot promote learner {id}: it last responded {contact_age_us} microseconds ago"
+            )
 
     def _extend_beyond_all_ids(self) -> None:
         """Append no-op entries until the next log index is greater than every replica id.

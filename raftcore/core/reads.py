@@ -165,8 +165,8 @@ class ForwardedReads:
         """Remove and return the ids of the reads that timed out because the request or its reply was lost."""
         if not self._in_flight:
             return []
-        late = [request for request, (deadline, _) in self._in_flight.items() if deadline <= now]
-        return [id for request in late for id in self.complete_request(request)]
+        expired = [request for request, (deadline, _) in self._in_flight.items() if deadline <= now]
+        return [id for request in expired for id in self.complete_request(request)]
 
     def fail(self) -> list[int]:
         """Remove and return the ids of all reads, so that they can be failed when the leader changes."""

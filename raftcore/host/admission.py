@@ -87,15 +87,15 @@ class HostAdmission:
         """
         members, name = self._members, request.name
         try:
-            former = self._member(name)
+            previous = self._member(name)
             found = await self._check_reachable(request)
-            if former is not None and former.id != request.node:
-                await self._check_stopped(former, request, found)
+            if previous is not None and previous.id != request.node:
+                await self._check_stopped(previous, request, found)
                 # The host has lost that replica's votes and log, so it must never vote with that ID again.
                 await members.remove(name, _NO_PROGRESS_TIMEOUT_S)
-                former = None
+                previous = None
             has_enough_voters = self._context.policy.has_enough_voters()
-            if former is None:
+            if previous is None:
                 await members.add(name, request.address, _NO_PROGRESS_TIMEOUT_S, voter=not has_enough_voters)
             elif not has_enough_voters:
                 # The leader that added it was deposed before it could promote it.
@@ -133,26 +133,26 @@ class HostAdmission:
             )
         return found
 
-    async def _check_stopped(self, former: Member, request: JoinRequest, found: HostInfo) -> None:
-        """Verify that the member ``former``, whose name the requesting host uses, is no longer running.
+    async def _check_stopped(self, previous: Member, request: JoinRequest, found: HostInfo) -> None:
+        """Verify that the member ``previous``, whose name the requesting host uses, is no longer running.
 
         Raises:
             MembershipError: If the member is still responding at another address, or may only be restarting.
         """
-        if former.address == request.address:
+        if previous.address == request.address:
             return
-        is_reachable = self._members.is_reachable(former.id)
+        is_reachable = self._members.is_reachable(previous.id)
         # If that member was the leader then, only the requesting host knows of the earlier name conflict.
         had_conflict = found.has_namesake or request.process in self._name_conflicts
-        if is_reachable and await self._is_responding(former, request):
+        if is_reachable and await self._is_responding(previous, request):
             if len(self._name_conflicts) >= _MAX_NAME_CONFLICTS:
                 self._name_conflicts.clear()
             self._name_conflicts.add(request.process)
-        if is_reachable or (had_conflict and self._members.silence_us(former.id) < NAME_RESERVATION_US):
+        if is_reachable or (had_conflict and self._members.contact_gap_us(previous.id) < NAME_RESERVATION_US):
             state = "is running" if is_reachable else "was running less than 10 minutes ago"
             raise MembershipError(
-                f"duplicate peer name: member {former.name} {state} at {former.address}. Give the peer at "
-                f"{request.address} a unique name"
+                f"duplicate peer name: member {previous.name} {state} at {previous.address}. "
+                f"Give the peer at {request.address} a unique name"
             )
 
     async def _is_responding(self, member: Member, request: JoinRequest) -> bool:

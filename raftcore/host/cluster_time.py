@@ -26,7 +26,7 @@ _SLEW_DIVISOR: Final = 10_000
 """Slewing adds 1 microsecond per this many microseconds, which is within the normal drift of clocks."""
 
 
-def passed_us() -> int:
+def uptime_us() -> int:
     """Return the microseconds since the machine booted, including time spent suspended."""
     return time.clock_gettime_ns(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) // 1000
 
@@ -41,11 +41,11 @@ class HostClocks:
     """The two local clocks from which a host derives cluster time. Tests can replace them.
 
     Attributes:
-        passed_us: Returns a monotonic time in microseconds. This clock is never stepped.
+        uptime_us: Returns a monotonic time in microseconds. This clock is never stepped.
         wall_us: Returns the wall-clock time, in microseconds since the Unix epoch.
     """
 
-    passed_us: Callable[[], int] = passed_us
+    uptime_us: Callable[[], int] = uptime_us
     wall_us: Callable[[], int] = wall_clock_us
 
     def wall_ahead_us(self) -> int:
@@ -55,7 +55,7 @@ class HostClocks:
         """
         readings = []
         for _ in range(_MAX_ATTEMPTS):
-            before_us, wall_us, after_us = self.passed_us(), self.wall_us(), self.passed_us()
+            before_us, wall_us, after_us = self.uptime_us(), self.wall_us(), self.uptime_us()
             readings.append((after_us - before_us, wall_us - before_us))
             if after_us - before_us <= _MAX_SAMPLE_US:
                 break
@@ -71,7 +71,7 @@ class ClockReading(NamedTuple):
     """The responder's wall-clock time minus the requester's cluster time, in microseconds."""
     uncertainty_us: int = 0
     """The maximum error of ``clock_ahead_us`` in either direction: half the round trip, in microseconds."""
-    told: bool = True
+    is_synchronized: bool = True
     """Whether the responder's cluster time has been synchronized since it started."""
 
     def differs_us(self, clock_us: int) -> int:
@@ -124,7 +124,7 @@ def agree(readings: Collection[ClockReading], unreachable_count: int, offset_us:
     differences = sorted([answer.differs_us(reference_us) for answer in readings] + [0] * unreachable_count)
     low, high = differences[(len(differences) - 1) // 2], differences[len(differences) // 2]
     ahead_us = min(max(0, low), high)
-    if ahead_us > 0 and (ahead_us <= STEP_US or not any(reading.told for reading in readings)):
+    if ahead_us > 0 and (ahead_us <= STEP_US or not any(reading.is_synchronized for reading in readings)):
         return ClockCorrection(gained_us + ahead_us, 0)
     return ClockCorrection(gained_us, ahead_us if abs(ahead_us) > STEP_US else 0)
 
@@ -134,23 +134,23 @@ class ClusterTime:
 
     def __init__(self, clocks: HostClocks) -> None:
         self.clocks = clocks
-        self.is_told = False
+        self.is_synchronized = False
         """Whether the time was synchronized since startup, either from a leader or by this host as leader."""
-        self.differing: Mapping[str, int] = {}
+        self.skewed_clocks: Mapping[str, int] = {}
         """The wall-clock skew (microseconds) of each deviating member, as last reported by the leader."""
-        self._base_us = -clocks.passed_us()
+        self._base_us = -clocks.uptime_us()
         self._slew_remaining_us = self._slew_started_us = 0
         self._wall_ahead_us = 0
 
     def monotonic_us(self) -> int:
         """Return the cluster time, in microseconds. The value never decreases."""
-        passed_us = self.clocks.passed_us()
+        uptime_us = self.clocks.uptime_us()
         if not self._slew_remaining_us:
-            return self._base_us + passed_us
+            return self._base_us + uptime_us
         return (
             self._base_us
-            + passed_us
-            + min(self._slew_remaining_us, (passed_us - self._slew_started_us) // _SLEW_DIVISOR)
+            + uptime_us
+            + min(self._slew_remaining_us, (uptime_us - self._slew_started_us) // _SLEW_DIVISOR)
         )
 
     def ahead_us(self) -> int:
@@ -158,46 +158,46 @@ class ClusterTime:
 
         The result grows when this host learns that more time has elapsed than it had measured.
         """
-        return self.monotonic_us() - self.clocks.passed_us()
+        return self.monotonic_us() - self.clocks.uptime_us()
 
-    def at_least(self, monotonic_us: int) -> None:
+    def advance_to(self, monotonic_us: int) -> None:
         """Advance cluster time to ``monotonic_us``, unless it is already later."""
         if monotonic_us > self.monotonic_us():
-            self._base_us, self._slew_remaining_us = monotonic_us - self.clocks.passed_us(), 0
+            self._base_us, self._slew_remaining_us = monotonic_us - self.clocks.uptime_us(), 0
 
     def slew(self, missed_us: int) -> None:
         """Add ``missed_us`` to cluster time gradually (slewing), so that no delay is cut short."""
-        monotonic_us, passed_us = self.monotonic_us(), self.clocks.passed_us()
+        monotonic_us, uptime_us = self.monotonic_us(), self.clocks.uptime_us()
         self._base_us, self._slew_remaining_us, self._slew_started_us = (
-            monotonic_us - passed_us,
+            monotonic_us - uptime_us,
             missed_us,
-            passed_us,
+            uptime_us,
         )
 
-    def adopt(self, monotonic_us: int, differing: Mapping[str, int]) -> None:
+    def adopt(self, monotonic_us: int, skewed_clocks: Mapping[str, int]) -> None:
         """Adopt the leader's cluster time and its report of the members with skewed wall clocks."""
-        self.at_least(monotonic_us)
-        self.differing = differing
+        self.advance_to(monotonic_us)
+        self.skewed_clocks = skewed_clocks
         self.confirm()
 
     def confirm(self) -> None:
         """Mark the current cluster time as synchronized."""
-        self.is_told = True
+        self.is_synchronized = True
         self._wall_ahead_us = self.clocks.wall_ahead_us()
 
     @property
     def is_uncertain(self) -> bool:
         """Whether cluster time was never synchronized, or a local clock has paused or jumped since then."""
-        return not self.is_told or abs(self.clocks.wall_ahead_us() - self._wall_ahead_us) > STEP_US
+        return not self.is_synchronized or abs(self.clocks.wall_ahead_us() - self._wall_ahead_us) > STEP_US
 
     def own(self) -> ClockReading:
         """Return this host's own clock readings, for use as one of the inputs of `agree`."""
-        ahead_us = self.clocks.wall_ahead_us() + self.clocks.passed_us() - self.monotonic_us()
-        return ClockReading(0, ahead_us, told=self.is_told)
+        ahead_us = self.clocks.wall_ahead_us() + self.clocks.uptime_us() - self.monotonic_us()
+        return ClockReading(0, ahead_us, is_synchronized=self.is_synchronized)
 
-    def encode_request(self, *, telling: bool) -> bytes:
-        """Encode a request for another host's clocks. If ``telling`` is true, include this host's time."""
-        fields = {"count_us": self.monotonic_us(), "differing": dict(self.differing)} if telling else {}
+    def encode_request(self, *, send_time: bool) -> bytes:
+        """Encode a request for another host's clocks. If ``send_time`` is true, include this host's time."""
+        fields = {"count_us": self.monotonic_us(), "differing": dict(self.skewed_clocks)} if send_time else {}
         return json.dumps(fields).encode()
 
     def respond(self, request: bytes) -> bytes:
@@ -209,7 +209,7 @@ class ClusterTime:
         request_fields = json.loads(request)
         try:
             monotonic_us = int(request_fields["count_us"]) if "count_us" in request_fields else None
-            differing = {
+            skewed_clocks = {
                 str(name): int(ahead_us) for name, ahead_us in request_fields.get("differing", {}).items()
             }
         except (AttributeError, TypeError) as error:
@@ -218,10 +218,10 @@ class ClusterTime:
         response = {
             "count_us": self.monotonic_us(),
             "clock_us": self.monotonic_us() + own.clock_ahead_us,
-            "told": own.told,
+            "told": own.is_synchronized,
         }
         if monotonic_us is not None:
-            self.adopt(monotonic_us, differing)
+            self.adopt(monotonic_us, skewed_clocks)
         return json.dumps(response).encode()
 
     def decode_response(self, response: bytes, sent_us: int) -> ClockReading:
@@ -232,7 +232,7 @@ class ClusterTime:
         """
         fields, now_us = json.loads(response), self.monotonic_us()
         try:
-            monotonic_us, clock_us, is_told = (
+            monotonic_us, clock_us, is_synchronized = (
                 int(fields["count_us"]),
                 int(fields["clock_us"]),
                 bool(fields["told"]),
@@ -240,4 +240,6 @@ class ClusterTime:
         except (KeyError, TypeError) as error:
             raise ValueError(f"invalid clock response: missing or malformed field {error}") from None
         midpoint_us = (sent_us + now_us) // 2
-        return ClockReading(monotonic_us - now_us, clock_us - midpoint_us, now_us - midpoint_us, is_told)
+        return ClockReading(
+            monotonic_us - now_us, clock_us - midpoint_us, now_us - midpoint_us, is_synchronized
+        )

@@ -118,13 +118,13 @@ class Compactor:
         if not runner.durable or runner.stopped or runner.suspended or runner.is_halted:
             return
         replica, sizes = runner.replica, runner.log_sizes
-        former = replica.state.first_index
+        previous = replica.state.first_index
         first = self._first_needed(runner)
-        dropped_bytes = sizes.above(Index(former - 1)) - sizes.above(Index(first - 1))
+        dropped_bytes = sizes.above(Index(previous - 1)) - sizes.above(Index(first - 1))
         is_wanted = runner.shard in self._rewrite_targets or self._should_compact(
-            first - former, dropped_bytes
+            first - previous, dropped_bytes
         )
-        if first <= former or not is_wanted:
+        if first <= previous or not is_wanted:
             return
         try:
             self._context.store.compact(runner.shard, runner.node, first)
@@ -134,7 +134,7 @@ class Compactor:
         replica.compacted(first)
         sizes.forget(first)
         self._dropped_bytes += dropped_bytes
-        log.info("log_compacted", shard=runner.shard, first_index=first, dropped=first - former)
+        log.info("log_compacted", shard=runner.shard, first_index=first, dropped=first - previous)
 
     def _should_compact(self, dropped: int, dropped_bytes: int) -> bool:
         """Return True if enough would be dropped. A small compaction costs as much as a large one."""

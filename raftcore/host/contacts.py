@@ -138,10 +138,10 @@ class Contacts:
 
     async def _probe_hosts(self, addresses: Iterable[str]) -> dict[str, HostInfo]:
         """Probe ``addresses``, and return the hosts of this cluster that responded, by address."""
-        answers = await probe_addresses(self._context.transport, addresses)
+        probes = await probe_addresses(self._context.transport, addresses)
         cluster_id = self._context.cluster_id
         return {
-            each.address: each.host for each in answers if each.host and each.host.cluster_id == cluster_id
+            each.address: each.host for each in probes if each.host and each.host.cluster_id == cluster_id
         }
 
     async def _commit_addresses(self, runner: ReplicaRunner) -> None:

@@ -26,7 +26,7 @@ from raftcore.host.joining import Joining
 from raftcore.host.loop import HostLoop
 from raftcore.host.machine import StateMachine
 from raftcore.host.members import Members, resolver
-from raftcore.host.metrics import HostReport, Shares, build_report
+from raftcore.host.metrics import HostReport, HostUtilization, build_report
 from raftcore.host.repair import Damage, Repairer
 from raftcore.host.replicas import MachineFactory, Replicas
 from raftcore.host.shard_creation import CreatedShard, get_created_shards
@@ -668,7 +668,7 @@ class Host:
         Raises:
             NotLeader: If this host has no replica of the shard.
         """
-        return self._members(shard).silence_us(node)
+        return self._members(shard).contact_gap_us(node)
 
     async def transfer_leadership(
         self, name: str | None, timeout_s: float, shard: ShardId = FIRST_SHARD
@@ -756,14 +756,14 @@ class Host:
         return self._context.time
 
     async def request_clocks(
-        self, timeout_s: float, *, telling: bool, urgent: bool = False, shard: ShardId = FIRST_SHARD
+        self, timeout_s: float, *, send_time: bool, urgent: bool = False, shard: ShardId = FIRST_SHARD
     ) -> dict[str, ClockReading]:
         """Request the cluster time and the wall-clock time of all other voters.
 
         Args:
             timeout_s: How long to wait for each voter, in seconds. The requests run concurrently.
-            telling: Whether to also send this host's cluster time for the voters to adopt. Only the leader's
-                time is authoritative.
+            send_time: Whether to also send this host's cluster time for the voters to adopt. Only the
+                leader's time is authoritative.
             urgent: Whether to wait only briefly for the remaining voters once a majority has responded and
                 one of the responses has a synchronized time.
             shard: The shard whose voters are queried.
@@ -777,7 +777,7 @@ class Host:
             return {}
         voters = status.membership.voters
         requests = {
-            asyncio.create_task(self._request_clock(item, timeout_s, telling)): item.name
+            asyncio.create_task(self._request_clock(item, timeout_s, send_time)): item.name
             for item in status.membership.members
             if item.id in voters and item.id != status.node
         }
@@ -793,7 +793,7 @@ class Host:
                 }
                 if not ended:
                     break
-                has_synchronized_voter = any(response.told for response in readings.values())
+                has_synchronized_voter = any(response.is_synchronized for response in readings.values())
                 if urgent and has_synchronized_voter and 2 * (len(readings) + 1) > len(voters):
                     left_s = min(timeout_s, _STRAGGLER_WAIT_S)
         finally:
@@ -801,13 +801,13 @@ class Host:
                 item.cancel()
         return readings
 
-    async def _request_clock(self, member: Member, timeout_s: float, telling: bool) -> ClockReading | None:
+    async def _request_clock(self, member: Member, timeout_s: float, send_time: bool) -> ClockReading | None:
         time, sent_us = self._context.time, 0
 
         def build_request() -> bytes:
             nonlocal sent_us
             sent_us = time.monotonic_us()
-            return time.encode_request(telling=telling)
+            return time.encode_request(send_time=send_time)
 
         try:
             response = await self._context.transport.request_time(member.address, build_request, timeout_s)
@@ -834,7 +834,7 @@ class Host:
         return self._context.identity is not None and self._context.identity.is_removed
 
     @property
-    def absence(self) -> str:
+    def not_member_reason(self) -> str:
         """The reason why this host is not a member of a cluster, or an empty string if it is a member."""
         if FIRST_SHARD in self._context.runners:
             return ""
@@ -855,7 +855,7 @@ class Host:
         status = self.status(shard)
         return None if status is None else status.leader_member
 
-    def silence_us(self, shard: ShardId = FIRST_SHARD) -> int | None:
+    def contact_gap_us(self, shard: ShardId = FIRST_SHARD) -> int | None:
         """Return the time since the local replica last had contact with its leader or, as leader, a quorum.
 
         Args:
@@ -869,14 +869,14 @@ class Host:
         if runner is None or not runner.replica.state.contact:
             return None
         raft = runner.replica.state
-        silence_us = now() - raft.contact
-        return silence_us if silence_us > 2 * raft.config.heartbeat_interval_us else 0
+        contact_gap_us = now() - raft.contact
+        return contact_gap_us if contact_gap_us > 2 * raft.config.heartbeat_interval_us else 0
 
     def counts(self) -> TransportCounts:
         """Return the transport's traffic and error counters since startup."""
         return self._context.transport.counts
 
-    def shares(self) -> Shares:
+    def shares(self) -> HostUtilization:
         """Return the host's utilization and event counts since the previous call, and reset them."""
         return self._context.saturation.shares(self._loop.writer.take_syncs_s())
 

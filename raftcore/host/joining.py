@@ -113,7 +113,7 @@ def next_step(own: HostInfo, probes: Sequence[ProbeResult]) -> Step:
 
 
 def _step_to_cluster(members: Sequence[HostInfo]) -> Step:
-    replaced = {former for host in members for former in host.replaced_cluster_ids}
+    replaced = {previous for host in members for previous in host.replaced_cluster_ids}
     clusters = {host.cluster_id: host for host in members if host.cluster_id not in replaced}
     if len(clusters) > 1:
         found = " and ".join(
@@ -271,10 +271,10 @@ def _step_to_formation(own: HostInfo, hosts: Sequence[HostInfo]) -> Step:
         return Wait(
             f"the peers' addresses ({addresses}) do not match the join list; spell them the same way in both"
         )
-    former = min(candidates, key=lambda host: host.address.lower())
-    if former.process == own.process:
+    previous = min(candidates, key=lambda host: host.address.lower())
+    if previous.process == own.process:
         return FormCluster()
-    return Wait(f"waiting for {former.name} at {former.address} to form the cluster")
+    return Wait(f"waiting for {previous.name} at {previous.address} to form the cluster")
 
 
 def _listed(host: HostInfo) -> frozenset[str]:
@@ -284,13 +284,13 @@ def _listed(host: HostInfo) -> frozenset[str]:
 async def probe_addresses(transport: GrpcTransport, addresses: Iterable[str]) -> list[ProbeResult]:
     """Probe all ``addresses`` concurrently, and return one result for each, in the same order."""
 
-    async def ask(address: str) -> ProbeResult:
+    async def probe_one(address: str) -> ProbeResult:
         try:
             return ProbeResult(address, await transport.hello(address, _HELLO_TIMEOUT_S))
         except (Unreachable, PeerRejected) as error:
             return ProbeResult(address, None, str(error), isinstance(error, PeerRejected))
 
-    return await asyncio.gather(*map(ask, addresses))
+    return await asyncio.gather(*map(probe_one, addresses))
 
 
 class Joining:

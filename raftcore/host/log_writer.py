@@ -179,7 +179,7 @@ class LogWriter:
         if self._failure is not None:
             return
         try:
-            self._store.mend()
+            self._store.resume_writes()
         except Stalled as error:
             self._postpone(error)
             return

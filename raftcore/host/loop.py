@@ -51,7 +51,7 @@ class HostLoop:
     """
 
     writer: LogWriter
-    snapshot_wanted: Callable[[ReplicaRunner, CreateSnapshot | InstallSnapshot], None]
+    on_snapshot_request: Callable[[ReplicaRunner, CreateSnapshot | InstallSnapshot], None]
     """The callback that creates or installs a snapshot for a replica. `Snapshots` sets it."""
     shards_created: Callable[[], None]
     """The callback for when a state's list of created shards has changed. `Replicas` sets it."""
@@ -219,7 +219,7 @@ class HostLoop:
             for request in turn.loads:
                 self._load(runner, request)
             if turn.snapshot is not None:
-                self.snapshot_wanted(runner, turn.snapshot)
+                self.on_snapshot_request(runner, turn.snapshot)
                 # A turn carries only one snapshot request, and there may be more.
                 self.wake()
             if turn.role_changed:

@@ -115,7 +115,7 @@ class DirectoryMachine(Protocol):
 class ReclaimingMachine(Protocol):
     """A `StateMachine` that can reclaim the disk space of deleted data."""
 
-    def mend(self) -> None:
+    def resume_writes(self) -> None:
         """Let the store accept writes again after its disk was full. The host syncs the state first."""
         ...
 
@@ -243,7 +243,7 @@ class TableMachine(ABC):
         Raises:
             Stalled: If the store accepts no writes for now. None of the entries has been applied.
         """
-        former, results = self.applied, []
+        previous, results = self.applied, []
         for entry in entries:
             self.applied = entry.index
             commands = decode_group(entry.data) if entry.kind == EntryKind.COMMANDS else ()
@@ -253,7 +253,7 @@ class TableMachine(ABC):
                 self._commit()
             except Stalled:
                 self._reload()
-                self.applied = former
+                self.applied = previous
                 raise
         return results
 
@@ -268,9 +268,9 @@ class TableMachine(ABC):
         self.table.sync()
         return index
 
-    def mend(self) -> None:
+    def resume_writes(self) -> None:
         """Let the table accept writes again after its disk was full."""
-        self.table.mend()
+        self.table.resume_writes()
 
     def reclaim(self) -> bool:
         """Reclaim the space of deleted rows if that is worthwhile, and return True if it was done."""

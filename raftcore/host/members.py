@@ -293,9 +293,9 @@ class Members:
     def is_reachable(self, node: NodeId) -> bool:
         """Return True if ``node`` has responded to this leader recently, or is the leader itself."""
         raft = self._context.runner(self._shard).replica.state
-        return self.silence_us(node) <= _UNREACHABLE_ELECTION_TIMEOUTS * raft.config.election_timeout_us
+        return self.contact_gap_us(node) <= _UNREACHABLE_ELECTION_TIMEOUTS * raft.config.election_timeout_us
 
-    def silence_us(self, node: NodeId) -> int:
+    def contact_gap_us(self, node: NodeId) -> int:
         """Return the microseconds since ``node`` last responded, or since this host became the leader."""
         raft = self._context.runner(self._shard).replica.state
         progress = raft.progress.get(node)

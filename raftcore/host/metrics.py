@@ -23,7 +23,7 @@ _MAX_SNAPSHOT_SAMPLES = 1_000
 
 
 @dataclass(slots=True, frozen=True)
-class Shares:
+class HostUtilization:
     """A host's utilization and event counts since the previous call of `Host.shares`.
 
     Attributes:
@@ -37,9 +37,9 @@ class Shares:
     flushing: float
     stalls: int
     """The number of times that the host's timer fired more than one heartbeat interval late."""
-    silences: int
+    contact_gaps: int
     """The number of times that this follower had no contact with its leader for over two heartbeats."""
-    silence_us: int
+    contact_gap_us: int
     """The longest time without contact with the leader, in microseconds."""
     syncs_s: tuple[float, ...]
     """The duration of each fsync of the log, in seconds."""
@@ -152,10 +152,10 @@ class Saturation:
         "_missed_since",
         "_since_s",
         "applying_s",
+        "contact_gap_us",
+        "contact_gaps",
         "refused",
         "restores",
-        "silence_us",
-        "silences",
         "snapshots_s",
         "stalls",
         "turns_s",
@@ -165,11 +165,11 @@ class Saturation:
         self.turns_s = 0.0
         self.applying_s = 0.0
         self.stalls = 0
-        self.silences = 0
+        self.contact_gaps = 0
         self.restores = 0
         self.refused: Counter[str] = Counter()
         self.snapshots_s: deque[float] = deque(maxlen=_MAX_SNAPSHOT_SAMPLES)
-        self.silence_us = 0
+        self.contact_gap_us = 0
         self._missed_since = Instant(0)
         """The start of the last counted gap in leader contact. It prevents counting a gap twice."""
         self._since_s = time.perf_counter()
@@ -178,13 +178,15 @@ class Saturation:
         """Record the time since the last leader contact. Call this before delivering new messages."""
         if raft.role is not Role.FOLLOWER or raft.leader == NO_NODE:
             return
-        silence_us = raft.now - raft.leader_contact
-        self.silence_us = max(self.silence_us, silence_us)
-        if silence_us > 2 * raft.config.heartbeat_interval_us and (self._missed_since != raft.leader_contact):
+        contact_gap_us = raft.now - raft.leader_contact
+        self.contact_gap_us = max(self.contact_gap_us, contact_gap_us)
+        if contact_gap_us > 2 * raft.config.heartbeat_interval_us and (
+            self._missed_since != raft.leader_contact
+        ):
             self._missed_since = raft.leader_contact
-            self.silences += 1
+            self.contact_gaps += 1
 
-    def shares(self, syncs_s: tuple[float, ...]) -> Shares:
+    def shares(self, syncs_s: tuple[float, ...]) -> HostUtilization:
         """Return the metrics since the previous call, and reset them.
 
         Args:
@@ -192,13 +194,13 @@ class Saturation:
         """
         now_s = time.perf_counter()
         wall_s = max(now_s - self._since_s, 1e-9)
-        shares = Shares(
+        shares = HostUtilization(
             turns=self.turns_s / wall_s,
             applying=self.applying_s / wall_s,
             flushing=sum(syncs_s) / wall_s,
             stalls=self.stalls,
-            silences=self.silences,
-            silence_us=self.silence_us,
+            contact_gaps=self.contact_gaps,
+            contact_gap_us=self.contact_gap_us,
             syncs_s=syncs_s,
             snapshots_s=tuple(self.snapshots_s),
             refused=self.refused,
@@ -207,6 +209,6 @@ class Saturation:
         self.refused = Counter()
         self.snapshots_s.clear()
         self.turns_s = self.applying_s = 0.0
-        self.stalls = self.silences = self.silence_us = self.restores = 0
+        self.stalls = self.contact_gaps = self.contact_gap_us = self.restores = 0
         self._since_s = now_s
         return shares

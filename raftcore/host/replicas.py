@@ -150,15 +150,15 @@ class Replicas:
             PeerRejected: If that does not happen in time, or for the reasons that `join` lists.
         """
         context = self._context
-        former = context.runners.get(invitation.shard)
-        if former is None or not is_new(invitation, context.config.name, context.identity):
+        previous = context.runners.get(invitation.shard)
+        if previous is None or not is_new(invitation, context.config.name, context.identity):
             return
-        raft = former.replica.state
+        raft = previous.replica.state
         check_plausible(invitation, raft)
         loop = asyncio.get_running_loop()
         until_s = loop.time() + _REMOVED_ELECTION_TIMEOUTS * raft.config.election_timeout_us / 1e6
         # If `leave` or `delete_replica` stops the replica meanwhile, its Raft state never changes again.
-        while context.runners.get(invitation.shard) is former:
+        while context.runners.get(invitation.shard) is previous:
             try:
                 check_removed(invitation.name, raft)
                 return
@@ -184,10 +184,10 @@ class Replicas:
         ]
         context.identity = accept(invitation, context.store, name, context.identity, created_shards)
         try:
-            former = context.runners.pop(invitation.shard, None)
-            if former is not None:
-                await self._snapshots.drop(former)
-                await former.stop(sync=False)
+            previous = context.runners.pop(invitation.shard, None)
+            if previous is not None:
+                await self._snapshots.drop(previous)
+                await previous.stop(sync=False)
             context.store.discard_all_but(context.identity.replicas)
             await self._loop.writer.durable()
             await self._run(invitation.shard, invitation.node)
@@ -243,33 +243,35 @@ class Replicas:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise DiskFull(str(error)) from error
             raise
-        behind = created.behind
+        base_snapshot = created.base_snapshot
         if is_alone:
             # A restored backup may include the state of this shard, which lists no host. Otherwise the log
             # must start after all existing replica IDs, because later members get log indexes as IDs.
             index = Index(max(applied, created.index, 0 if applied else node))
             own = Member(node, context.config.name, context.config.address)
             membership = Membership(frozenset((node,)), members=(own,))
-            behind = SnapshotMeta(index, created.term, membership, index, behind.id)
+            base_snapshot = SnapshotMeta(index, created.term, membership, index, base_snapshot.id)
         require(
-            applied in (0, behind.index),
+            applied in (0, base_snapshot.index),
             "the state of a new shard must be empty or restored from a backup",
             applied=applied,
         )
-        identity = with_replica(context.identity, shard, node, behind.index)
+        identity = with_replica(context.identity, shard, node, base_snapshot.index)
         try:
-            context.store.begin(identity, shard, node, behind)
+            context.store.begin(identity, shard, node, base_snapshot)
         except Stalled:
             machine.close()
             raise
         context.identity = identity
         await self._loop.writer.durable()
-        runner = await self._start(shard, node, machine, applied or begun(machine, identity, shard))
-        log.info("shard_created", name=context.config.name, shard=shard, node=node, index=behind.index)
+        runner = await self._start(
+            shard, node, machine, applied or init_applied_index(machine, identity, shard)
+        )
+        log.info("shard_created", name=context.config.name, shard=shard, node=node, index=base_snapshot.index)
         if parent.replica.state.role is Role.LEADER:
             # The parent's leader also campaigns in the new shard, once the others have created their
             # replicas.
-            others = all_members(behind.membership) - {node}
+            others = all_members(base_snapshot.membership) - {node}
             delay_us = 2 * context.config.core.heartbeat_interval_us if others else 0
             asyncio.get_running_loop().call_later(delay_us / 1e6, self._campaign, runner)
 
@@ -336,7 +338,7 @@ class Replicas:
         context = self._context
         assert context.identity is not None
         compacted = Index(context.store.bounds(shard, node)[0] - 1)
-        can_replay = compacted <= dict(context.identity.begun).get(shard, 0)
+        can_replay = compacted <= dict(context.identity.log_starts).get(shard, 0)
         try:
             applied = await asyncio.to_thread(
                 open_state, machine, Index(0) if can_replay else compacted, context.config.snapshots
@@ -347,7 +349,9 @@ class Replicas:
             if runner.applied == compacted:
                 runner.record_damage(error, halt=True)
             return runner
-        return await self._start(shard, node, machine, applied or begun(machine, context.identity, shard))
+        return await self._start(
+            shard, node, machine, applied or init_applied_index(machine, context.identity, shard)
+        )
 
     def _check_state(self, shard: ShardId, node: NodeId) -> StateMachine:
         """Create a replica's state machine, validate it with `check_state`, and return it unopened."""
@@ -373,21 +377,21 @@ class Replicas:
         return runner
 
 
-def begun(machine: StateMachine, identity: HostIdentity, shard: ShardId) -> Index:
+def init_applied_index(machine: StateMachine, identity: HostIdentity, shard: ShardId) -> Index:
     """Set the applied index of an empty state to the entry after which its log starts, and return it.
 
     Raises:
         StorageError: If that index is not 0 and the machine is not a `NewShardMachine`.
     """
-    behind = dict(identity.begun).get(shard, Index(0))
-    if behind:
+    start_index = dict(identity.log_starts).get(shard, Index(0))
+    if start_index:
         if not isinstance(machine, NewShardMachine):
             raise StorageError(
                 f"{type(machine).__name__} cannot be used for a new shard: it does not implement "
                 "NewShardMachine"
             )
-        machine.begin(behind)
-    return behind
+        machine.begin(start_index)
+    return start_index
 
 
 def _is_alone(raft: RaftState) -> bool:
@@ -412,8 +416,8 @@ def form_cluster(store: RocksLogStore, name: str, address: str) -> HostIdentity:
         store.install(
             FIRST_SHARD, member.id, SnapshotMeta(seed.index, seed.term, membership, seed.index, "seed")
         )
-    former = () if seed is None else seed.former_cluster_ids
-    identity = HostIdentity(secrets.token_hex(16), name, ((FIRST_SHARD, member.id),), former)
+    previous = () if seed is None else seed.former_cluster_ids
+    identity = HostIdentity(secrets.token_hex(16), name, ((FIRST_SHARD, member.id),), previous)
     store.set_identity(identity)
     return identity
 
@@ -437,17 +441,17 @@ def force_new_cluster(
         StorageError: If the host belongs to no cluster, or was installing a snapshot.
         Corrupt: If the log is damaged.
     """
-    former = store.identity()
-    if former is None:
+    previous = store.identity()
+    if previous is None:
         raise StorageError("this peer does not belong to a cluster")
     writes = []
-    for shard, node in former.replicas:
+    for shard, node in previous.replicas:
         if store.pending_install(shard, node) is not None:
             raise StorageError(
                 "this peer's state is incomplete because it was installing a snapshot; use another peer"
             )
         log = store.recover(shard, node, applied(shard, node), 0)
-        member = Member(node, former.name, address)
+        member = Member(node, previous.name, address)
         membership = Membership(voters=frozenset((node,)), members=(member,))
         if log.applied > log.last_index:
             # The log has lost entries that the state has applied, so it restarts after the state.
@@ -459,16 +463,16 @@ def force_new_cluster(
         hard_state = HardState(term, NO_NODE, index)
         alone = WriteSet(Token(0), hard_state, Index(0), [entry], [(index, membership)], must_sync=True)
         writes.append((shard, node, alone))
-    clusters = (former.cluster_id, *former.former_cluster_ids)
-    replaced = (former.cluster_id, *former.replaced_cluster_ids)
+    clusters = (previous.cluster_id, *previous.former_cluster_ids)
+    replaced = (previous.cluster_id, *previous.replaced_cluster_ids)
     identity = HostIdentity(
         secrets.token_hex(16),
-        former.name,
-        former.replicas,
+        previous.name,
+        previous.replicas,
         clusters,
         replaced_cluster_ids=replaced,
         # Shards of which this host has no replica are created again, with an empty state.
-        begun=tuple(each for each in former.begun if each[0] in dict(former.replicas)),
+        log_starts=tuple(each for each in previous.log_starts if each[0] in dict(previous.replicas)),
     )
     store.set_identity(identity, writes)
     return identity
@@ -489,10 +493,10 @@ def is_new(invitation: Invitation, name: str, identity: HostIdentity | None) -> 
         raise PeerRejected(f"this peer is named {name}, not {invitation.name}")
     if invitation.shard != FIRST_SHARD and (identity is None or identity.is_removed):
         raise PeerRejected(f"{name} is not a member of the cluster yet")
-    former = dict(identity.replicas).get(invitation.shard) if identity is not None else None
-    if former is not None and former > invitation.node:
-        raise PeerRejected(f"{name} is already replica {former} of shard {invitation.shard}")
-    return former != invitation.node
+    previous = dict(identity.replicas).get(invitation.shard) if identity is not None else None
+    if previous is not None and previous > invitation.node:
+        raise PeerRejected(f"{name} is already replica {previous} of shard {invitation.shard}")
+    return previous != invitation.node
 
 
 def check_plausible(invitation: Invitation, raft: RaftState) -> None:
@@ -526,10 +530,10 @@ def check_removed(name: str, raft: RaftState) -> None:
     is_member = raft.node in all_members(raft.membership)
     if not is_member and 0 < raft.membership_index <= raft.commit:
         return
-    silence_us = raft.now - max(raft.started_at, raft.leader_contact)
+    contact_gap_us = raft.now - max(raft.started_at, raft.leader_contact)
     if (
         raft.leader != NO_NODE
-        or silence_us < _UNREACHABLE_ELECTION_TIMEOUTS * raft.config.election_timeout_us
+        or contact_gap_us < _UNREACHABLE_ELECTION_TIMEOUTS * raft.config.election_timeout_us
     ):
         if raft.last_index or raft.leader != NO_NODE:
             raise PeerRejected(
@@ -568,5 +572,5 @@ def accept(
         )
     created = next((created for created in created_shards if created.shard == shard), None)
     accepted = with_replica(identity, shard, node, Index(0) if created is None else created.index)
-    store.begin(accepted, shard, node, None if created is None else created.behind)
+    store.begin(accepted, shard, node, None if created is None else created.base_snapshot)
     return accepted

@@ -412,7 +412,7 @@ class ReplicaRunner:
         async with self.held():
             await self.sync_held()
             # This must run on the event loop, because other code uses the store there.
-            machine.mend()
+            machine.resume_writes()
         async with self._maintenance:
             return not self.stopped and await self._compact_files(machine.reclaim)
 

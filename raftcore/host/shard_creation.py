@@ -47,7 +47,7 @@ class CreatedShard:
     membership: Membership
 
     @property
-    def behind(self) -> SnapshotMeta:
+    def base_snapshot(self) -> SnapshotMeta:
         """The metadata of the empty snapshot after which each replica's log starts."""
         return SnapshotMeta(self.index, self.term, self.membership, self.index, _SNAPSHOT_ID)
 
@@ -88,15 +88,17 @@ def is_due(created: CreatedShard, parent: NodeId, identity: HostIdentity, *, alo
             permanent loss of the other hosts. It then creates the replica even if the shard's initial
             membership does not list it.
     """
-    known = {shard for shard, _ in (*identity.replicas, *identity.begun)}
+    known = {shard for shard, _ in (*identity.replicas, *identity.log_starts)}
     return (alone or parent in all_members(created.membership)) and created.shard not in known
 
 
-def with_replica(identity: HostIdentity, shard: ShardId, node: NodeId, behind: Index) -> HostIdentity:
+def with_replica(identity: HostIdentity, shard: ShardId, node: NodeId, start_index: Index) -> HostIdentity:
     """Return a copy of ``identity`` with ``node`` as its replica of ``shard``, replacing any other.
 
-    ``behind`` is the index after which the new replica's log starts.
+    ``start_index`` is the index after which the new replica's log starts.
     """
     replicas = tuple(each for each in identity.replicas if each[0] != shard)
-    begun = tuple(each for each in identity.begun if each[0] != shard)
-    return replace(identity, replicas=(*replicas, (shard, node)), begun=(*begun, (shard, behind)))
+    log_starts = tuple(each for each in identity.log_starts if each[0] != shard)
+    return replace(
+        identity, replicas=(*replicas, (shard, node)), log_starts=(*log_starts, (shard, start_index))
+    )

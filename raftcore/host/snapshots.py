@@ -63,7 +63,7 @@ class Snapshots:
         directory = context.config.snapshots
         self.outgoing = OutgoingSnapshots(context, loop, directory / "outgoing")
         self.incoming = IncomingSnapshots(context, loop, directory / "incoming")
-        loop.snapshot_wanted = self.handle_request
+        loop.on_snapshot_request = self.handle_request
 
     def start(self) -> None:
         """Create the snapshot directories, and delete the outgoing snapshots of a previous run.
@@ -479,24 +479,29 @@ class IncomingSnapshots:
 
     def install(self, runner: ReplicaRunner, request: InstallSnapshot) -> None:
         """Start to pull and install a snapshot, and retry for as long as the replica needs it."""
-        former = self._pulls.get(runner.shard)
+        previous = self._pulls.get(runner.shard)
         self._pulls[runner.shard] = _Pull(
             self._context,
             self._loop,
             runner,
             request,
             self._replica_directory(runner.shard, runner.node),
-            former=former,
+            previous=previous,
         )
 
     def restore(self, runner: ReplicaRunner, source: NodeId, meta: SnapshotMeta) -> _Restore:
         """Start to replace a damaged state, but not the log, by a snapshot that ``source`` has offered."""
-        former, replica_directory = (
+        previous, replica_directory = (
             self._pulls.get(runner.shard),
             self._replica_directory(runner.shard, runner.node),
         )
         self._pulls[runner.shard] = restore = _Restore(
-            self._context, self._loop, runner, InstallSnapshot(source, meta), replica_directory, former=former
+            self._context,
+            self._loop,
+            runner,
+            InstallSnapshot(source, meta),
+            replica_directory,
+            former=previous,
         )
         return restore
 
@@ -570,7 +575,7 @@ class _Pull:
         request: InstallSnapshot,
         replica_directory: Path,
         *,
-        former: _Pull | None,
+        previous: _Pull | None,
     ) -> None:
         self._context = context
         self._loop = loop
@@ -583,7 +588,7 @@ class _Pull:
         self._received_bytes = 0
         self._failures = 0
         self._installing = False
-        self._task = asyncio.create_task(self._run(former), name=f"pull of {request.meta.id}")
+        self._task = asyncio.create_task(self._run(previous), name=f"pull of {request.meta.id}")
 
     @property
     def done(self) -> bool:
@@ -600,15 +605,15 @@ class _Pull:
         await asyncio.wait([self._task])
 
     @property
-    def _is_wanted(self) -> bool:
+    def _is_needed(self) -> bool:
         return not self._runner.stopped and self._runner.replica.state.installing == self._meta
 
-    async def _run(self, former: _Pull | None) -> None:
+    async def _run(self, previous: _Pull | None) -> None:
         try:
-            if former is not None:
-                await former.stop()
+            if previous is not None:
+                await previous.stop()
             await self._pull_with_retries()
-            if self._is_wanted:
+            if self._is_needed:
                 self._installing = True
                 await self._install()
         except Exception as error:
@@ -617,7 +622,7 @@ class _Pull:
     async def _pull_with_retries(self) -> None:
         await asyncio.to_thread(_remove_others, self._replica_directory, self._meta.id)
         retry_s = _INITIAL_RETRY_S
-        while self._is_wanted:
+        while self._is_needed:
             address = self._runner.address_of(self._source)
             received_bytes = self._received_bytes
             try:
@@ -715,7 +720,7 @@ class _Pull:
             if not await self._loop.suspend(runner):
                 return
             try:
-                if wanted := self._is_wanted:
+                if wanted := self._is_needed:
                     retained = runner.replica.state.keeps_log(meta)
                     applied = await asyncio.to_thread(runner.machine.install, self._files)
                     require(
@@ -776,7 +781,7 @@ class _Restore(_Pull):
     """
 
     @property
-    def _is_wanted(self) -> bool:
+    def _is_needed(self) -> bool:
         runner = self._runner
         return runner.is_restoring and not runner.stopped and self._failures < _MAX_RESTORE_FAILURES
 
@@ -787,7 +792,7 @@ class _Restore(_Pull):
 
     async def _pull_with_retries(self) -> None:
         await super()._pull_with_retries()
-        while self._is_wanted and not self._can_install:  # noqa: ASYNC110 - the log has no such event
+        while self._is_needed and not self._can_install:  # noqa: ASYNC110 - the log has no such event
             await asyncio.sleep(_INITIAL_RETRY_S)
 
     async def _install(self) -> None:
@@ -798,7 +803,7 @@ class _Restore(_Pull):
             if not await self._loop.suspend(runner):
                 return
             try:
-                if not (self._is_wanted and self._can_install):
+                if not (self._is_needed and self._can_install):
                     return
                 applied = await asyncio.to_thread(runner.machine.install, self._files)
                 require(

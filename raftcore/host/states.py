@@ -51,15 +51,15 @@ def check_state(
         return
     others, has_state = _states(machine, shard, node)
     first_index, last_index = log.bounds(shard, node)
-    begun = Index(0) if identity is None else dict(identity.begun).get(shard, Index(0))
+    log_start = Index(0) if identity is None else dict(identity.log_starts).get(shard, Index(0))
     # A replica without entries is new. Its host may have crashed before it created the state.
-    if has_state or (identity is not None and last_index <= begun):
+    if has_state or (identity is not None and last_index <= log_start):
         return
     own = "no replica" if identity is None else f"replica {node} of {identity.name}"
     parent, log_directory = machine.directory.parent.absolute(), log.path.absolute()
     if not others:
         # The state of another shard shows that the disk is mounted, so this one is lost and can be restored.
-        if first_index > begun + 1 and not any(parent.glob("state-*")):
+        if first_index > log_start + 1 and not any(parent.glob("state-*")):
             raise DataLost(
                 f"the state of {own} is missing from {parent}, and its log in {log_directory} starts at "
                 f"entry {first_index}. Check that the state's disk is mounted"
@@ -120,8 +120,8 @@ def remove_old_states(machine: StateMachine, shard: ShardId, node: NodeId) -> No
     Call it only after verifying that the current replica's state matches its log.
     """
     others, _ = _states(machine, shard, node)
-    for former in others:
-        shutil.rmtree(former, ignore_errors=True)
+    for previous in others:
+        shutil.rmtree(previous, ignore_errors=True)
     if others:
         sync_directory(others[0].parent)
 

@@ -89,7 +89,7 @@ class KvClient:
         Returns:
             The result, whose ``done`` field is False if the condition failed or the lease does not exist.
         """
-        wanted = pb.Set(
+        write = pb.Set(
             key=key,
             value=value,
             ttl_ms=ttl_ms,
@@ -97,7 +97,7 @@ class KvClient:
             expected_value=expected_value,
             expected_version=expected_version,
         )
-        return await self._write(pb.Command(set=wanted, request_id=request_id))
+        return await self._write(pb.Command(set=write, request_id=request_id))
 
     async def delete(self, key: bytes, *, request_id: bytes = b"") -> pb.WriteResult:
         """Delete a key. The result's ``done`` field is True if the key existed."""

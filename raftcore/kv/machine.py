@@ -234,20 +234,20 @@ class KvMachine(TableMachine):
                 raise ValueError(f"unknown operation {unknown}: the log was written by a newer release")
         return result
 
-    def _set(self, wanted: pb.Set, result: pb.WriteResult) -> None:
-        previous = self.get(wanted.key)
-        if _check_condition(wanted, previous, result) and self._has_lease(wanted, result):
-            result.version = self._put(wanted, previous)
+    def _set(self, write: pb.Set, result: pb.WriteResult) -> None:
+        previous = self.get(write.key)
+        if _check_condition(write, previous, result) and self._has_lease(write, result):
+            result.version = self._put(write, previous)
 
-    def _delete(self, wanted: pb.Delete, result: pb.WriteResult) -> None:
-        previous = self.get(wanted.key)
-        if _check_condition(wanted, previous, result):
+    def _delete(self, write: pb.Delete, result: pb.WriteResult) -> None:
+        previous = self.get(write.key)
+        if _check_condition(write, previous, result):
             result.done = previous is not None
             self._remove(previous, "delete")
 
     def _write_all(self, batch: pb.Batch, result: pb.WriteResult) -> None:
         keys = [operation.set.key or operation.delete.key for operation in batch.operations]
-        stored = dict(self._read_within_budget([*(one.key for one in batch.conditions), *keys]))
+        stored = dict(self._read_within_budget([*(item.key for item in batch.conditions), *keys]))
         if self._read_budget_bytes < 0:
             result.done, result.too_large = False, True
             return
@@ -276,26 +276,26 @@ class KvMachine(TableMachine):
                 self._read_budget_bytes -= _size(item)
             yield key, item
 
-    def _has_lease(self, wanted: pb.Set, result: pb.WriteResult) -> bool:
-        """Return True if ``wanted`` names no lease or an existing one. Otherwise, mark ``result`` as
+    def _has_lease(self, write: pb.Set, result: pb.WriteResult) -> bool:
+        """Return True if ``write`` names no lease or an existing one. Otherwise, mark ``result`` as
         failed.
         """
-        if wanted.lease and self.table.get(b"l" + wanted.lease) is None:
-            result.done, result.missing_lease = False, wanted.lease
+        if write.lease and self.table.get(b"l" + write.lease) is None:
+            result.done, result.missing_lease = False, write.lease
         return result.done
 
-    def _put(self, wanted: pb.Set, previous: pb.Item | None) -> int:
+    def _put(self, write: pb.Set, previous: pb.Item | None) -> int:
         """Store a key in place of its previous item ``previous``, and return its new version."""
         self._unindex(previous)
         item = pb.Item(
-            key=wanted.key, value=wanted.value, version=self._record_change("set", wanted.key, wanted.value)
+            key=write.key, value=write.value, version=self._record_change("set", write.key, write.value)
         )
-        if wanted.ttl_ms:
-            item.ttl_ms, item.expiry_us = wanted.ttl_ms, self._expiry_us(wanted.ttl_ms)
+        if write.ttl_ms:
+            item.ttl_ms, item.expiry_us = write.ttl_ms, self._expiry_us(write.ttl_ms)
             self.table.put(_numbered(b"x", item.expiry_us) + item.key, b"")
-        elif wanted.lease:
-            item.lease = wanted.lease
-            item.lease_number = self._get_lease(wanted.lease).number
+        elif write.lease:
+            item.lease = write.lease
+            item.lease_number = self._get_lease(write.lease).number
             self.table.put(_numbered(b"m", item.lease_number) + item.key, b"")
         self.table.put(b"k" + item.key, item.SerializeToString())
         self._at.items_bytes += _size(item)
@@ -331,17 +331,17 @@ class KvMachine(TableMachine):
         """Return the lease with this name. Its number is 0 if it does not exist."""
         return pb.KeptLease.FromString(self.table.get(b"l" + name) or b"")
 
-    def _renew_lease(self, wanted: pb.Lease) -> int:
+    def _renew_lease(self, write: pb.Lease) -> int:
         """Create or renew a lease, and return its number."""
-        lease = self._get_lease(wanted.name)
+        lease = self._get_lease(write.name)
         if lease.number:
-            self.table.delete(_numbered(b"e", lease.expiry_us) + wanted.name)
+            self.table.delete(_numbered(b"e", lease.expiry_us) + write.name)
         else:
             self._at.leases += 1
             lease.number = self._at.leases
-        lease.expiry_us = self._expiry_us(wanted.ttl_ms)
-        self.table.put(_numbered(b"e", lease.expiry_us) + wanted.name, b"")
-        self.table.put(b"l" + wanted.name, lease.SerializeToString())
+        lease.expiry_us = self._expiry_us(write.ttl_ms)
+        self.table.put(_numbered(b"e", lease.expiry_us) + write.name, b"")
+        self.table.put(b"l" + write.name, lease.SerializeToString())
         return lease.number
 
     def _revoke_lease(self, name: bytes) -> bool:
@@ -431,17 +431,17 @@ def _scoped_request_id(command: pb.Command) -> bytes:
 
 
 def _check_condition(
-    wanted: pb.Set | pb.Delete | pb.Condition, found: pb.Item | None, result: pb.WriteResult
+    write: pb.Set | pb.Delete | pb.Condition, found: pb.Item | None, result: pb.WriteResult
 ) -> bool:
     """Return True if ``found`` has the expected value or version.
 
     Otherwise, mark ``result`` as failed and store the key's actual version in it.
     """
     version = 0 if found is None else found.version
-    if wanted.HasField("expected_version"):
-        holds = version == wanted.expected_version
-    elif wanted.HasField("expected_value"):
-        holds = found is not None and found.value == wanted.expected_value
+    if write.HasField("expected_version"):
+        holds = version == write.expected_version
+    elif write.HasField("expected_value"):
+        holds = found is not None and found.value == write.expected_value
     else:
         return True
     if not holds:

@@ -364,9 +364,9 @@ def _check_batch(batch: pb.Batch) -> int:
             kind = operation.WhichOneof("operation")
             if kind is None:
                 raise BadRequest("set: an operation requires set or delete")
-            wanted = operation.set if kind == "set" else operation.delete
+            write = operation.set if kind == "set" else operation.delete
             for name in ("expected_value", "expected_version"):
-                if wanted.HasField(name):
+                if write.HasField(name):
                     raise BadRequest(f"{name}: not allowed in a batch operation; use a condition instead")
             if kind == "set":
                 added += _check_set(operation.set)
@@ -383,23 +383,23 @@ def _within(field: str) -> Iterator[None]:
         raise BadRequest(f"{field}.{error}") from None
 
 
-def _check_set(wanted: pb.Set) -> int:
-    _check_condition(wanted)
-    _check_size("value", wanted.value)
-    if wanted.lease:
-        _check_size("lease", wanted.lease)
-        if wanted.ttl_ms:
+def _check_set(write: pb.Set) -> int:
+    _check_condition(write)
+    _check_size("value", write.value)
+    if write.lease:
+        _check_size("lease", write.lease)
+        if write.ttl_ms:
             raise BadRequest("ttl_ms: cannot be combined with lease")
-    if wanted.ttl_ms > MAX_TTL_MS:
-        raise BadRequest(f"ttl_ms: must be at most {MAX_TTL_MS} (0 means no expiry), got {wanted.ttl_ms}")
-    return len(wanted.key) + len(wanted.value)
+    if write.ttl_ms > MAX_TTL_MS:
+        raise BadRequest(f"ttl_ms: must be at most {MAX_TTL_MS} (0 means no expiry), got {write.ttl_ms}")
+    return len(write.key) + len(write.value)
 
 
-def _check_condition(wanted: pb.Set | pb.Delete | pb.Condition) -> None:
-    _check_size("key", wanted.key)
-    if wanted.HasField("expected_value"):
-        _check_size("expected_value", wanted.expected_value)
-        if wanted.HasField("expected_version"):
+def _check_condition(write: pb.Set | pb.Delete | pb.Condition) -> None:
+    _check_size("key", write.key)
+    if write.HasField("expected_value"):
+        _check_size("expected_value", write.expected_value)
+        if write.HasField("expected_version"):
             raise BadRequest("expected_value: cannot be combined with expected_version")
 
 

@@ -154,7 +154,7 @@ class Watches:
 
     def _distribute(self, batch: pb.Changes) -> None:
         """Add a batch to the inboxes. The work grows with changes plus watchers, not with their product."""
-        rows = sorted((one.key, at, one.SerializeToString()) for at, one in enumerate(batch.changes))
+        rows = sorted((item.key, at, item.SerializeToString()) for at, item in enumerate(batch.changes))
         keys, changes = [row[0] for row in rows], [row[1:] for row in rows]
         offsets = [0, *accumulate(len(data) for _, data in changes)]
         prefixes: Iterable[bytes] = self._inboxes
@@ -191,11 +191,11 @@ class Watches:
             RaftError: If the state is unavailable, or if `end` was called.
         """
         index = from_index - 1
-        told: bytes | None = None
+        sent_index: bytes | None = None
         """The last key of the initial listing that was sent, or None if no listing is in progress."""
         while True:
             async with self._read_slot():
-                message, index, told = self._read_next(prefix, index, told)
+                message, index, sent_index = self._read_next(prefix, index, sent_index)
                 if message is not None:
                     if message.changes:
                         yield message
@@ -209,7 +209,7 @@ class Watches:
                         yield inbox.take(index)
 
     def _read_next(
-        self, prefix: bytes, index: int, told: bytes | None
+        self, prefix: bytes, index: int, sent_index: bytes | None
     ) -> tuple[pb.Changes | None, int, bytes | None]:
         """Read a watcher's next message, or None if it is current. Return it with the new position."""
         state = self._state()
@@ -221,22 +221,22 @@ class Watches:
             changes = [
                 each
                 for each in found.changes
-                if each.key.startswith(prefix) and (told is None or each.key <= told)
+                if each.key.startswith(prefix) and (sent_index is None or each.key <= sent_index)
             ]
             index = found.index
-        elif told is not None:
+        elif sent_index is not None:
             # Nothing was applied since the changes before this page were read.
-            page = state.scan(prefix, _CHANGES, told)
+            page = state.scan(prefix, _CHANGES, sent_index)
             changes = [
                 pb.Change(kind="set", key=item.key, value=item.value, version=item.version)
                 for item in page.items
             ]
-            told = page.items[-1].key if page.more else None
-            if told is None:
+            sent_index = page.items[-1].key if page.more else None
+            if sent_index is None:
                 changes.append(pb.Change(kind="ready", index=index))
         else:
-            return None, index, told
-        return pb.Changes(index=index if told is None else 0, changes=changes), index, told
+            return None, index, sent_index
+        return pb.Changes(index=index if sent_index is None else 0, changes=changes), index, sent_index
 
     @asynccontextmanager
     async def _read_slot(self) -> AsyncIterator[None]:

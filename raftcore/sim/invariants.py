@@ -96,13 +96,13 @@ class Invariants:
         self._lost: dict[NodeId, LogEnd] = {}
         """The acknowledged end of each damaged log, until the log reaches it again."""
 
-    def begin(self, behind: SnapshotMeta) -> None:
-        """Initialize the checker for a new shard, whose log starts after the snapshot ``behind``.
+    def begin(self, base_snapshot: SnapshotMeta) -> None:
+        """Initialize the checker for a new shard, whose log starts after the snapshot ``base_snapshot``.
 
         The earlier indexes belong to another shard, and are filled with placeholders.
         """
-        self.truth += [Committed(behind.term, 0, behind.term)] * behind.index
-        self._members = all_members(behind.membership)
+        self.truth += [Committed(base_snapshot.term, 0, base_snapshot.term)] * base_snapshot.index
+        self._members = all_members(base_snapshot.membership)
 
     @property
     def commit(self) -> Index:

@@ -422,9 +422,9 @@ def conflict(accesses: Iterable[RegisterAccess], initial: Hashable) -> list[Regi
 
 def _overlapping(zones: list[_Cluster]) -> list[RegisterAccess] | None:
     forward = sorted((zone for zone in zones if zone.is_forward), key=lambda zone: zone.first_return)
-    for former, later in pairwise(forward):
-        if later.first_return < former.last_invocation:
-            return _shown(former, later)
+    for previous, later in pairwise(forward):
+        if later.first_return < previous.last_invocation:
+            return _shown(previous, later)
     backward = sorted((zone for zone in zones if not zone.is_forward), key=lambda zone: zone.last_invocation)
     at = 0
     for zone in backward:

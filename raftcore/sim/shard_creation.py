@@ -83,7 +83,7 @@ class ParentHost(SimHost):
         for created in self.machine.created_shards:
             if is_due(created, self.node, identity):
                 after = with_replica(identity, created.shard, self.node, created.index)
-                self.store.begin(after, created.shard, self.node, created.behind)
+                self.store.begin(after, created.shard, self.node, created.base_snapshot)
                 self.await_creation(self.store.written_count)
 
     def await_creation(self, written_count: int) -> None:
@@ -228,7 +228,7 @@ class ChildWorld(World):
         self._is_calm = parent._is_calm
         self.trace = parent.trace
         self._events = parent._events
-        self.invariants.begin(created.behind)
+        self.invariants.begin(created.base_snapshot)
         self._schedule_faults()
 
     def choose(self, duration_us: int) -> Swarm:

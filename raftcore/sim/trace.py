@@ -7,7 +7,7 @@ from zlib import crc32
 
 from raftcore.transport.frames import decode_frame
 
-LINES_KEPT = 200
+MAX_LINES = 200
 
 
 class SimulationFailed(AssertionError):
@@ -34,7 +34,7 @@ class Trace:
         self.hash = 0
         self.count = 0
         self._echo = echo
-        self._lines: deque[tuple[int, str, int, object]] = deque(maxlen=LINES_KEPT)
+        self._lines: deque[tuple[int, str, int, object]] = deque(maxlen=MAX_LINES)
 
     def note(self, time: int, kind: str, node: int, detail: bytes | str | tuple[int, ...] = b"") -> None:
         """Record an event. ``detail`` is an encoded frame, a string or a tuple with a host's Raft state."""

@@ -230,13 +230,13 @@ class World:
         host = self.hosts[source]
         life = host.life
 
-        def tell() -> None:
+        def report() -> None:
             if host.life == life and host.replica is not None:
                 host.replica.snapshot_sent(peer, ok)
                 host.need_turn()
 
         if self.rng.random() < 0.9:
-            self.schedule(self.rng.randint(1, 5_000), tell)
+            self.schedule(self.rng.randint(1, 5_000), report)
 
     # Fault injection
 

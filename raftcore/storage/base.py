@@ -48,7 +48,7 @@ class HostIdentity:
     """
     is_removed: bool = False
     """Whether the host was removed from the cluster, in which case its replicas never run again."""
-    begun: tuple[tuple[ShardId, Index], ...] = ()
+    log_starts: tuple[tuple[ShardId, Index], ...] = ()
     """For each shard that the host ever joined, the index after which the log of its newest replica started.
     """
     replaced_cluster_ids: tuple[str, ...] = ()
@@ -80,12 +80,12 @@ class LogStore(Protocol):
         ...
 
     def begin(
-        self, identity: HostIdentity, shard: ShardId, node: NodeId, behind: SnapshotMeta | None
+        self, identity: HostIdentity, shard: ShardId, node: NodeId, base_snapshot: SnapshotMeta | None
     ) -> None:
         """Atomically store the host's identity and create the empty log of its new replica.
 
-        If ``behind`` is given, the log starts after that snapshot, as if it had been installed. The change is
-        durable after the next ``sync``.
+        If ``base_snapshot`` is given, the log starts after that snapshot, as if it had been installed. The
+        change is durable after the next ``sync``.
         """
         ...
 
@@ -126,12 +126,12 @@ class LogStore(Protocol):
         """Make every earlier write durable.
 
         Raises:
-            DiskFull: If the disk is full. Call `mend` to recover.
+            DiskFull: If the disk is full. Call `resume_writes` to recover.
             StorageError: If the sync failed for another reason. The process must stop and must not retry.
         """
         ...
 
-    def mend(self) -> None:
+    def resume_writes(self) -> None:
         """Recover from a `DiskFull` error, and make every earlier write durable.
 
         This does nothing if no such error has occurred.
@@ -181,7 +181,9 @@ class LogStore(Protocol):
 
 
 def encode_identity(identity: HostIdentity) -> bytes:
-    return json.dumps(asdict(identity)).encode()
+    # The stored key for `log_starts` is "begun", which peers of every release read.
+    fields = {"begun" if name == "log_starts" else name: value for name, value in asdict(identity).items()}
+    return json.dumps(fields).encode()
 
 
 def decode_identity(encoded: bytes) -> HostIdentity:

@@ -58,15 +58,15 @@ def replace_directory(source: Path, target: Path) -> None:
     Raises:
         OSError: If the directories are on different file systems, or the disk failed.
     """
-    former = _backup_path(target)
+    previous = _backup_path(target)
     if target.exists():
-        shutil.rmtree(former, ignore_errors=True)
-        os.rename(target, former)
+        shutil.rmtree(previous, ignore_errors=True)
+        os.rename(target, previous)
         sync_directory(target.parent)
     os.rename(source, target)
     sync_directory(target.parent)
     sync_directory(source.parent)
-    shutil.rmtree(former, ignore_errors=True)
+    shutil.rmtree(previous, ignore_errors=True)
 
 
 def recover_directory(target: Path) -> None:
@@ -80,13 +80,13 @@ def recover_directory(target: Path) -> None:
     Raises:
         OSError: If the old directory cannot be restored.
     """
-    former = _backup_path(target)
-    if not former.exists():
+    previous = _backup_path(target)
+    if not previous.exists():
         return
     if target.exists():
-        shutil.rmtree(former, ignore_errors=True)
+        shutil.rmtree(previous, ignore_errors=True)
     else:
-        os.rename(former, target)
+        os.rename(previous, target)
         sync_directory(target.parent)
 
 

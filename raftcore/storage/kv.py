@@ -335,7 +335,7 @@ class Store:
         wal: bool,
         read_only: bool = False,
         options: StoreOptions | None = None,
-        patience_s: float = 0.0,
+        lock_timeout_s: float = 0.0,
     ) -> Store:
         """Open a store, and create it if it does not exist and ``read_only`` is false.
 
@@ -345,7 +345,7 @@ class Store:
                 includes everything up to the last `flush`.
             read_only: Whether to open the store for reading only.
             options: The RocksDB options, or None for the defaults.
-            patience_s: How long to block, in seconds, while this process still holds the store's lock. An
+            lock_timeout_s: How long to block, in seconds, while this process still holds the store's lock. An
                 open `Scan` holds the lock of a closed store until its next step fails.
 
         Returns:
@@ -362,7 +362,7 @@ class Store:
         if not (path / "CURRENT").exists() and any(path.glob("*.sst")):
             # RocksDB would create an empty store, and delete the table files.
             raise DataLost(f"{path / 'CURRENT'} is missing")
-        deadline_s = time.monotonic() + patience_s
+        deadline_s = time.monotonic() + lock_timeout_s
         while True:
             opened = _open_options(options, path, create=not read_only)
             try:
@@ -396,7 +396,7 @@ class Store:
             if self._wal:
                 self._cancel_merges()
             self.close()
-        fresh = Store.open(self.path, wal=self._wal, options=self._options, patience_s=_REOPEN_TIMEOUT_S)
+        fresh = Store.open(self.path, wal=self._wal, options=self._options, lock_timeout_s=_REOPEN_TIMEOUT_S)
         self._database, self._get = fresh._database, fresh._get
 
     def _cancel_merges(self) -> None:
@@ -549,7 +549,7 @@ class Store:
         deletions = counted.get("deletions", 0)
         return min(1.0, deletions / max(1, counted.get("entries", 0) - deletions))
 
-    def mend(self) -> None:
+    def resume_writes(self) -> None:
         """Reopen the store if a background job has failed and at least 10% of its rows are deleted.
 
         Until it is reopened, RocksDB skips compactions that it estimates not to fit on the disk, and its

@@ -141,7 +141,7 @@ class RocksLogStore:
 
     @property
     def _store(self) -> Store:
-        """The open store. Raises `DiskFull` if a reopen has failed and `mend` has not succeeded since."""
+        """The open store. Raises `DiskFull` after a failed reopen, until `resume_writes` succeeds."""
         if self._needs_reopen:
             raise DiskFull(f"cannot reopen {self.path} until there is free disk space")
         return self._opened
@@ -160,17 +160,17 @@ class RocksLogStore:
         self._store.sync_wal()
 
     def begin(
-        self, identity: HostIdentity, shard: ShardId, node: NodeId, behind: SnapshotMeta | None
+        self, identity: HostIdentity, shard: ShardId, node: NodeId, base_snapshot: SnapshotMeta | None
     ) -> None:
         log = self._log(shard, node)
         require(log.last_index == 0, "the log of a new replica must be empty", last_index=log.last_index)
         batch = Batch()
         self._put_identity(batch, identity)
         first_index, previous_term = 1, 0
-        if behind is not None:
-            first_index, previous_term = behind.index + 1, behind.term
-            self._put_entries(batch, log, [], [(behind.membership_index, behind.membership)])
-            _put_hard_state(batch, log, hard_state_after(behind, EMPTY))
+        if base_snapshot is not None:
+            first_index, previous_term = base_snapshot.index + 1, base_snapshot.term
+            self._put_entries(batch, log, [], [(base_snapshot.membership_index, base_snapshot.membership)])
+            _put_hard_state(batch, log, hard_state_after(base_snapshot, EMPTY))
         batch.put(log.bounds_key, _with_checksum(_BOUNDS.pack(first_index, previous_term)))
         self._commit(batch)
         log.first_index, log.last_index, log.previous_term = first_index, first_index - 1, previous_term
@@ -347,7 +347,7 @@ class RocksLogStore:
 
     def _commit(self, batch: Batch) -> None:
         """Write a batch, after recovering from any earlier full disk. If `Stalled`, nothing was written."""
-        self.mend()
+        self.resume_writes()
         try:
             self._store.write(batch)
         except DiskFull:
@@ -362,7 +362,7 @@ class RocksLogStore:
                 self._is_full = True
                 raise
 
-    def mend(self) -> None:
+    def resume_writes(self) -> None:
         """Recover from a full disk by reopening the store. Do nothing if the disk has not been full.
 
         Reopening writes the contents of the write-ahead log to a new file and syncs it. RocksDB never resumes

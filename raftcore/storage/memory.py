@@ -186,7 +186,7 @@ class MemoryLogStore:
         self._identity = self._durable_identity = identity
 
     def begin(
-        self, identity: HostIdentity, shard: ShardId, node: NodeId, behind: SnapshotMeta | None
+        self, identity: HostIdentity, shard: ShardId, node: NodeId, base_snapshot: SnapshotMeta | None
     ) -> None:
         location = shard, node
         require(
@@ -194,7 +194,7 @@ class MemoryLogStore:
             "the log of a new replica must be empty",
             place=location,
         )
-        changes: list[_Change] = [identity] if behind is None else [identity, behind]
+        changes: list[_Change] = [identity] if base_snapshot is None else [identity, base_snapshot]
         self._identity = identity
         self._append([(location, change) for change in changes])
 
@@ -260,7 +260,7 @@ class MemoryLogStore:
     def sync(self) -> None:
         self.sync_to(self.written_count)
 
-    def mend(self) -> None:
+    def resume_writes(self) -> None:
         """Do nothing, because the simulated disk is never full."""
 
     def entries(

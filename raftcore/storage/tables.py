@@ -132,14 +132,14 @@ class RocksTable:
         if self._store is not None:
             self._store.flush()
 
-    def mend(self) -> None:
-        """Reopen the store after a background error, if that helps to reclaim space. See `Store.mend`.
+    def resume_writes(self) -> None:
+        """Reopen the store after a background error if that reclaims space. See `Store.resume_writes`.
 
         Raises:
             DiskFull: If there is not enough free space to reopen the store.
         """
         if self._store is not None:
-            self._store.mend()
+            self._store.resume_writes()
 
     def reclaim(self) -> bool:
         """Compact the store if many of its rows are deleted. See `Store.reclaim`.

@@ -110,7 +110,7 @@ class PeerAuthenticator:
         def respond(name: bytes, call: UnaryCall) -> None:
             self._record_certificate(connection, name.decode(errors="replace"))
             proofs = _proofs(connection, _LISTENER, self._proven.get(connection, ()))
-            call.answer(json.dumps({"name": self._name, "proofs": proofs}).encode())
+            call.respond(json.dumps({"name": self._name, "proofs": proofs}).encode())
 
         return UnaryCall(connection, number, headers, ended, begin=respond, max_message_bytes=_MAX_NAME_BYTES)
 
@@ -175,7 +175,7 @@ class PeerAuthenticator:
         proven = frozenset(
             secret
             for secret in secrets
-            if any(hmac.compare_digest(expected[secret], one) for one in received)
+            if any(hmac.compare_digest(expected[secret], item) for item in received)
         )
         if secrets and not proven and not self.allows_unauthenticated:
             return False

@@ -153,7 +153,7 @@ class Receiver(Protocol):
         """Handle a rejected connection from another cluster that considers this host one of its members."""
         ...
 
-    def on_time_request(self, question: bytes) -> bytes:
+    def on_time_request(self, payload: bytes) -> bytes:
         """Return the encoded response to another host's request for this host's clocks.
 
         Raises:

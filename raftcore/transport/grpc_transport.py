@@ -126,7 +126,7 @@ class GrpcTransportConfig:
     max_backoff_s: float = 0.5
     """The maximum delay between attempts to reconnect to a host, in seconds."""
     retain_s: float = 10.0
-    silence_s: float = 10.0
+    stall_timeout_s: float = 10.0
     """How long a snapshot transfer may make no progress before it is aborted, in seconds."""
     server_tls: SSLContext | None = None
     client_tls: Tls | None = None
@@ -182,7 +182,9 @@ class GrpcTransport:
             host.strip("[]"),
             int(port),
             self._config.server_tls,
-            ListenerConfig(limits=_LIMITS, is_known=self._is_known, authenticator=self.authenticator),
+            ListenerConfig(
+                limits=_LIMITS, is_authenticated=self._is_authenticated, authenticator=self.authenticator
+            ),
             direct={
                 AUTHENTICATE_PATH.encode(): self.authenticator.serve,
                 **{f"/{SERVICE}/{method}".encode(): self._accept_frames for method in ("Control", "Bulk")},
@@ -276,16 +278,16 @@ class GrpcTransport:
         """
         await self._request(address, "AskToJoin", json.dumps(asdict(request)).encode(), timeout_s)
 
-    async def request_time(self, address: str, question: Callable[[], bytes], timeout_s: float) -> bytes:
+    async def request_time(self, address: str, payload: Callable[[], bytes], timeout_s: float) -> bytes:
         """Request the clocks of another host of the cluster, and return the encoded response.
 
-        ``question`` builds the request just before it is sent, so that its timestamp is current.
+        ``payload`` builds the request just before it is sent, so that its timestamp is current.
 
         Raises:
             Unreachable: If there is no response within ``timeout_s`` seconds.
             PeerRejected: If the host rejects the request.
         """
-        return await self._request(address, "Time", question, timeout_s, self.metadata(address))
+        return await self._request(address, "Time", payload, timeout_s, self.metadata(address))
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
         """Send an application request to another host of the cluster, and return the response.
@@ -340,7 +342,7 @@ class GrpcTransport:
         It connects on first use.
         """
         return SnapshotPull(
-            address, self.client(address), SERVICE, self.metadata(address), self._config.silence_s
+            address, self.client(address), SERVICE, self.metadata(address), self._config.stall_timeout_s
         )
 
     async def stop(self) -> None:
@@ -414,7 +416,7 @@ class GrpcTransport:
             async with asyncio.timeout(timeout_s):
                 while True:
                     try:
-                        return await client.ask(f"/{SERVICE}/{method}", request, metadata)
+                        return await client.call_unary(f"/{SERVICE}/{method}", request, metadata)
                     except OSError as error:
                         # Retry, because the host may still be starting or its name may not resolve yet.
                         problem = _NOT_TLS if "WRONG_VERSION_NUMBER" in str(error) else str(error)
@@ -444,7 +446,7 @@ class GrpcTransport:
         """Raise `CallEnded` unless the caller is a host of this cluster."""
         self._source(dict(context.invocation_metadata()))
 
-    def _is_known(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    def _is_authenticated(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
         """Return True if a request carries this cluster's ID, or if application services are configured.
 
         The application's clients do not send a cluster ID.

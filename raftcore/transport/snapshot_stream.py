@@ -111,14 +111,14 @@ class SnapshotPull:
     """The client side of the snapshot protocol: one connection to ``address``, for one snapshot."""
 
     def __init__(
-        self, address: str, client: Channel, service: str, metadata: Metadata, silence_s: float
+        self, address: str, client: Channel, service: str, metadata: Metadata, stall_timeout_s: float
     ) -> None:
-        """Create a client that aborts any call that makes no progress for ``silence_s`` seconds."""
+        """Create a client that aborts any call that makes no progress for ``stall_timeout_s`` seconds."""
         self._address = address
         self._client = client
         self._service = service
         self._metadata = metadata
-        self._silence_s = silence_s
+        self._stall_timeout_s = stall_timeout_s
 
     async def __aenter__(self) -> SnapshotPull:
         return self
@@ -160,7 +160,7 @@ class SnapshotPull:
             try:
                 call.write(request, last=True)
                 while True:
-                    async with asyncio.timeout(self._silence_s):
+                    async with asyncio.timeout(self._stall_timeout_s):
                         chunk = await call.read()
                     if chunk is None:
                         return
@@ -169,8 +169,8 @@ class SnapshotPull:
                 call.cancel()
 
     async def _request(self, method: str, fields: dict[str, Any]) -> bytes:
-        async with self._errors(), asyncio.timeout(self._silence_s):
-            return await self._client.ask(
+        async with self._errors(), asyncio.timeout(self._stall_timeout_s):
+            return await self._client.call_unary(
                 f"/{self._service}/{method}", json.dumps(fields).encode(), self._metadata
             )
 
@@ -184,7 +184,7 @@ class SnapshotPull:
             raise Unreachable(f"{self._address}: {error.code.name}") from error
         except TimeoutError as error:
             raise Unreachable(
-                f"the snapshot transfer from {self._address} made no progress for {self._silence_s} s"
+                f"the snapshot transfer from {self._address} made no progress for {self._stall_timeout_s} s"
             ) from error
         except OSError as error:
             raise Unreachable(f"{self._address}: {error}") from error

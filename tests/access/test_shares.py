@@ -73,7 +73,9 @@ async def listen(stack: AsyncExitStack, guard: Guard, connections_max: int = 100
     methods.stream(WATCH, watch)
     application = GrpcApp(admit=make_admission_check(methods))
     application.add_generic_rpc_handlers((methods,))
-    config = ListenerConfig(connections_max, guard.has_valid_token, UserConnections(guard), patience_s=3_600)
+    config = ListenerConfig(
+        connections_max, guard.has_valid_token, UserConnections(guard), client_timeout_s=3_600
+    )
     listener = Listener(application, "127.0.0.1", 0, config=config)
     await listener.start()
     stack.push_async_callback(listener.stop, 0)

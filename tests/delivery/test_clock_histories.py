@@ -161,7 +161,7 @@ class History:
         self.is_compared = len(self.peers) == 1 and self.leadership.is_ready_leader
 
     async def request_clocks(
-        self, _timeout_s: float, *, telling: bool, urgent: bool = False
+        self, _timeout_s: float, *, send_time: bool, urgent: bool = False
     ) -> dict[str, ClockReading]:
         """Simulate `raftcore.host.host.Host.request_clocks`, with a network delay in each direction."""
         assert self.leader is not None
@@ -169,7 +169,7 @@ class History:
         own, responses = self.leader.time, {}
         for peer in self.peers:
             if peer.is_up and peer is not self.leader:
-                question, sent_us = own.encode_request(telling=telling), own.monotonic_us()
+                question, sent_us = own.encode_request(send_time=send_time), own.monotonic_us()
                 self.now_us += self.random.randrange(2 * MS)
                 response = peer.time.respond(question)
                 self.now_us += self.random.randrange(2 * MS)

@@ -45,7 +45,7 @@ class Desk:
         elif data == b"refuse":
             call.end(CallEnded(StatusCode.NOT_FOUND, "señor", (("x-why-bin", b"\0\xff"),)))
         else:
-            call.answer(data)
+            call.respond(data)
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ async def test_deferred_response_is_delivered_unless_the_deadline_has_passed(
     ask: grpc.aio.UnaryUnaryMultiCallable, desk: Desk
 ) -> None:
     asking = asyncio.ensure_future(ask(b"keep"))
-    (await until_kept(desk)).answer(b"later")
+    (await until_kept(desk)).respond(b"later")
     assert await asking == b"later"
     with pytest.raises(grpc.aio.AioRpcError) as late:
         await ask(b"keep", timeout=0.1)
@@ -101,7 +101,7 @@ async def test_deferred_response_is_delivered_unless_the_deadline_has_passed(
     async with asyncio.timeout(WAIT_S):
         while not call.has_ended:
             await asyncio.sleep(0.005)
-    call.answer(b"nobody hears this")
+    call.respond(b"nobody hears this")
     assert await ask(b"and on") == b"and on"
 
 
@@ -119,7 +119,7 @@ async def test_call_reset_in_the_same_read_does_not_affect_other_calls(
         client.send(call(3, body) + frame(RESET, 0, 3, b"\0\0\0\x08"))
         client.send(call(5, b"next"))
         await client.until(DATA, b"next")
-        kept.answer(b"kept")
+        kept.respond(b"kept")
         await client.until(DATA, b"kept")
 
 

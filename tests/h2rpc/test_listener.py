@@ -132,7 +132,7 @@ async def test_thousand_open_connections_do_not_block_a_new_client(listener: Lis
 async def test_oldest_unauthenticated_connections_are_evicted_at_the_limit() -> None:
     """In this test, a client is unauthenticated unless it sends the token."""
     config = ListenerConfig(
-        is_known=lambda headers: (b"x-token", b"right") in headers,
+        is_authenticated=lambda headers: (b"x-token", b"right") in headers,
         max_unauthenticated_connections=20,
         max_unauthenticated_streams=3,
     )
@@ -321,7 +321,7 @@ async def test_ambiguous_or_malformed_http1_request_is_rejected(request_text: by
     async def application(scope: Scope, _receive: Receive, _send: Send) -> None:
         reached.append(scope["path"])
 
-    listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(patience_s=0.3))
+    listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(client_timeout_s=0.3))
     await listener.start()
     said = await answer_to(listener.port, request_text)
     await listener.stop(0)
@@ -360,7 +360,7 @@ async def test_every_phase_of_a_request_has_a_timeout() -> None:
         else:
             await told(scope, receive, send)
 
-    listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(patience_s=2.0))
+    listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(client_timeout_s=2.0))
     await listener.start()
     kept, keeper = await asyncio.open_connection("127.0.0.1", listener.port)
     keeper.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -409,7 +409,7 @@ async def test_client_is_disconnected_when_it_reads_none_of_a_response(secured: 
         if scope["path"] == "/more":
             await send({"type": "http.response.body", "body": b"more"})
 
-    config = ListenerConfig(patience_s=1.5, limits=ConnectionLimits(ping_s=1.5))
+    config = ListenerConfig(client_timeout_s=1.5, limits=ConnectionLimits(ping_s=1.5))
     listener = Listener(application, "127.0.0.1", 0, server_tls, config)
     await listener.start()
     opened = [await asyncio.open_connection("127.0.0.1", listener.port, ssl=client_tls) for _ in range(3)]
@@ -436,7 +436,7 @@ async def test_early_response_reaches_a_client_that_is_still_uploading() -> None
         await send({"type": "http.response.start", "status": 413, "headers": [(b"content-length", b"3")]})
         await send({"type": "http.response.body", "body": b"no!"})
 
-    listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(patience_s=60))
+    listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(client_timeout_s=60))
     await listener.start()
     with socket.create_connection(("127.0.0.1", listener.port), timeout=60) as client:
         body = bytes(32 << 20)
@@ -649,10 +649,10 @@ async def test_authenticated_requests_take_priority_over_an_unauthenticated_floo
             await told(scope, receive, send)
         mark_responded.append(scope["path"])
 
-    def is_known(headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    def is_authenticated(headers: Iterable[tuple[bytes, bytes]]) -> bool:
         return (b"authorization", b"Bearer right") in headers
 
-    listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(is_known=is_known))
+    listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(is_authenticated=is_authenticated))
     await listener.start()
     crowd = [(await asyncio.open_connection("127.0.0.1", listener.port))[1] for _ in range(400)]
     for writer in crowd:
@@ -680,10 +680,12 @@ async def test_http1_header_size_is_limited() -> None:
     await listener.stop(0)
 
 
-@pytest.mark.parametrize("is_known", [True, False])
-async def test_call_with_large_headers_does_not_affect_others_on_its_connection(is_known: bool) -> None:
+@pytest.mark.parametrize("is_authenticated", [True, False])
+async def test_call_with_large_headers_does_not_affect_others_on_its_connection(
+    is_authenticated: bool,
+) -> None:
     """Some authentication tokens are 20 kB long."""
-    config = ListenerConfig(is_known=lambda _headers: is_known)
+    config = ListenerConfig(is_authenticated=lambda _headers: is_authenticated)
     async with (
         serving(config) as listener,
         grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}", LOCAL) as channel,
@@ -692,7 +694,7 @@ async def test_call_with_large_headers_does_not_affect_others_on_its_connection(
         await chat.write(b"x")
         assert await chat.read() == b"x"
         calling = channel.unary_unary("/test.Service/Echo")(b"y", metadata=(("authorization", "t" * 20_000),))
-        assert await calling.code() is (grpc.StatusCode.OK if is_known else grpc.StatusCode.UNKNOWN)
+        assert await calling.code() is (grpc.StatusCode.OK if is_authenticated else grpc.StatusCode.UNKNOWN)
         await chat.write(b"z")
         assert await chat.read() == b"z"
 

@@ -32,9 +32,15 @@ class Caller:
     runs_application = False
 
     def __init__(
-        self, clock: Clock, parts: int, *, is_known: bool, part_s: float = PART_S, share: Share | None = None
+        self,
+        clock: Clock,
+        parts: int,
+        *,
+        is_authenticated: bool,
+        part_s: float = PART_S,
+        share: Share | None = None,
     ) -> None:
-        self.share = share or Share(is_known=is_known)
+        self.share = share or Share(is_authenticated=is_authenticated)
         self.parts = parts
         self._clock = clock
         self._part_s = part_s
@@ -58,7 +64,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 async def test_read_time_per_loop_iteration_is_bounded(clock: Clock) -> None:
     shared = ReadScheduler()
-    crowd = [Caller(clock, 20, is_known=at % 2 == 0) for at in range(100)]
+    crowd = [Caller(clock, 20, is_authenticated=at % 2 == 0) for at in range(100)]
     for caller in crowd:
         shared.read(caller)
     while any(caller.parts for caller in crowd):
@@ -67,14 +73,14 @@ async def test_read_time_per_loop_iteration_is_bounded(clock: Clock) -> None:
         assert 0 < clock.now_s - before_s < 0.015
 
 
-@pytest.mark.parametrize("is_known", [False, True])
-async def test_light_client_is_served_before_flooding_clients(clock: Clock, is_known: bool) -> None:
+@pytest.mark.parametrize("is_authenticated", [False, True])
+async def test_light_client_is_served_before_flooding_clients(clock: Clock, is_authenticated: bool) -> None:
     shared = ReadScheduler()
     for _ in range(300):
-        shared.read(Caller(clock, 1_000, is_known=is_known))
+        shared.read(Caller(clock, 1_000, is_authenticated=is_authenticated))
     for _ in range(500):
         await asyncio.sleep(0)
-    newcomer = Caller(clock, 1, is_known=is_known)
+    newcomer = Caller(clock, 1, is_authenticated=is_authenticated)
     assert not shared.read(newcomer)
     await asyncio.sleep(0)
     assert not newcomer.parts
@@ -83,12 +89,15 @@ async def test_light_client_is_served_before_flooding_clients(clock: Clock, is_k
 async def test_new_client_is_served_before_clients_with_earlier_requests(clock: Clock) -> None:
     """This holds even if the other clients submit requests again after the new client arrives."""
     shared = ReadScheduler()
-    crowd = [Caller(clock, 1_000, is_known=False, part_s=read_scheduler.HTTP1_REQUEST_S) for _ in range(100)]
+    crowd = [
+        Caller(clock, 1_000, is_authenticated=False, part_s=read_scheduler.HTTP1_REQUEST_S)
+        for _ in range(100)
+    ]
     for caller in crowd:
         shared.read(caller)
     while any(caller.parts == 1_000 for caller in crowd):
         await asyncio.sleep(0)
-    newcomer = Caller(clock, 1, is_known=False)
+    newcomer = Caller(clock, 1, is_authenticated=False)
     assert not shared.read(newcomer)
     for caller in crowd:
         shared.read(caller)
@@ -100,18 +109,18 @@ async def test_new_connections_are_accepted_fairly_by_address_during_a_request_f
     """A flood from one address blocks neither other addresses nor, through its requests, its own accepts."""
     shared = ReadScheduler()
     for _ in range(300):
-        shared.read(Caller(clock, 1_000, is_known=False))
+        shared.read(Caller(clock, 1_000, is_authenticated=False))
     flooding, other = Share(is_new_connection=True), Share(is_new_connection=True)
-    crowd = [Caller(clock, 1, is_known=False, share=flooding) for _ in range(200)]
+    crowd = [Caller(clock, 1, is_authenticated=False, share=flooding) for _ in range(200)]
     for caller in crowd:
         shared.read(caller)
     for _ in range(20):
         await asyncio.sleep(0)
     assert 0 < sum(caller.parts for caller in crowd) < 190
-    late = Caller(clock, 1, is_known=False, share=other)
+    late = Caller(clock, 1, is_authenticated=False, share=other)
     shared.read(late)
     for _ in range(10):
-        shared.read(Caller(clock, 1, is_known=False, share=flooding))
+        shared.read(Caller(clock, 1, is_authenticated=False, share=flooding))
     for _ in range(2):
         await asyncio.sleep(0)
     assert not late.parts
@@ -119,8 +128,8 @@ async def test_new_connections_are_accepted_fairly_by_address_during_a_request_f
 
 async def test_authenticated_clients_get_most_of_the_read_time(clock: Clock) -> None:
     shared = ReadScheduler()
-    strangers = [Caller(clock, 1_000, is_known=False) for _ in range(100)]
-    known = [Caller(clock, 1_000, is_known=True) for _ in range(10)]
+    strangers = [Caller(clock, 1_000, is_authenticated=False) for _ in range(100)]
+    known = [Caller(clock, 1_000, is_authenticated=True) for _ in range(10)]
     for caller in (*strangers, *known):
         shared.read(caller)
     for _ in range(100):
@@ -134,7 +143,7 @@ async def test_authenticated_clients_get_most_of_the_read_time(clock: Clock) -> 
 async def test_slow_read_is_followed_by_iterations_without_reads(clock: Clock) -> None:
     """A few kilobytes of input can decompress to many megabytes."""
     shared = ReadScheduler()
-    heavy = Caller(clock, 50, is_known=True, part_s=0.1)
+    heavy = Caller(clock, 50, is_authenticated=True, part_s=0.1)
     shared.read(heavy)
     turns_without = 0
     while heavy.parts:
@@ -146,14 +155,14 @@ async def test_slow_read_is_followed_by_iterations_without_reads(clock: Clock) -
 
 async def test_heavy_client_waits_behind_new_clients_but_does_not_starve(clock: Clock) -> None:
     shared = ReadScheduler()
-    busy = Caller(clock, 1, is_known=True)
+    busy = Caller(clock, 1, is_authenticated=True)
     busy.share.used_s = 0.1
-    shared.read(Caller(clock, 100, is_known=True))
+    shared.read(Caller(clock, 100, is_authenticated=True))
     assert not shared.read(busy)
     turns = 0
     while busy.parts:
         for _ in range(20):  # This is more than one iteration has time for.
-            shared.read(Caller(clock, 1, is_known=True))
+            shared.read(Caller(clock, 1, is_authenticated=True))
         await asyncio.sleep(0)
         turns += 1
         assert turns < 1_000
@@ -163,10 +172,10 @@ async def test_heavy_client_waits_behind_new_clients_but_does_not_starve(clock: 
 async def test_slow_request_starts_do_not_block_short_reads(clock: Clock) -> None:
     shared = ReadScheduler()
     for _ in range(100):
-        page = Caller(clock, 1_000, is_known=True, part_s=0.1)
+        page = Caller(clock, 1_000, is_authenticated=True, part_s=0.1)
         page.runs_application = True
         shared.read(page)
-    creating = Caller(clock, 1, is_known=True)
+    creating = Caller(clock, 1, is_authenticated=True)
     creating.share.used_s = 1.0
     assert shared.read(creating)
 
@@ -182,8 +191,10 @@ async def longest_turn_s(clock: Clock, answering: Iterable[Awaitable[None]]) -> 
     return longest_s
 
 
-@pytest.mark.parametrize("is_known", [False, True])
-async def test_open_streams_are_subject_to_the_per_iteration_time_limit(clock: Clock, is_known: bool) -> None:
+@pytest.mark.parametrize("is_authenticated", [False, True])
+async def test_open_streams_are_subject_to_the_per_iteration_time_limit(
+    clock: Clock, is_authenticated: bool
+) -> None:
     """One stream can carry thousands of messages, each handled in a step of its handler or of a subtask."""
     shared = ReadScheduler()
 
@@ -195,14 +206,14 @@ async def test_open_streams_are_subject_to_the_per_iteration_time_limit(clock: C
     async def answer_in_parts() -> None:
         await asyncio.gather(*(call_task(answer()) for _ in range(5)))
 
-    crowd = [Metered(shared, Share(is_known=is_known), answer()) for _ in range(100)]
-    crowd += [Metered(shared, Share(is_known=is_known), answer_in_parts()) for _ in range(20)]
+    crowd = [Metered(shared, Share(is_authenticated=is_authenticated), answer()) for _ in range(100)]
+    crowd += [Metered(shared, Share(is_authenticated=is_authenticated), answer_in_parts()) for _ in range(20)]
     assert await longest_turn_s(clock, crowd) < 0.015
 
 
 async def test_unexpectedly_slow_steps_do_not_run_in_one_iteration(clock: Clock) -> None:
     """The duration of a caller's recent steps does not predict the duration of its next ones."""
-    shared, share = ReadScheduler(), Share(is_known=True)
+    shared, share = ReadScheduler(), Share(is_authenticated=True)
 
     async def answer() -> None:
         for step in range(200):
@@ -224,10 +235,10 @@ async def test_many_subtasks_of_one_call_do_not_block_a_new_call(clock: Clock) -
     async def answer() -> None:
         await asyncio.gather(*(call_task(part()) for _ in range(300)))
 
-    flooding = asyncio.ensure_future(Metered(shared, Share(is_known=True), answer()))
+    flooding = asyncio.ensure_future(Metered(shared, Share(is_authenticated=True), answer()))
     while mark_responded < 100:
         await asyncio.sleep(0)
-    await Metered(shared, Share(is_known=True), part())
+    await Metered(shared, Share(is_authenticated=True), part())
     assert mark_responded < 110
     flooding.cancel()
 
@@ -248,7 +259,7 @@ async def test_call_canceled_while_queued_does_not_start_unless_the_server_is_st
             seen.append("cancelled")
             raise
 
-    calls = [asyncio.ensure_future(Metered(shared, Share(is_known=True), answer())) for _ in range(3)]
+    calls = [asyncio.ensure_future(Metered(shared, Share(is_authenticated=True), answer())) for _ in range(3)]
     for _ in range(3):
         await asyncio.sleep(0)
     for call in calls:
@@ -278,10 +289,10 @@ async def test_open_stream_is_not_starved_by_clients_that_reconnect_for_each_req
     async def ask() -> None:
         nonlocal requests
         while True:
-            await Metered(shared, Share(is_known=True), request())
+            await Metered(shared, Share(is_authenticated=True), request())
             requests += 1
 
-    consuming = asyncio.ensure_future(Metered(shared, Share(is_known=True), consume()))
+    consuming = asyncio.ensure_future(Metered(shared, Share(is_authenticated=True), consume()))
     while steps < 500:
         await asyncio.sleep(0)
     steps = 0

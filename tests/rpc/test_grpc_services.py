@@ -37,7 +37,9 @@ BUSY_S = 30.0
 """The extra time allowed for a busy machine, in seconds."""
 
 
-PATIENCE = ListenerConfig(patience_s=HANDSHAKE_MS / 1000, limits=ConnectionLimits(ping_s=PING_MS / 1000))
+PATIENCE = ListenerConfig(
+    client_timeout_s=HANDSHAKE_MS / 1000, limits=ConnectionLimits(ping_s=PING_MS / 1000)
+)
 
 
 @asynccontextmanager

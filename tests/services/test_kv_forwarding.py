@@ -30,21 +30,21 @@ REQUEST = pb.SetKeyRequest(key="k", value=b"v").SerializeToString()
 
 
 class Cluster:
-    """Three peers with one replica each. The first has had no leader contact for ``silence_us``."""
+    """Three peers with one replica each. The first has had no leader contact for ``contact_gap_us``."""
 
-    def __init__(self, silence_us: int) -> None:
+    def __init__(self, contact_gap_us: int) -> None:
         self.written: list[bytes] = []
         self.calls: list[tuple[str, str]] = []
-        self.peers = {name: self._peer(name, silence_us) for name in NAMES}
+        self.peers = {name: self._peer(name, contact_gap_us) for name in NAMES}
 
-    def _peer(self, name: str, silence_us: int) -> KeyValue:
+    def _peer(self, name: str, contact_gap_us: int) -> KeyValue:
         members = [SimpleNamespace(name=one) for one in NAMES]
         is_cut_off = name == NAMES[0]
         host = SimpleNamespace(
             config=SimpleNamespace(name=name),
             leader=lambda _shard: None if is_cut_off else members[1],
             status=lambda _shard: SimpleNamespace(membership=SimpleNamespace(members=members)),
-            silence_us=lambda _shard: silence_us if is_cut_off else 0,
+            contact_gap_us=lambda _shard: contact_gap_us if is_cut_off else 0,
         )
         leadership: Any = SimpleNamespace(channel_to=lambda to: self._open_channel(name, to))
         stores = _Stores(cast("Any", host), cast("Any", None), leadership, bus=cast("Any", None), bytes_max=1)
@@ -90,7 +90,7 @@ def _error(code: StatusCode, details: str) -> grpc.aio.AioRpcError:
 
 
 async def test_write_is_relayed_through_peer_that_reaches_leader() -> None:
-    cluster = Cluster(silence_us=10_000_000)
+    cluster = Cluster(contact_gap_us=10_000_000)
     answer = await cluster.peers["cut off"].set(REQUEST, LocalCall((), 10))
     assert pb.WriteKeysResponse.FromString(answer).version == 7
     assert cluster.written == [b"k"]
@@ -99,7 +99,7 @@ async def test_write_is_relayed_through_peer_that_reaches_leader() -> None:
 
 async def test_write_is_not_relayed_during_election() -> None:
     """Otherwise every call that waits for the election would be relayed between peers."""
-    cluster = Cluster(silence_us=1_000_000)
+    cluster = Cluster(contact_gap_us=1_000_000)
     with pytest.raises(CallError) as rejection:
         await cluster.peers["cut off"].set(REQUEST, LocalCall((), 0.2))
     assert rejection.value.code is StatusCode.UNAVAILABLE

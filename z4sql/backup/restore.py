@@ -40,7 +40,7 @@ from raftcore.core.codec import encode_group
 from raftcore.core.errors import DataLost, DiskFull, Diverged, OnlyReplicaDamaged, StoreInUse
 from raftcore.core.types import NO_LOG
 from raftcore.host.joining import probe_addresses
-from raftcore.host.replicas import FIRST_NODE, begun, force_new_cluster
+from raftcore.host.replicas import FIRST_NODE, force_new_cluster, init_applied_index
 from raftcore.host.states import check_state
 from raftcore.kv.shard import KvShard
 from raftcore.storage.base import HostIdentity, Seed
@@ -448,7 +448,7 @@ def _created_shards(store: RocksLogStore, state_dir: Path, identity: HostIdentit
         return {}
     registry = KvShard.machine(state_dir, REGISTRY, node, MemoryTable)
     try:
-        applied = registry.open() or begun(registry, identity, REGISTRY)
+        applied = registry.open() or init_applied_index(registry, identity, REGISTRY)
         log = store.recover(REGISTRY, node, applied, _MAX_TAIL_BYTES)
         registry.apply([entry for entry in log.tail if entry.index > applied])
         return {shard: wanted.name for shard, wanted in shards_in(registry).items()}
@@ -512,7 +512,7 @@ def create_single_peer_cluster(state_dir: Path, log_dir: Path, address: str) -> 
             return machine.applied_index
         other = create_kv_machine(state_dir, shard, node)
         try:
-            return other.open() or begun(other, identity, shard)
+            return other.open() or init_applied_index(other, identity, shard)
         finally:
             other.close()
 

@@ -69,7 +69,7 @@ class ClockSynchronizer:
             return
         time = self._host.time
         # Command timestamps give followers the cluster time sooner than the clock exchange does.
-        time.at_least(machine.clock_us)
+        time.advance_to(machine.clock_us)
         if not self._leadership.is_caught_up:
             return
         self._compare_at_us = 0
@@ -109,24 +109,24 @@ class ClockSynchronizer:
         machine = self._state.machine
         if machine is not None and self._leadership.is_caught_up:
             time = self._host.time
-            is_due = time.clocks.passed_us() >= self._compare_at_us
+            is_due = time.clocks.uptime_us() >= self._compare_at_us
             if is_due or time.is_uncertain or self._voters() != self._compared_voters:
                 await self._compare(machine)
 
     async def _compare(self, machine: TaskMachine) -> None:
         host = self._host
-        was_synchronized, is_awaited = host.time.is_told, not self._leadership.is_ready_leader
+        was_synchronized, is_awaited = host.time.is_synchronized, not self._leadership.is_ready_leader
         responses = await host.request_clocks(
-            _RESPONSE_TIMEOUT_S, telling=was_synchronized, urgent=is_awaited
+            _RESPONSE_TIMEOUT_S, send_time=was_synchronized, urgent=is_awaited
         )
-        until_us = host.time.clocks.passed_us() + _MAJORITY_US
+        until_us = host.time.clocks.uptime_us() + _MAJORITY_US
         while not was_synchronized and 2 * (len(responses) + 1) <= len(self._voters()):
             if not self._leadership.is_caught_up:
                 return
-            if host.time.clocks.passed_us() >= until_us:
+            if host.time.clocks.uptime_us() >= until_us:
                 _log.warning("clock_quorum_timed_out", responses=len(responses))
                 break
-            responses = await host.request_clocks(_RESPONSE_TIMEOUT_S, telling=False, urgent=is_awaited)
+            responses = await host.request_clocks(_RESPONSE_TIMEOUT_S, send_time=False, urgent=is_awaited)
         if not self._leadership.is_caught_up:
             return
         behind_us = -host.time.ahead_us()
@@ -145,7 +145,7 @@ class ClockSynchronizer:
         if not was_synchronized or behind_us > STEP_US:
             # Send the time to the followers, because the next leader continues from the time it last
             # received.
-            await host.request_clocks(_RESPONSE_TIMEOUT_S, telling=True)
+            await host.request_clocks(_RESPONSE_TIMEOUT_S, send_time=True)
 
     def _apply_consensus(self, responses: dict[str, ClockReading], machine: TaskMachine) -> int:
         """Advance cluster time to the value that the voters agree on, and record which clocks deviate.
@@ -164,19 +164,21 @@ class ClockSynchronizer:
         if self._leadership.is_ready_leader and agreed.monotonic_us <= STEP_US:
             time.slew(agreed.monotonic_us)
         else:
-            time.at_least(time.monotonic_us() + agreed.monotonic_us)
+            time.advance_to(time.monotonic_us() + agreed.monotonic_us)
         wall_clock_us = agreed.monotonic_us + offset_us + agreed.offset_us
-        differing = {name: reply.differs_us(wall_clock_us) for name, reply in clocks.items()}
-        differing = {name: ahead_us for name, ahead_us in differing.items() if abs(ahead_us) > STEP_US}
-        for name in sorted(differing.keys() - time.differing.keys()):
-            _log.warning("peer_clock_differs", peer=name, ahead=_format_signed(differing[name]))
-        for name in sorted(time.differing.keys() - differing.keys()):
+        skewed_clocks = {name: reply.differs_us(wall_clock_us) for name, reply in clocks.items()}
+        skewed_clocks = {
+            name: ahead_us for name, ahead_us in skewed_clocks.items() if abs(ahead_us) > STEP_US
+        }
+        for name in sorted(skewed_clocks.keys() - time.skewed_clocks.keys()):
+            _log.warning("peer_clock_differs", peer=name, ahead=_format_signed(skewed_clocks[name]))
+        for name in sorted(time.skewed_clocks.keys() - skewed_clocks.keys()):
             _log.info("peer_clock_agrees", peer=name)
-        time.differing = differing
-        passed_us = time.clocks.passed_us()
-        if len(clocks) >= len(voters) or passed_us >= self._compare_at_us:
+        time.skewed_clocks = skewed_clocks
+        uptime_us = time.clocks.uptime_us()
+        if len(clocks) >= len(voters) or uptime_us >= self._compare_at_us:
             # Retry soon if a new voter has not responded yet, but stop waiting for it after one interval.
-            self._compared_voters, self._compare_at_us = voters, passed_us + COMPARE_US
+            self._compared_voters, self._compare_at_us = voters, uptime_us + COMPARE_US
         return agreed.offset_us
 
     def _begin(self) -> None:

@@ -8,7 +8,7 @@ from typing import Final
 
 from prometheus_client import Counter, Gauge
 
-from raftcore import Host, HostReport, NotLeader, ReplicaStatus, Shares
+from raftcore import Host, HostReport, HostUtilization, NotLeader, ReplicaStatus
 from z4sql.runtime.metrics import BatchHistogram
 
 _SYNC_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5)
@@ -21,7 +21,7 @@ _WINDOW_SAMPLES: Final = 60
 class HostSample:
     """One sample of the Raft host's status. `shares` covers the time since the previous sample."""
 
-    shares: Shares
+    shares: HostUtilization
     status: ReplicaStatus
     report: HostReport
     max_queued_commands: int
@@ -114,8 +114,8 @@ class HostMonitor:
         self._syncs.add(shares.syncs_s)
         self._syncs_s.append(shares.syncs_s)
         self._snapshot_durations.add(shares.snapshots_s)
-        self._silences.inc(shares.silences)
-        self._silences_us.append(shares.silence_us)
+        self._silences.inc(shares.contact_gaps)
+        self._silences_us.append(shares.contact_gap_us)
         self._silence.set(max(self._silences_us) / 1e6)
         self._repairing.set(bool(host.log_damage))
         status = host.status()
@@ -150,7 +150,7 @@ class HostMonitor:
         for gauge in (self._lag, self._last_contact, self._transfers, self._clocks):
             gauge.clear()
         for name in names.values():
-            self._clocks.labels(name).set(self._host.time.differing.get(name, 0) / 1e6)
+            self._clocks.labels(name).set(self._host.time.skewed_clocks.get(name, 0) / 1e6)
         for lag in report.followers:
             self._lag.labels(lag.name).set(lag.entries)
             self._last_contact.labels(lag.name).set(lag.last_contact_ms / 1000)

@@ -118,9 +118,9 @@ class KvStores:
         if leader is not None:
             return self._channels_to([leader.name])
         if status is None:
-            return self._channels_to(self._registry.holders(shard))
-        silence_us = self._host.silence_us(shard)
-        if silence_us is not None and silence_us < _ELECTION_US:
+            return self._channels_to(self._registry.replica_hosts(shard))
+        contact_gap_us = self._host.contact_gap_us(shard)
+        if contact_gap_us is not None and contact_gap_us < _ELECTION_US:
             return []
         # This peer may be partitioned from the leader but able to reach the other members.
         return self._channels_to([member.name for member in status.membership.members])

@@ -162,7 +162,7 @@ class MemberReports:
         if not (low := self._low()):
             return ""
         status = self._host.status(shard)
-        known = self._registry.places().get(shard, ShardPlacement())
+        known = self._registry.placements().get(shard, ShardPlacement())
         voters = (known if status is None else placement_of(status.membership)).voters
         low = [item for item in low if item.member_id in voters]
         if 2 * (len(voters) - len(low)) > len(voters):

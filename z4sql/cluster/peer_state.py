@@ -96,4 +96,6 @@ class ClusterClock:
     def now_us(self) -> int:
         """Return the cluster's wall-clock time, or this machine's until the cluster time is known."""
         time = self._time
-        return time.monotonic_us() + self._state.offset_us() if time.is_told else time.clocks.wall_us()
+        return (
+            time.monotonic_us() + self._state.offset_us() if time.is_synchronized else time.clocks.wall_us()
+        )

@@ -53,11 +53,11 @@ def known_shards(host: Host, registry: Registry) -> Iterator[KnownShard]:
         status = host.status(shard)
         if status is not None or shard in created:
             yield _known(name, status, ShardPlacement())
-    places = registry.places()
+    placements = registry.placements()
     for shard, wanted in registry.shards().items():
         status = host.status(shard)
-        if status is not None or shard in places:
-            yield _known(wanted.name, status, places.get(shard, ShardPlacement()), wanted.copies)
+        if status is not None or shard in placements:
+            yield _known(wanted.name, status, placements.get(shard, ShardPlacement()), wanted.copies)
 
 
 def _known(name: str, status: ReplicaStatus | None, place: ShardPlacement, copies: int = 0) -> KnownShard:

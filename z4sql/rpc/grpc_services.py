@@ -106,7 +106,7 @@ def direct_calls(methods: Methods) -> dict[bytes, Direct]:
     def handler(path: str, begin: DirectHandler) -> Direct:
         def answer(call: UnaryCall, result: bytes | CallError) -> None:
             if isinstance(result, bytes):
-                call.answer(result)
+                call.respond(result)
             else:
                 call.end(_end_with(result))
 

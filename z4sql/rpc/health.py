@@ -170,7 +170,10 @@ class Health:
         """
         status = self._host.status()
         if status is None:
-            return Readiness.REMOVED if self._host.is_removed else Readiness.JOINING, self._host.absence
+            return (
+                Readiness.REMOVED if self._host.is_removed else Readiness.JOINING,
+                self._host.not_member_reason,
+            )
         if damage := self._host.log_damage:
             return Readiness.REPAIRING, damage
         if self._host.is_halted():

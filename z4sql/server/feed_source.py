@@ -22,7 +22,7 @@ class FeedSource:
     def absence(self) -> str:
         if self._host.is_halted():
             return "the state of this peer is damaged and has not been restored yet; query another peer"
-        return self._host.absence
+        return self._host.not_member_reason
 
     def identity(self) -> tuple[str, int]:
         return self._host.cluster_id, self._state.replica
@@ -44,10 +44,10 @@ class FeedSource:
 
         If it has had none since startup, return the age of its newest write.
         """
-        now_s, silence_us = time.monotonic(), self._host.silence_us()
-        if silence_us is not None:
+        now_s, contact_gap_us = time.monotonic(), self._host.contact_gap_us()
+        if contact_gap_us is not None:
             # The time is cached because a leader that steps down discards when it last had a quorum.
-            self._last_contact_s = max(self._last_contact_s, now_s - silence_us / 1_000_000)
+            self._last_contact_s = max(self._last_contact_s, now_s - contact_gap_us / 1_000_000)
         if self._last_contact_s:
             return int((now_s - self._last_contact_s) * 1000)
         newest_us = self._state.clock_us()

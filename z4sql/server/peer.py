@@ -105,7 +105,9 @@ class Peer:
             discard_checkpoints=not settings.sql_enabled or cluster.disks.tightest().is_low
         )
         # A removed peer rejects every call, so that its clients move to another peer.
-        methods.find_rejection = lambda: removed(self.host.absence) if self.host.is_removed else None
+        methods.find_rejection = lambda: (
+            removed(self.host.not_member_reason) if self.host.is_removed else None
+        )
         cluster.health.mark_started()
         if settings.sql_enabled:
             await cluster.sql.start()
@@ -166,7 +168,7 @@ class Peer:
             settings.service_port,
             self._security.service_tls(),
             ListenerConfig(
-                is_known=guard.has_valid_token if guard is not None else lambda _headers: True,
+                is_authenticated=guard.has_valid_token if guard is not None else lambda _headers: True,
                 shares=UserConnections(guard) if guard is not None else None,
                 malformed=malformed_response(guarded=guard is not None),
             ),
@@ -178,7 +180,7 @@ class Peer:
         # Remote scrapers may use any host name. On loopback, an unknown name indicates DNS rebinding.
         names = (settings.advertise_host,) if is_loopback(settings.metrics_bind_host) else None
         app = metrics_app(self._cluster.health, hosts=names, origins=settings.http_origins)
-        config = ListenerConfig(is_known=lambda _headers: False)
+        config = ListenerConfig(is_authenticated=lambda _headers: False)
         return Listener(app, settings.metrics_bind_host, settings.metrics_port, config=config)
 
     def _subscribe_to_host(self) -> None:
@@ -221,7 +223,7 @@ class Peer:
             Registration(own, cluster.state, self._services.admin).run(),
             cluster.upgrade.run(),
             cluster.reconciler.run(),
-            cluster.registry.run(lambda: record, cluster.reconciler.places),
+            cluster.registry.run(lambda: record, cluster.reconciler.placements),
             MetricsPublisher(cluster, self._security, settings.db_data_dir).run(),
             cluster.reports.run(),
             self._web.history.run(),

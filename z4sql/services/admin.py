@@ -111,7 +111,7 @@ class Admin:
         )
         status, reader = self._host.status(), self._state.reader()
         if status is None or (reader is None and not self._host.is_halted()):
-            info.not_member_reason = self._host.absence
+            info.not_member_reason = self._host.not_member_reason
             return info.SerializeToString()
         info.log_damage = self._host.log_damage
         info.term, info.commit_index, info.applied_index = status.term, status.commit, status.applied
@@ -136,7 +136,7 @@ class Admin:
                 server.report.CopyFrom(report)
             server.tags.extend(hosts.get(member.name, HostRecord()).tags)
             server.draining = member.name in draining
-            server.clock_ahead_ms = self._host.time.differing.get(member.name, 0) // 1000
+            server.clock_ahead_ms = self._host.time.skewed_clocks.get(member.name, 0) // 1000
             addresses = None if reader is None else reader.member(member.name)
             if addresses is not None:
                 server.service_address = addresses.service_address
@@ -150,7 +150,7 @@ class Admin:
                 name=shard.name,
                 leader_id=shard.place.leader,
                 member_ids=shard.place.voters,
-                learner_ids=shard.place.listeners,
+                learner_ids=shard.place.learners,
                 applied_index=shard.applied,
                 replicas=shard.copies,
             )

@@ -123,7 +123,7 @@ class PlacementCalls:
             return answer.data
         self._check_registry()
         try:
-            await self._registry.place(
+            await self._registry.set_voters(
                 voters=request.voters,
                 replace_after_us=request.replace_after_seconds * _SECOND_US or REPLACE_AFTER_US,
                 timeout_s=time_left_s(context),

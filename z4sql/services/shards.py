@@ -129,7 +129,7 @@ class ShardCalls:
             tags=frozenset() if request.any_tags else frozenset(request.tags) or previous.tags,
         )
         try:
-            await self._registry.place_shard(shard, previous, desired, time_left_s(context))
+            await self._registry.update_shard(shard, previous, desired, time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
         self._reconciler.wake()
@@ -168,14 +168,14 @@ class ShardCalls:
             raise CallError(
                 StatusCode.NOT_FOUND, f"member_id: unknown peer {name!r}", reason="UNKNOWN_MEMBER"
             )
-        previous, placement = desired, self._reconciler.places().get(shard, ShardPlacement())
+        previous, placement = desired, self._reconciler.placements().get(shard, ShardPlacement())
         if request.undo:
             desired = _remove_replica(previous, name, placement)
         else:
             host = self._registry.desired_state().hosts.get(name, DesiredHost())
             desired = _add_replica(previous, name, host, placement, is_reader=request.reader)
         try:
-            await self._registry.place_shard(shard, previous, desired, time_left_s(context))
+            await self._registry.update_shard(shard, previous, desired, time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
         self._reconciler.wake()

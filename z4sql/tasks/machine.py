@@ -205,8 +205,8 @@ class TaskMachine:
         assert self._store is not None
         return self._store
 
-    def open(self, *, patience_s: float = 0.0) -> Index:
-        """Open the state and return its applied index. ``patience_s`` is passed to `Store.open`.
+    def open(self, *, lock_timeout_s: float = 0.0) -> Index:
+        """Open the state and return its applied index. ``lock_timeout_s`` is passed to `Store.open`.
 
         Raises:
             UnsupportedFormat: If the state was written by an incompatible release.
@@ -214,7 +214,7 @@ class TaskMachine:
         """
         self.directory.parent.mkdir(parents=True, exist_ok=True)
         recover_directory(self.directory)
-        self._store = Store.open(self.directory, wal=False, patience_s=patience_s)
+        self._store = Store.open(self.directory, wal=False, lock_timeout_s=lock_timeout_s)
         self._read_position()
         return self.applied_index
 
@@ -269,9 +269,9 @@ class TaskMachine:
         self.store.flush()
         return index
 
-    def mend(self) -> None:
-        """Reopen the store after the disk was full. See `Store.mend`."""
-        self.store.mend()
+    def resume_writes(self) -> None:
+        """Reopen the store after the disk was full. See `Store.resume_writes`."""
+        self.store.resume_writes()
 
     def reclaim(self) -> bool:
         """Reclaim disk space. See `Store.reclaim`."""
@@ -296,7 +296,7 @@ class TaskMachine:
         self.close()
         replace_directory(path, self.directory)
         self.snapshot_at_s = time.time()
-        return self.open(patience_s=_SCAN_DRAIN_TIMEOUT_S)
+        return self.open(lock_timeout_s=_SCAN_DRAIN_TIMEOUT_S)
 
     def close(self) -> None:
         store, self._store = self._store, None

@@ -41,14 +41,14 @@ ZONES = (("a", "zone=1"), ("b", "zone=1"), ("c", "zone=2"), ("d", "zone=2"), ("e
 MAX_STEPS = 100
 
 
-def membership(voters: str, listeners: str = "", ids: int = 1) -> Membership:
-    """Return a membership with one host per letter of ``voters`` and ``listeners`` (the learners).
+def membership(voters: str, learners: str = "", ids: int = 1) -> Membership:
+    """Return a membership with one host per letter of ``voters`` and ``learners`` (the learners).
 
     Node IDs start at ``ids``, so that different shards can use different IDs.
     """
     members = tuple(
         Member(NodeId(ids + number), name, f"{name}:1")
-        for number, name in enumerate(sorted(voters + listeners))
+        for number, name in enumerate(sorted(voters + learners))
     )
     voting = frozenset(member.id for member in members if member.name in voters)
     return Membership(voting, learners=frozenset(each.id for each in members) - voting, members=members)
@@ -61,20 +61,20 @@ def voting(members: Membership) -> str:
 class Cluster:
     """A model cluster that applies each planned step immediately and checks that the step is safe."""
 
-    def __init__(self, voting: str, listeners: str = "", **desired: int) -> None:
+    def __init__(self, voting: str, learners: str = "", **desired: int) -> None:
         self.now = 0
         self.down: dict[str, int] = {}
         """The time at which each failed host went down, in microseconds."""
         self.desired = DesiredState(
-            {name: DesiredHost() for name in voting + listeners}, **desired, shards={KEYS: DesiredShard()}
+            {name: DesiredHost() for name in voting + learners}, **desired, shards={KEYS: DesiredShard()}
         )
         self.observed = ObservedState(
-            membership(voting, listeners),
+            membership(voting, learners),
             voting[0],
             (),
             {},
             created={KEYS},
-            others={KEYS: membership(voting, listeners, 100)},
+            others={KEYS: membership(voting, learners, 100)},
         )
         self.steps: list[Step] = []
 
@@ -297,7 +297,7 @@ def take_a_vote_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None:
 
     def init(self: placement._VoterPlanner, *given: object) -> None:
         original(self, *given)
-        self._wanted_count -= len(self.voting - self._eligible)
+        self._desired_count -= len(self.voting - self._eligible)
 
     patch.setattr(placement._VoterPlanner, "__init__", init)
 

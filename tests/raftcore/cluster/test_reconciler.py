@@ -162,8 +162,8 @@ async def test_wiped_host_rejoins_every_shard_with_a_new_id(tmp_path: Path) -> N
         former = hosts[2].status(CHILD).node
         await hosts[2].stop()
         shutil.rmtree(tmp_path / "peer3")
-        places = [host.config.address for host in hosts]
-        hosts[2] = again = host_at(tmp_path, "peer3", places[2], places)
+        placements = [host.config.address for host in hosts]
+        hosts[2] = again = host_at(tmp_path, "peer3", placements[2], placements)
         await again.start()
         await until(lambda: again.status(CHILD) is not None)
         assert again.status(CHILD).node > former
@@ -294,7 +294,9 @@ async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(t
         place = ShardPlacement(silent, tuple(sorted((heir, silent))))
         recorded = {sessions: place}
         # Wait until former leaders have discarded the placement that they observed.
-        while shards[last].places().get(sessions) != place or any(shards[host].places() for host in others):
+        while shards[last].placements().get(sessions) != place or any(
+            shards[host].placements() for host in others
+        ):
             await hand_over(hosts, last)
             await hand_over(hosts, last, sessions)
             await asyncio.sleep(0.01)

@@ -35,7 +35,7 @@ async def test_registry_stores_desired_state_and_drops_non_members_and_restored_
         own = HostRecord({"sql": "127.0.0.1:3306"}, ("zone=a",), "1.0")
         await registry.drain("stranger", is_draining=True, timeout_s=5)
         await registry.drain(name, is_draining=True, timeout_s=5)
-        await registry.place(voters=3, replace_after_us=7, timeout_s=5)
+        await registry.set_voters(voters=3, replace_after_us=7, timeout_s=5)
         assert registry.draining() == {"stranger", name}
         await registry.update_records(own, {})
         assert registry.hosts() == {name: own}
@@ -48,15 +48,15 @@ async def test_registry_stores_desired_state_and_drops_non_members_and_restored_
         place = ShardPlacement(name, (name,), ("b",))
         await registry.update_records(own, {sessions: place, ShardId(9): place})
         assert (registry.shards(), registry.shard("sessions")) == ({sessions: wanted}, sessions)
-        assert registry.places() == {sessions: place}
+        assert registry.placements() == {sessions: place}
         with pytest.raises(NotAccepted, match="created concurrently"):
             await registry.create_shard(wanted, 5, shard=ShardId(8))
-        await registry.place_shard(sessions, wanted, replace(wanted, copies=3), 5)
+        await registry.update_shard(sessions, wanted, replace(wanted, copies=3), 5)
         with pytest.raises(NotAccepted, match="sessions: it was modified concurrently"):
-            await registry.place_shard(sessions, wanted, wanted, 5)
+            await registry.update_shard(sessions, wanted, wanted, 5)
         await registry.delete_shard(sessions, "sessions", 5)
         assert registry.desired_state().shards == {sessions: DesiredShard("sessions", is_deleted=True)}
-        assert registry.places() == {}
+        assert registry.placements() == {}
         machine = host.machine()
         assert isinstance(machine, KvMachine)
         await host.apply(build_delete_hosts_command(machine), 5)

@@ -213,7 +213,7 @@ class SimMembers:
     def is_reachable(self, node: NodeId) -> bool:
         return self._host.world.holder(self._led(), node) is not None
 
-    def silence_us(self, node: NodeId) -> int:
+    def contact_gap_us(self, node: NodeId) -> int:
         return 0 if self.is_reachable(node) else 1 << 40
 
     async def remove(self, name: str, timeout_s: float) -> None:

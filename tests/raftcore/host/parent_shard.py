@@ -154,8 +154,8 @@ def create_reconciler(
 ) -> Reconciler:
     """Return a reconciler that puts `CHILD` on every host and reads its records from the two functions."""
     commands = SimpleNamespace(create_shard=lambda shard, members: create_child(members, shard))
-    records = SimpleNamespace(desired_state=desired, places=recorded)
-    return Reconciler(host, [CHILD], commands, SimpleNamespace(leads=True), records)
+    records = SimpleNamespace(desired_state=desired, placements=recorded)
+    return Reconciler(host, [CHILD], commands, SimpleNamespace(is_ready_leader=True), records)
 
 
 class Policy(DefaultPolicy):

@@ -41,7 +41,7 @@ def test_step_of_all_clocks_changes_the_offset_or_counts_as_elapsed_time(
     else:
         assert agree(set_by, 0, offset_us) == ClockCorrection(0, by_us)
     # No host has received the monotonic cluster time, as after a restart of the whole cluster.
-    untold = [answer._replace(told=False) for answer in set_by]
+    untold = [answer._replace(is_synchronized=False) for answer in set_by]
     if by_us > 0:
         assert agree(untold, 0, offset_us) == ClockCorrection(by_us, 0)
 
@@ -53,32 +53,34 @@ def test_slow_response_is_not_treated_as_a_clock_step() -> None:
 
 
 def test_host_continues_from_the_cluster_time_it_received() -> None:
-    passed_us = [5_000]
-    ours = ClusterTime(HostClocks(lambda: 70_000 + passed_us[0], lambda: 9_000_000 + passed_us[0]))
-    theirs = ClusterTime(HostClocks(lambda: passed_us[0], lambda: 1_000_000 + passed_us[0]))
-    ours.at_least(8_000_000)
-    ours.differing = {"b": 77}
+    uptime_us = [5_000]
+    ours = ClusterTime(HostClocks(lambda: 70_000 + uptime_us[0], lambda: 9_000_000 + uptime_us[0]))
+    theirs = ClusterTime(HostClocks(lambda: uptime_us[0], lambda: 1_000_000 + uptime_us[0]))
+    ours.advance_to(8_000_000)
+    ours.skewed_clocks = {"b": 77}
     asked_us = ours.monotonic_us()
-    answer = ours.decode_response(theirs.respond(ours.encode_request(telling=False)), asked_us)
-    assert not theirs.is_told and answer == ClockReading(-8_000_000, -6_995_000, told=False)
-    theirs.respond(ours.encode_request(telling=True))
-    assert theirs.is_told and theirs.differing == {"b": 77}
-    passed_us[0] += 10
+    answer = ours.decode_response(theirs.respond(ours.encode_request(send_time=False)), asked_us)
+    assert not theirs.is_synchronized and answer == ClockReading(
+        -8_000_000, -6_995_000, is_synchronized=False
+    )
+    theirs.respond(ours.encode_request(send_time=True))
+    assert theirs.is_synchronized and theirs.skewed_clocks == {"b": 77}
+    uptime_us[0] += 10
     assert theirs.monotonic_us() == ours.monotonic_us() == 8_000_010
-    theirs.at_least(3)
+    theirs.advance_to(3)
     assert theirs.monotonic_us() == 8_000_010, "it never runs backwards"
 
 
 def test_small_lag_is_corrected_gradually_and_a_pause_makes_time_uncertain() -> None:
-    passed_us, wall_us = [0], [0]
-    count = ClusterTime(HostClocks(lambda: passed_us[0], lambda: wall_us[0]))
+    uptime_us, wall_us = [0], [0]
+    count = ClusterTime(HostClocks(lambda: uptime_us[0], lambda: wall_us[0]))
     assert count.is_uncertain, "nobody told it"
     count.confirm()
     count.slew(5_000)
     shown = []
     for _ in range(8):
-        shown.append(count.monotonic_us() - passed_us[0])
-        passed_us[0] += 10_000_000
+        shown.append(count.monotonic_us() - uptime_us[0])
+        uptime_us[0] += 10_000_000
         wall_us[0] += 10_000_000
     assert shown == [0, 1_000, 2_000, 3_000, 4_000, 5_000, 5_000, 5_000]
     assert not count.is_uncertain
@@ -86,9 +88,7 @@ def test_small_lag_is_corrected_gradually_and_a_pause_makes_time_uncertain() -> 
     assert count.is_uncertain
 
 
-@pytest.mark.parametrize(
-    "question", [b"", b"[]", b"{", b'{"monotonic_us": "x"}', b'{"monotonic_us": null}', b"7"]
-)
+@pytest.mark.parametrize("question", [b"", b"[]", b"{", b'{"count_us": "x"}', b'{"count_us": null}', b"7"])
 def test_malformed_clock_request_is_rejected(question: bytes) -> None:
     with pytest.raises(ValueError, match="."):
         ClusterTime(HostClocks()).respond(question)
@@ -96,7 +96,7 @@ def test_malformed_clock_request_is_rejected(question: bytes) -> None:
 
 def test_host_clocks_are_consistent_with_the_wall_clock() -> None:
     clocks = HostClocks()
-    assert abs(clocks.wall_ahead_us() + clocks.passed_us() - time.time_ns() // 1000) < 1_000_000
+    assert abs(clocks.wall_ahead_us() + clocks.uptime_us() - time.time_ns() // 1000) < 1_000_000
 
 
 async def test_new_leader_does_not_wait_for_the_clock_of_a_dead_host(
@@ -116,4 +116,4 @@ async def test_new_leader_does_not_wait_for_the_clock_of_a_dead_host(
     monkeypatch.setattr(host, "status", lambda _shard: status)
     monkeypatch.setattr(host, "_request_clock", ask)
     async with asyncio.timeout(60):
-        assert await host.request_clocks(60, telling=False, urgent=True) == {"peer2": answer}
+        assert await host.request_clocks(60, send_time=False, urgent=True) == {"peer2": answer}

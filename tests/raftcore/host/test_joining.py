@@ -139,7 +139,7 @@ async def test_cluster_forms_once_all_hosts_are_up_and_readmits_a_wiped_host(
 ) -> None:
     await hosts.start("peer3", "peer2")
     late = hosts.addresses["peer1"]
-    await until(lambda: late in hosts.running["peer3"].absence)
+    await until(lambda: late in hosts.running["peer3"].not_member_reason)
     assert [host.cluster_id for host in hosts.running.values()] == ["", ""]
     await hosts.start("peer1")
     await hosts.until_all_vote()
@@ -183,16 +183,16 @@ async def test_removed_host_reports_its_removal_and_rejoins_only_when_added(host
     removed = next(host for host in hosts.running.values() if host is not leader)
     name, others = removed.config.name, [host for host in hosts.running.values() if host is not removed]
     await hosts.remove(name)
-    await until(lambda: f"{name} was removed from cluster {leader.cluster_id}" in removed.absence)
+    await until(lambda: f"{name} was removed from cluster {leader.cluster_id}" in removed.not_member_reason)
     with pytest.raises(NotLeader):
         removed.machine()
 
     await hosts.stop(*hosts.running)
     await hosts.start(name)
-    assert "was removed" in hosts.running[name].absence
+    assert "was removed" in hosts.running[name].not_member_reason
     await hosts.start(*(host.config.name for host in others))
     await hosts.until_all_vote(*(host.config.name for host in others))
-    assert "was removed" in hosts.running[name].absence
+    assert "was removed" in hosts.running[name].not_member_reason
     await hosts.add(name)
     await hosts.until_all_vote()
 
@@ -201,9 +201,9 @@ async def test_removed_host_reports_its_removal_and_rejoins_only_when_added(host
     leader = await hosts.leader()
     await hosts.remove(name)
     await hosts.start(name)
-    await until(lambda: "was removed" in hosts.running[name].absence)
+    await until(lambda: "was removed" in hosts.running[name].not_member_reason)
     await hosts.remove(leader.config.name)
-    await until(lambda: "was removed" in leader.absence)
+    await until(lambda: "was removed" in leader.not_member_reason)
 
 
 async def test_host_joins_and_restarts_as_learner_when_there_are_enough_voters(
@@ -242,7 +242,7 @@ async def test_reader_is_not_promoted_until_restarted_as_a_regular_host(hosts: H
     with pytest.raises(MembershipError, match="cannot promote peer1: it is a reader"):
         await hosts.ask(lambda leader: leader.promote_member(reader, 20))
     await hosts.remove(reader)
-    await until(lambda: "was removed" in hosts.running[reader].absence)
+    await until(lambda: "was removed" in hosts.running[reader].not_member_reason)
     await hosts.add(reader)
     await listens(2)
 
@@ -259,8 +259,8 @@ async def test_join_is_rejected_when_name_is_taken_or_secret_is_wrong(
     await hosts.until_all_vote()
     await hosts.start("peer2", called="peer1")
     await hosts.start("peer3", secret="guessed")
-    await until(lambda: "duplicate peer name" in hosts.running["peer2"].absence)
-    await until(lambda: "cluster secret does not match" in hosts.running["peer3"].absence)
+    await until(lambda: "duplicate peer name" in hosts.running["peer2"].not_member_reason)
+    await until(lambda: "cluster secret does not match" in hosts.running["peer3"].not_member_reason)
     assert len(hosts.running["peer1"].status().membership.members) == 1
 
 
@@ -277,9 +277,9 @@ async def test_host_with_a_duplicate_name_does_not_replace_a_restarting_member(
     hosts.addresses["copied"] = free_address()
     known = listed if has_led else [hosts.addresses[leader]]
     await hosts.start("copied", called=name, join=known)
-    await until(lambda: f"{name} is a member, and answers at" in hosts.running["copied"].absence)
+    await until(lambda: f"{name} is a member, and answers at" in hosts.running["copied"].not_member_reason)
     await hosts.stop(name)
-    await until(lambda: "less than 10 minutes ago" in hosts.running["copied"].absence)
+    await until(lambda: "less than 10 minutes ago" in hosts.running["copied"].not_member_reason)
     await hosts.start(name, join=listed)
     await hosts.until_all_vote("peer1", "peer2", "peer3")
 

@@ -25,18 +25,18 @@ def test_gaps_in_leader_contact_are_measured_and_counted_once() -> None:
 
     turn(5 * BEAT_US, heard=True)
     # No gap is measured until a leader is known.
-    assert (saturation.silences, saturation.silence_us) == (0, 0)
+    assert (saturation.contact_gaps, saturation.contact_gap_us) == (0, 0)
     for _ in range(5):
         turn(BEAT_US, heard=True)
-    assert (saturation.silences, saturation.silence_us) == (0, BEAT_US)
+    assert (saturation.contact_gaps, saturation.contact_gap_us) == (0, BEAT_US)
     turn(2 * BEAT_US, heard=False)
-    assert saturation.silences == 0
+    assert saturation.contact_gaps == 0
     for _ in range(3):
         turn(1, heard=False)
     turn(BEAT_US, heard=True)
     shares = saturation.shares(())
-    assert (shares.silences, shares.silence_us) == (1, 3 * BEAT_US + 3)
+    assert (shares.contact_gaps, shares.contact_gap_us) == (1, 3 * BEAT_US + 3)
     turn(BEAT_US, heard=True)
-    assert (saturation.silences, saturation.silence_us) == (0, BEAT_US)
+    assert (saturation.contact_gaps, saturation.contact_gap_us) == (0, BEAT_US)
     turn(3 * BEAT_US, heard=True)
-    assert (saturation.silences, saturation.silence_us) == (1, 3 * BEAT_US)
+    assert (saturation.contact_gaps, saturation.contact_gap_us) == (1, 3 * BEAT_US)

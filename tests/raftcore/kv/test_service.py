@@ -114,9 +114,9 @@ async def test_client_can_run_many_concurrent_calls_on_one_connection(tmp_path: 
         asked = Request(info=AskInfo()).SerializeToString()
         # Avoid grpcio's client, which would transparently retry rejected calls.
         channel = Channel(address, None, ConnectionLimits(), 1 << 20)
-        await channel.ask(CALL, asked)
+        await channel.call_unary(CALL, asked)
         async with asyncio.timeout(20):
-            answers = await asyncio.gather(*(channel.ask(CALL, asked) for _ in range(300)))
+            answers = await asyncio.gather(*(channel.call_unary(CALL, asked) for _ in range(300)))
         channel.close()
         assert {Answer.FromString(answer).info.name for answer in answers} == {"n1"}
     finally:

@@ -76,7 +76,7 @@ def forget_the_replica(patch: pytest.MonkeyPatch) -> None:
     def is_due(
         created: shard_creation.CreatedShard, parent: shard_creation.NodeId, identity: HostIdentity
     ) -> bool:
-        return original(created, parent, replace(identity, replicas=(), begun=()))
+        return original(created, parent, replace(identity, replicas=(), log_starts=()))
 
     patch.setattr(sim_shard_creation, "is_due", is_due)
 

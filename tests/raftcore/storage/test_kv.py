@@ -295,7 +295,7 @@ def test_reopen_waits_until_scans_of_the_closed_store_are_released(tmp_path: Pat
     with pytest.raises(StorageError, match="lock"):
         Store.open(tmp_path / "store", wal=False)
     with ThreadPoolExecutor(1) as thread:
-        opening = thread.submit(Store.open, tmp_path / "store", wal=False, patience_s=30)
+        opening = thread.submit(Store.open, tmp_path / "store", wal=False, lock_timeout_s=30)
         with pytest.raises(StorageError, match="closed"):
             list(scan)
         scan.close()

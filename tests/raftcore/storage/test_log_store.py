@@ -232,14 +232,14 @@ def test_store_keeps_all_writes_and_resumes_after_a_full_disk(tmp_path: Path) ->
         # A failed compaction frees its partial output, so fill the disk again.
         disk.fill()
         with pytest.raises(DiskFull):
-            store.mend()
+            store.resume_writes()
         with pytest.raises(DiskFull):
             store.write(refused)
         assert store.entries(SHARD, NODE, Index(last), Index(last + 1), 1) == entries_in(
             last, last + 1, 1, size=100_000
         )
         subprocess.run(["mount", "-o", "remount,size=512m", str(disk.path)], check=True)
-        store.mend()
+        store.resume_writes()
         shutil.copytree(disk.path / "log", tmp_path / "crashed")
         crashed = RocksLogStore(tmp_path / "crashed")
         assert crashed.recover(SHARD, NODE, Index(0), 1 << 20).last_index == last
@@ -332,14 +332,14 @@ def test_store_recovers_after_reopening_fails_on_a_full_disk(
     with monkeypatch.context() as full:
         full.setattr(Store, "open", open_store)
         for use in (
-            store.mend,
+            store.resume_writes,
             store.sync,
             lambda: store.write(refused),
             lambda: store.entries(SHARD, NODE, Index(2), Index(20), 1 << 20),
         ):
             with pytest.raises(DiskFull):
                 use()
-    store.mend()
+    store.resume_writes()
     assert store.entries(SHARD, NODE, Index(2), Index(20), 1 << 20) == kept
     store.write(refused)
     store.close()

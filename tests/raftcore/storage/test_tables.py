@@ -125,7 +125,7 @@ def test_memory_table_keeps_rows_after_a_stalled_sync_and_persists_them_later(
 def test_space_of_deleted_rows_is_reclaimed(kind: type[RocksTable], tmp_path: Path) -> None:
     table = kind(tmp_path / "state")
     table.open()
-    table.mend()
+    table.resume_writes()
     assert not table.reclaim()
 
     def commit() -> int:
@@ -140,7 +140,7 @@ def test_space_of_deleted_rows_is_reclaimed(kind: type[RocksTable], tmp_path: Pa
     for key in keys[1:]:
         table.delete(key)
     assert commit() >= full
-    table.mend()
+    table.resume_writes()
     assert table.reclaim()
     assert commit() < full / 10
     assert [key for key, _ in table.scan(*WHOLE)] == keys[:1]

@@ -73,7 +73,7 @@ async def test_pull_is_rejected_for_unknown_files_and_other_clusters() -> None:
 
 
 async def test_pull_fails_when_the_source_stalls_or_stops() -> None:
-    async with station("c", "b", silence_s=0.3) as (puller, _, _):
+    async with station("c", "b", stall_timeout_s=0.3) as (puller, _, _):
         async with station("c", "a") as (source, _, address):
             offered = Offered()
             source.serve_snapshots(offered)

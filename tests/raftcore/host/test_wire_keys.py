@@ -1,0 +1,25 @@
+"""Tests that JSON keys that are stored or sent between peers are still those of release 0.2.0."""
+
+from __future__ import annotations
+
+import json
+
+from raftcore.core.types import Index, NodeId, ShardId
+from raftcore.host.cluster_time import ClusterTime, HostClocks
+from raftcore.storage.base import HostIdentity, decode_identity, encode_identity
+
+
+def test_clock_exchange_uses_the_released_keys() -> None:
+    time = ClusterTime(HostClocks())
+    assert json.loads(time.encode_request(send_time=True)).keys() == {"count_us", "differing"}
+    response = time.respond(b'{"count_us": 5000000000, "differing": {"b": 7}}')
+    assert json.loads(response).keys() == {"count_us", "clock_us", "told"}
+    assert time.monotonic_us() >= 5_000_000_000 and time.skewed_clocks == {"b": 7}
+    assert time.decode_response(b'{"count_us": 1, "clock_us": 2, "told": true}', 0).is_synchronized
+
+
+def test_identity_uses_the_released_key_for_log_starts() -> None:
+    identity = HostIdentity("c", "a", ((ShardId(2), NodeId(1)),), log_starts=((ShardId(2), Index(9)),))
+    encoded = encode_identity(identity)
+    assert json.loads(encoded)["begun"] == [[2, 9]]
+    assert decode_identity(encoded) == identity

@@ -72,7 +72,7 @@ async def test_invalid_task_in_handler_becomes_invalid_argument() -> None:
 
 
 @pytest.mark.parametrize(
-    ("problem", "told"),
+    ("problem", "reported"),
     [
         (StoreClosed("closed"), "Retry later or use another peer"),
         (ReadFailed("the state is being replaced by a snapshot"), "replaced by a snapshot"),

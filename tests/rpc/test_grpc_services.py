@@ -103,7 +103,7 @@ async def measure_call_s(port: int) -> float:
             return time.monotonic() - started_s
 
 
-@pytest.mark.parametrize("beginning", PREFIXES.values(), ids=PREFIXES)
+@pytest.mark.parametrize("prefix", PREFIXES.values(), ids=PREFIXES)
 async def test_stalled_connection_is_closed(port: int, prefix: bytes) -> None:
     connection = open_connection(port, prefix)
     try:

@@ -254,8 +254,8 @@ def _directory(path: Path, content: Mapping[str, object]) -> UserDirectory:
     unknown = set(content) - {"users", "peer_token"}
     if unknown:
         raise AccessFileError(f"{path}: unknown key {min(unknown)!r}; known: peer_token, users")
-    told = content.get("peer_token", [])
-    tokens = [told] if isinstance(told, str) else told
+    peer_token = content.get("peer_token", [])
+    tokens = [peer_token] if isinstance(peer_token, str) else peer_token
     if not isinstance(tokens, list) or not all(isinstance(one, str) for one in tokens):
         raise AccessFileError(f"{path}: peer_token: must be a string or a list of strings")
     entries = content.get("users", {})

@@ -79,10 +79,10 @@ class OrderedResponses:
             return has_little or not count or not self._holder.memory.is_crowded
         return has_little and window.items < window.size and count * window.streams < window.size
 
-    def fill(self, slot: Slot, answer: bytes) -> None:
-        """Store the encoded response `answer` in `slot`, and release its share of the window."""
-        slot.answer = answer
-        more_bytes = len(answer) - slot.size
+    def fill(self, slot: Slot, encoded: bytes) -> None:
+        """Store the encoded response `encoded` in `slot`, and release its share of the window."""
+        slot.answer = encoded
+        more_bytes = len(encoded) - slot.size
         slot.size += more_bytes
         self._bytes += more_bytes
         self._holder.hold(more_bytes)
@@ -109,12 +109,12 @@ class OrderedResponses:
             while True:
                 if self._failure is not None:
                     raise self._failure
-                answer = self._slots[0].answer if self._slots else None
-                if answer is not None:
+                encoded = self._slots[0].answer if self._slots else None
+                if encoded is not None:
                     size = self._slots.popleft().size
                     self._bytes -= size
                     self._capacity_available.set()
-                    await context.write(answer)
+                    await context.write(encoded)
                     self._holder.hold(-size)
                     self._holder.record_progress()
                 elif self._slots or not self._finished:

@@ -164,9 +164,9 @@ class Admin:
             raise invalid(
                 "member_address", f"invalid address {request.member_address!r} (expected HOST:PORT)"
             )
-        answer = await self._forward(Rpc.ADD_CLUSTER_MEMBER, data, context)
-        if answer is not None:
-            return answer
+        forwarded_response = await self._forward(Rpc.ADD_CLUSTER_MEMBER, data, context)
+        if forwarded_response is not None:
+            return forwarded_response
         if request.member_id == self._name or request.member_address == self._host.config.address:
             raise CallError(
                 StatusCode.INVALID_ARGUMENT,
@@ -188,9 +188,9 @@ class Admin:
     async def remove_member(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.RemoveClusterMemberRequest, data)
         _check_name(request.member_id)
-        answer = await self._forward(Rpc.REMOVE_CLUSTER_MEMBER, data, context)
-        if answer is not None:
-            return answer
+        forwarded_response = await self._forward(Rpc.REMOVE_CLUSTER_MEMBER, data, context)
+        if forwarded_response is not None:
+            return forwarded_response
         left_s = _time_left(context)
         removing = self._reconciler.remove_member(request.member_id, left_s, force=request.force)
         await self._change(removing, "remove member")
@@ -198,9 +198,9 @@ class Admin:
 
     async def move_leader(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.MoveLeaderRequest, data)
-        answer = await self._forward(Rpc.MOVE_LEADER, data, context)
-        if answer is not None:
-            return answer
+        forwarded_response = await self._forward(Rpc.MOVE_LEADER, data, context)
+        if forwarded_response is not None:
+            return forwarded_response
         if request.member_id in self._registry.draining():
             raise invalid(
                 "member_id",
@@ -220,9 +220,9 @@ class Admin:
         """Write a peer's addresses to the replicated state, unless they are already stored there."""
         request = parse(pb.MemberAddresses, data)
         _check_name(request.member_id)
-        answer = await self._forward(Rpc.REGISTER_MEMBER, data, context)
-        if answer is not None:
-            return answer
+        forwarded_response = await self._forward(Rpc.REGISTER_MEMBER, data, context)
+        if forwarded_response is not None:
+            return forwarded_response
         member = MemberAddresses(
             request.member_id,
             request.peer_address,
@@ -241,8 +241,8 @@ class Admin:
         """Forward the call and return the leader's response, or None if this peer must execute it itself."""
         # Set no default timeout, because a new member can take long to catch up. The leader fails the call if
         # it makes no progress.
-        answer = await self._forwarding.unary(rpc, data, context, timeout_s=None)
-        return None if answer is None else answer.data
+        forwarded_response = await self._forwarding.unary(rpc, data, context, timeout_s=None)
+        return None if forwarded_response is None else forwarded_response.data
 
     async def _change(self, change: Awaitable[object], what: str) -> None:
         try:

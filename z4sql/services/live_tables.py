@@ -60,9 +60,9 @@ class LiveTables:
 
     async def get_rows(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.GetRowsRequest, data)
-        answer = await self._forwarding.unary(Rpc.GET_ROWS, data, context)
-        if answer is not None:
-            return answer.data
+        forwarded_response = await self._forwarding.unary(Rpc.GET_ROWS, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
         if request.table not in _TABLES:
             known = ", ".join(_TABLES)
             raise CallError(StatusCode.INVALID_ARGUMENT, f"table: must be one of {known}", field="table")
@@ -103,10 +103,10 @@ class LiveTables:
     async def _applied_at(self, address: str) -> int | None:
         call = self._leadership.channel(address).unary_unary(Rpc.GET_CLUSTER_INFO)
         try:
-            answer: bytes = await call(b"", timeout=_APPLIED_TIMEOUT_S)
+            forwarded_response: bytes = await call(b"", timeout=_APPLIED_TIMEOUT_S)
         except grpc.aio.AioRpcError:
             return None
-        return pb.ClusterInfo.FromString(answer).applied_index
+        return pb.ClusterInfo.FromString(forwarded_response).applied_index
 
     async def _own_rows(self, table: str, namespace: str) -> list[Row]:
         match table:

@@ -55,9 +55,9 @@ class PlacementCalls:
     async def get_plan(self, data: bytes, context: Context) -> bytes:
         """Return the placement steps that the leader plans to take, and any obstacles to them."""
         parse(pb.GetPlanRequest, data)
-        answer = await self._forwarding.unary(Rpc.GET_PLAN, data, context)
-        if answer is not None:
-            return answer.data
+        forwarded_response = await self._forwarding.unary(Rpc.GET_PLAN, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
         with suppress(RaftError):
             # Include recent changes if possible. If the registry has no leader, use its last known state.
             await self._host.barrier(_CURRENT_S, REGISTRY)
@@ -87,9 +87,9 @@ class PlacementCalls:
     async def drain_member(self, data: bytes, context: Context) -> bytes:
         """Mark a peer as draining so that its roles move to other peers, or undo that."""
         request = parse(pb.DrainMemberRequest, data)
-        answer = await self._forwarding.unary(Rpc.DRAIN_MEMBER, data, context)
-        if answer is not None:
-            return answer.data
+        forwarded_response = await self._forwarding.unary(Rpc.DRAIN_MEMBER, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
         self._check_registry()
         status = self._host.status()
         members = () if status is None else status.membership.members
@@ -118,9 +118,9 @@ class PlacementCalls:
         request = parse(pb.Placement, data)
         if request.voters > _MAX_VOTERS:
             raise invalid("voters", f"must not exceed {_MAX_VOTERS}")
-        answer = await self._forwarding.unary(Rpc.SET_PLACEMENT, data, context)
-        if answer is not None:
-            return answer.data
+        forwarded_response = await self._forwarding.unary(Rpc.SET_PLACEMENT, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
         self._check_registry()
         try:
             await self._registry.set_voters(

@@ -92,9 +92,9 @@ class TaskReads:
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         wanted = pb.GetTaskRequest(namespace=request.namespace, task_id=request.task_id).SerializeToString()
-        answer = await self.get_task(wanted, context)
-        if pb.Task.FromString(answer).HasField("finished_at"):
-            return answer
+        encoded = await self.get_task(wanted, context)
+        if pb.Task.FromString(encoded).HasField("finished_at"):
+            return encoded
         self._waiting += 1
         try:
             while (waited_s := loop.time() - started_s) < wait_s:

@@ -73,9 +73,9 @@ class ShardCalls:
             raise invalid("replicas", f"must be between 1 and {_MAX_VOTERS}, got {request.replicas}")
         if request.tags and request.any_tags:
             raise invalid("any_tags", f"cannot be combined with tags ({', '.join(request.tags)})")
-        answer = await self._forwarding.unary(Rpc.CREATE_SHARD, data, context)
-        if answer is not None:
-            return answer.data
+        forwarded_response = await self._forwarding.unary(Rpc.CREATE_SHARD, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
         if request.change:
             return await self._change_shard(request, context)
         desired = DesiredShard(
@@ -137,9 +137,9 @@ class ShardCalls:
 
     async def delete_shard(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.DeleteShardRequest, data)
-        answer = await self._forwarding.unary(Rpc.DELETE_SHARD, data, context)
-        if answer is not None:
-            return answer.data
+        forwarded_response = await self._forwarding.unary(Rpc.DELETE_SHARD, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
         await self._catch_up(context)
         if self._registry.is_deleted(request.name):
             # Succeed, because a client retries if it lost the response in a leader change.
@@ -155,9 +155,9 @@ class ShardCalls:
     async def place_replica(self, data: bytes, context: Context) -> bytes:
         """Add a replica of a shard on a specific peer, or remove that replica if ``undo`` is set."""
         request = parse(pb.PlaceReplicaRequest, data)
-        answer = await self._forwarding.unary(Rpc.PLACE_REPLICA, data, context)
-        if answer is not None:
-            return answer.data
+        forwarded_response = await self._forwarding.unary(Rpc.PLACE_REPLICA, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
         shard, desired = await self._find(request.shard, "shard", context)
         status = self._host.status()
         name = request.member_id
@@ -189,22 +189,22 @@ class ShardCalls:
         if sets:
             self._reports.check_disk_space(shard)
         try:
-            answer = await self._bus.propose(shard, request.data, time_left_s(context))
+            forwarded_response = await self._bus.propose(shard, request.data, time_left_s(context))
         except RaftError as error:
             raise _convert_bus_error(error) from None
-        return pb.ShardResponse(data=answer).SerializeToString()
+        return pb.ShardResponse(data=forwarded_response).SerializeToString()
 
     async def query(self, data: bytes, context: Context) -> bytes:
         """Run a raw query on a key-value shard. This works on any peer, even one without a replica."""
         request = parse(pb.ShardRequest, data)
         shard = await self._stores.find(request.shard)
         try:
-            answer = await self._bus.query(
+            forwarded_response = await self._bus.query(
                 shard, request.data, time_left_s(context), linearizable=not request.stale
             )
         except RaftError as error:
             raise _convert_bus_error(error) from None
-        return pb.ShardResponse(data=answer).SerializeToString()
+        return pb.ShardResponse(data=forwarded_response).SerializeToString()
 
     async def _find(self, name: str, field: str, context: Context) -> tuple[ShardId, DesiredShard]:
         """Return the ID and desired placement of the user-created shard `name`.

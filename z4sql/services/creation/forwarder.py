@@ -137,11 +137,11 @@ class Forwarder:
         problem = no_leader()
         while (left_s := deadline - loop.time()) > 0:
             try:
-                answer = await self._forwarding.ask(
+                forwarded_response = await self._forwarding.ask(
                     Rpc.CREATE_TASKS, request, left_s, wait_s=left_s, on_leader=on_leader
                 )
-                if answer is not None:
-                    return answer
+                if forwarded_response is not None:
+                    return forwarded_response
                 async with asyncio.timeout_at(deadline):
                     return LeaderResponse(await self._lead(request), "")
             except CallError as error:

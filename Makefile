@@ -118,7 +118,7 @@ sim: $(STAMP)
 sql-corpus: $(STAMP)
 	$(BIN)/python -m tests.sql.corpus $(FILE)
 
-## Benchmark durable creates against etcd.
+## Benchmark durable creates against etcd. ARGS=--help lists the options of any benchmark.
 bench: $(STAMP)
 	$(BIN)/python -m benchmarks.writes $(ARGS)
 

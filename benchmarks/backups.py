@@ -1,8 +1,7 @@
-"""Backup and restore of a large state, and what creates keep of their rate meanwhile.
+"""Measures backup and restore of a large state, and how much a backup slows down creates.
 
-``python -m benchmarks.backups [--megabytes N] [--seconds N]``. Three peers; the leader is asked, which has
-most to do. Rates are by the clock and hold a whole run of ``z4t`` or ``z4``, with its start: once for the
-payloads, once for the files of the state. Half of each payload is random text, half repeats itself.
+The backup is taken from the leader of three peers, which is the busiest. Each duration covers a whole run of
+``z4t`` or ``z4``, including its startup. Half of each payload is random, and the other half is repetitive.
 """
 
 from __future__ import annotations
@@ -23,8 +22,9 @@ import grpc
 import uvloop
 
 from benchmarks import writes
-from benchmarks.queues import Work, processes_of
-from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
+from benchmarks.cluster import BenchmarkCluster, start_cluster
+from benchmarks.processes import CpuMeter
+from benchmarks.workload import build_tasks
 from z4sql.proto import z4_pb2 as pb
 
 BATCH: Final = 500
@@ -34,91 +34,92 @@ _REPEATED: Final = b'{"template": "welcome", "user": "ada@example.com"}' * 20
 
 @dataclass(slots=True, frozen=True)
 class Size:
-    """What is copied, in megabytes."""
+    """The size of the payloads and of the stored state, in megabytes."""
 
     payloads: float
     stored: float
 
-    def told(self, name: str, took_s: float, cpu_s: float) -> str:
+    def format_rates(self, name: str, elapsed_s: float, cpu_s: float) -> str:
         return (
-            f"{name:<24}{self.payloads / took_s:6.0f} MB/s of payloads"
-            f"{self.stored / took_s:6.0f} MB/s as stored"
+            f"{name:<24}{self.payloads / elapsed_s:6.0f} MB/s of payloads"
+            f"{self.stored / elapsed_s:6.0f} MB/s as stored"
             f"{cpu_s / self.stored * 100:7.2f} s of CPU for 100 MB as stored"
         )
 
 
 async def fill(address: str, megabytes: int) -> None:
-    """Create tasks with so many megabytes of payloads in all."""
+    """Create tasks whose payloads add up to `megabytes`."""
     async with grpc.aio.insecure_channel(address) as channel:
         method = channel.unary_unary("/z4.Collection/CreateTasks")
         for _ in range(0, megabytes * 1_000_000, BATCH * PAYLOAD_BYTES):
-            request = pb.CreateTasksRequest(tasks=[writes.request(n, "filled") for n in range(BATCH)])
+            request = pb.CreateTasksRequest(tasks=build_tasks("filled", BATCH))
             for task in request.tasks:
                 task.payload = b64encode(os.urandom(750)) + _REPEATED
             await method(request.SerializeToString(), timeout=60)
 
 
 async def run(program: str, *words: str | Path) -> tuple[float, float]:
-    """Seconds by the clock, and of CPU, that a run of one of z4's programs took."""
-    before, began_s = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
+    """Run ``z4`` or ``z4t``, and return its wall-clock and CPU time in seconds."""
+    before, started_s = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", f"z4sql.cli.{program}", *words, stdout=asyncio.subprocess.DEVNULL
     )
     assert await process.wait() == 0
-    took_s, after = time.perf_counter() - began_s, resource.getrusage(resource.RUSAGE_CHILDREN)
-    return took_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+    elapsed_s, after = time.perf_counter() - started_s, resource.getrusage(resource.RUSAGE_CHILDREN)
+    return elapsed_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-async def copy(leader: str, work: Work, directory: Path, megabytes: int) -> None:
-    """Back up and restore, with nothing else to do."""
+async def measure_backup_and_restore(leader: str, cpu: CpuMeter, directory: Path, megabytes: int) -> None:
+    """Back up and restore an idle cluster three times."""
     file = directory / "backup"
     for number in range(3):
-        before_s = sum(work.taken_s().values())
-        took_s, cpu_s = await run("z4t", "-t", leader, "backup", file)
-        peers_s = sum(work.taken_s().values()) - before_s
+        before_s = cpu.read_total_s()
+        elapsed_s, cpu_s = await run("z4t", "-t", leader, "backup", file)
+        peers_s = cpu.read_total_s() - before_s
         restored = directory / f"restored{number}"
-        places = ("--db-data-dir", restored / "db", "--peer-data-dir", restored / "peer")
-        restoring = await run("z4", "restore", file, *places)
+        directories = ("--db-data-dir", restored / "db", "--peer-data-dir", restored / "peer")
+        restoring = await run("z4", "restore", file, *directories)
         stored = sum(path.stat().st_size for path in (restored / "db").rglob("*") if path.is_file()) / 1e6
         size = Size(megabytes, stored)
-        print(size.told("backup", took_s, cpu_s + peers_s), size.told("restore", *restoring), sep="\n")
+        print(
+            size.format_rates("backup", elapsed_s, cpu_s + peers_s),
+            size.format_rates("restore", *restoring),
+            sep="\n",
+        )
 
 
-async def keep_creating(leader: str, file: Path, seconds: float) -> float:
-    """Which part of their rate creates keep beside backups that follow one another."""
-    alone = await writes.batches(leader, seconds)
-    creating = asyncio.create_task(writes.batches(leader, seconds))
-    took_s = []
+async def measure_creates_during_backups(leader: str, file: Path, seconds: float) -> float:
+    """Return the create rate during consecutive backups, as a fraction of the rate without them."""
+    alone = await writes.create_batches(leader, seconds)
+    creating = asyncio.create_task(writes.create_batches(leader, seconds))
+    elapsed_s = []
     while not creating.done():
-        took_s.append((await run("z4t", "-t", leader, "backup", file))[0])
-    beside = await creating
-    share = beside.per_second / alone.per_second
+        elapsed_s.append((await run("z4t", "-t", leader, "backup", file))[0])
+    during = await creating
+    share = during.per_second / alone.per_second
     print(
-        f"creates {alone.per_second:,.0f}/s, beside backups {beside.per_second:,.0f}/s: {share:.2f}; "
-        f"each backup took {', '.join(f'{each_s:.1f}' for each_s in took_s)} s"
+        f"creates {alone.per_second:,.0f}/s, during backups {during.per_second:,.0f}/s: {share:.2f}; "
+        f"each backup took {', '.join(f'{each_s:.1f}' for each_s in elapsed_s)} s"
     )
     return share
 
 
-async def measure(cluster: LocalCluster, directory: Path, megabytes: int, seconds: float) -> None:
-    leader, work = cluster.peers[0].service_address, Work(processes_of(cluster))
+async def measure(cluster: BenchmarkCluster, directory: Path, megabytes: int, seconds: float) -> None:
+    leader = cluster.address
     await fill(leader, megabytes)
-    print("filled,", await asyncio.to_thread(work.wait_for_rest))
-    await copy(leader, work, directory, megabytes)
-    shares = [await keep_creating(leader, directory / "backup", seconds) for _ in range(3)]
-    print(f"creates keep {sorted(shares)[1]:.2f} of their rate (0.50 is asked for)")
+    await asyncio.to_thread(cluster.cpu.wait_until_idle)
+    await measure_backup_and_restore(leader, cluster.cpu, directory, megabytes)
+    shares = [await measure_creates_during_backups(leader, directory / "backup", seconds) for _ in range(3)]
+    print(f"median ratio of creates during backups: {sorted(shares)[1]:.2f} (target: 0.50)")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--megabytes", type=int, default=250, help="of payloads")
-    parser.add_argument("--seconds", type=float, default=5, help="of creates, with and without backups")
+    parser.add_argument("--megabytes", type=int, default=250, help="total payload size (default: 250)")
+    parser.add_argument("--seconds", type=float, default=5, help="duration of each load (default: 5)")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="z4-bench-") as place:
-        directory = Path(place)
-        with LocalCluster(directory, free_ports(3)) as cluster:
-            cluster.form()
-            uvloop.run(measure(cluster, directory, options.megabytes, options.seconds))
+    with tempfile.TemporaryDirectory(prefix="z4-bench-") as directory, start_cluster() as cluster:
+        uvloop.run(measure(cluster, Path(directory), options.megabytes, options.seconds))
 
 
 if __name__ == "__main__":

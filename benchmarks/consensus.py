@@ -1,15 +1,15 @@
-"""The consensus core by itself: raftcore.kv on three processes, fsync on, beside etcd in the same run.
+"""Compares raftcore's key-value store with etcd. Each runs as three processes with fsync enabled.
 
-``python -m benchmarks.consensus [--seconds N] [--kills N] [--state-mb N]`` prints
+The benchmark reports:
 
-- rounds per second: a round appends an entry, makes it durable on a quorum, commits and applies it. One
-  proposal at a time from inside the leader's process (no client), and from one caller over gRPC;
-- entries per second: proposals in batches, thousands in flight, from inside the leader's process;
-- writes per second and their latency at 1, 16 and 256 callers over gRPC;
-- failover (kill -9 of the leader to the next acknowledged write), restart of a node with much state, and the
-  transfer of that state to a newcomer;
+- Rounds per second inside the leader's process, with one proposal in flight. A round appends an entry, makes
+  it durable on a quorum, commits it and applies it.
+- Entries per second inside the leader's process, with thousands of proposals in flight.
+- Writes per second and their latency over gRPC, from 1, 16 and 256 callers.
+- The time from killing the leader to the next acknowledged write.
+- The time to restart a node with a large state, and to transfer that state to a new node.
 
-and in the end a table of all that etcd was asked for too. etcd offers no way to propose from inside.
+etcd cannot accept proposals from inside its process, so the first two have no ratio.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ import structlog
 import uvloop
 
 from benchmarks import etcd, http2
-from benchmarks.load import Figures, closed_loop
+from benchmarks.load import Measurement, run_closed_loop
+from benchmarks.workload import UNIQUE_ID, repeat_with_fresh_ids
 from raftcore.core.config import CoreConfig
 from raftcore.core.errors import OutcomeUnknown, RaftError
 from raftcore.host.config import HostConfig
@@ -46,11 +47,11 @@ VALUE: Final = b"x" * 250
 CALLERS: Final = (1, 16, 256)
 BATCH: Final = 128
 IN_FLIGHT: Final = 16
-"""Batches."""
-_PATIENCE_US: Final = 3_000_000
-"""The election timeout where the leader shares a process with its load."""
+"""The number of batches in flight."""
+_ELECTION_TIMEOUT_US: Final = 3_000_000
+"""A long timeout, because the load shares the leader's process and can delay its heartbeats."""
 _CHUNK: Final = 512 << 10
-_TRY_S: Final = 0.2
+_ATTEMPT_TIMEOUT_S: Final = 0.2
 
 
 class Node:
@@ -83,7 +84,7 @@ class Node:
         await self._process.wait()
 
 
-async def cluster(directory: Path) -> list[Node]:
+async def start_nodes(directory: Path) -> list[Node]:
     nodes = [Node(f"n{number}", directory) for number in (1, 2, 3)]
     await asyncio.gather(*(node.start(bootstrap=node is nodes[0]) for node in nodes))
     async with KvClient([nodes[0].address], timeout_s=30) as client:
@@ -92,7 +93,7 @@ async def cluster(directory: Path) -> list[Node]:
     return nodes
 
 
-async def leader_of(nodes: Sequence[Node]) -> Node:
+async def find_leader(nodes: Sequence[Node]) -> Node:
     async with asyncio.timeout(30):
         while True:
             for node in nodes:
@@ -106,18 +107,18 @@ async def leader_of(nodes: Sequence[Node]) -> Node:
             await asyncio.sleep(0.05)
 
 
-async def loads(name: str, address: str, path: str, bodies: Sequence[bytes], seconds: float) -> list[Figures]:
-    found = []
+async def run_loads(
+    name: str, address: str, path: str, bodies: Iterator[bytes], seconds: float
+) -> list[Measurement]:
+    results = []
     for callers in CALLERS:
-        title, where = f"{name}: {callers} callers", http2.host_and_port(address)
-        figures, _ = await http2.unary_load(title, where, path, bodies, callers=callers, seconds=seconds)
-        found.append(figures)
-        print(figures, flush=True)
-    return found
+        results.append(await http2.run_unary_load(address, path, bodies, callers=callers, seconds=seconds))
+        print(f"{name}, {callers} callers: {results[-1]}", flush=True)
+    return results
 
 
-async def inside(directory: Path, seconds: float) -> tuple[Figures, Figures]:
-    """Rounds and entries per second: the leader is in this process, its two followers are not."""
+async def measure_in_process(directory: Path, seconds: float) -> tuple[Measurement, Measurement]:
+    """Measure rounds and entries per second, with the leader in this process and two external followers."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     address = free_address()
     leader = KvNode(
@@ -126,13 +127,15 @@ async def inside(directory: Path, seconds: float) -> tuple[Figures, Figures]:
             address=address,
             listen=address,
             data_dir=directory / "n0" / "log",
-            core=CoreConfig(election_timeout_us=_PATIENCE_US, heartbeat_interval_us=_PATIENCE_US // 20),
+            core=CoreConfig(
+                election_timeout_us=_ELECTION_TIMEOUT_US, heartbeat_interval_us=_ELECTION_TIMEOUT_US // 20
+            ),
         )
     )
     followers = [Node(name, directory) for name in ("f1", "f2")]
     await asyncio.gather(
         leader.start(bootstrap=True),
-        *(node.start(election_timeout_ms=_PATIENCE_US // 1000) for node in followers),
+        *(node.start(election_timeout_ms=_ELECTION_TIMEOUT_US // 1000) for node in followers),
     )
     try:
         async with KvClient([address], timeout_s=30) as client:
@@ -141,11 +144,11 @@ async def inside(directory: Path, seconds: float) -> tuple[Figures, Figures]:
         command = Command(set=Set(key=b"k", value=VALUE)).SerializeToString()
         host = leader.host
 
-        async def round_trip(_: int) -> int:
+        async def round_trip() -> int:
             await host.apply(command, 10.0)
             return 1
 
-        async def batch(_: int) -> int:
+        async def batch() -> int:
             results = asyncio.get_running_loop().create_future()
             left = BATCH
 
@@ -162,13 +165,10 @@ async def inside(directory: Path, seconds: float) -> tuple[Figures, Figures]:
             await results
             return BATCH
 
-        rounds = await closed_loop(
-            "raftcore: rounds inside the leader", round_trip, callers=1, seconds=seconds
-        )
-        print(rounds, flush=True)
-        title = f"raftcore: entries, {IN_FLIGHT * BATCH} in flight"
-        entries = await closed_loop(title, batch, callers=IN_FLIGHT, seconds=seconds)
-        print(entries, flush=True)
+        rounds = await run_closed_loop(round_trip, callers=1, seconds=seconds)
+        print(f"raftcore, rounds inside the leader: {rounds}", flush=True)
+        entries = await run_closed_loop(batch, callers=IN_FLIGHT, seconds=seconds)
+        print(f"raftcore, {IN_FLIGHT * BATCH} entries in flight: {entries}", flush=True)
     finally:
         await leader.stop()
         for node in followers:
@@ -176,9 +176,11 @@ async def inside(directory: Path, seconds: float) -> tuple[Figures, Figures]:
     return rounds, entries
 
 
-async def until_written(write: Callable[[], Awaitable[object]], errors: tuple[type[Exception], ...]) -> float:
-    """Seconds until a write is acknowledged."""
-    began_s = time.perf_counter()
+async def time_first_write_s(
+    write: Callable[[], Awaitable[object]], errors: tuple[type[Exception], ...]
+) -> float:
+    """Retry `write` until it is acknowledged, and return the elapsed seconds."""
+    started_s = time.perf_counter()
     async with asyncio.timeout(60):
         while True:
             try:
@@ -186,52 +188,58 @@ async def until_written(write: Callable[[], Awaitable[object]], errors: tuple[ty
             except errors:
                 await asyncio.sleep(0.005)
             else:
-                return time.perf_counter() - began_s
+                return time.perf_counter() - started_s
 
 
-async def failovers(nodes: list[Node], kills: int) -> list[float]:
-    took = []
+async def time_failovers(nodes: list[Node], kills: int) -> list[float]:
+    durations_s = []
     for _ in range(kills):
-        leader = await leader_of(nodes)
+        leader = await find_leader(nodes)
         others = [node.address for node in nodes if node is not leader]
         await leader.kill()
-        async with KvClient(others, timeout_s=_TRY_S, attempt_s=_TRY_S) as client:
-            took.append(await until_written(lambda: client.set(b"failover", b"1"), (KvError, OutcomeUnknown)))
+        async with KvClient(others, timeout_s=_ATTEMPT_TIMEOUT_S, attempt_s=_ATTEMPT_TIMEOUT_S) as client:
+            durations_s.append(
+                await time_first_write_s(lambda: client.set(b"failover", b"1"), (KvError, OutcomeUnknown))
+            )
         await leader.start()
         await asyncio.sleep(0.5)
-    return took
+    return durations_s
 
 
-def table(inner: tuple[Figures, Figures], mine: list[Figures], other: list[Figures]) -> str:
-    """Everything with a rate, beside etcd where etcd was asked for the same."""
+def format_table(
+    inner: tuple[Measurement, Measurement],
+    raftcore_results: list[Measurement],
+    etcd_results: list[Measurement],
+) -> str:
+    """Return a table of all rates, with the figures of etcd for the loads that it supports."""
     heads = ("", "raftcore", "etcd", "ratio", "p50 ms", "etcd", "p99 ms", "etcd")
     rows = [
         (title, f"{each.per_second:,.0f}/s", "", "", _ms(each, 0.5), "", _ms(each, 0.99), "")
         for title, each in zip(("rounds, inside the leader", "entries, batched inside"), inner, strict=True)
     ]
-    for callers, a, b in zip(CALLERS, mine, other, strict=True):
+    for callers, a, b in zip(CALLERS, raftcore_results, etcd_results, strict=True):
         rates = f"{a.per_second:,.0f}/s", f"{b.per_second:,.0f}/s", f"{a.per_second / b.per_second:.2f}"
         title = "rounds, one caller over gRPC" if callers == 1 else f"writes, {callers} callers"
         rows.append((title, *rates, _ms(a, 0.5), _ms(b, 0.5), _ms(a, 0.99), _ms(b, 0.99)))
     return "\n".join(f"{row[0]:<29}" + "".join(f"{cell:>12}" for cell in row[1:]) for row in (heads, *rows))
 
 
-def _ms(figures: Figures, share: float) -> str:
+def _ms(figures: Measurement, share: float) -> str:
     return f"{figures.percentile_ms(share):.1f}"
 
 
-def told(name: str, took: list[float]) -> None:
-    ordered = sorted(took)
+def print_failovers(name: str, durations_s: list[float]) -> None:
+    ordered = sorted(durations_s)
     p99 = ordered[min(len(ordered) - 1, int(len(ordered) * 0.99))]
     print(
-        f"{name}: failover median {statistics.median(took):.2f} s, p99 {p99:.2f} s (n={len(took)})",
+        f"{name}: failover median {statistics.median(durations_s):.2f} s, p99 {p99:.2f} s",
         flush=True,
     )
 
 
-async def large_state(nodes: list[Node], directory: Path, megabytes: int) -> None:
-    """Fill the state, restart a node with it, and give it to a newcomer."""
-    leader = await leader_of(nodes)
+async def measure_large_state(nodes: list[Node], directory: Path, megabytes: int) -> None:
+    """Fill the state, and then time the restart of a node and the snapshot transfer to a new node."""
+    leader = await find_leader(nodes)
     value, numbers = secrets.token_bytes(_CHUNK), itertools.count()
     total = megabytes * (1 << 20) // _CHUNK
     async with KvClient([leader.address], timeout_s=60, attempt_s=60) as client:
@@ -240,84 +248,82 @@ async def large_state(nodes: list[Node], directory: Path, megabytes: int) -> Non
             while (number := next(numbers)) < total:
                 await client.set(b"large/%06d" % number, value)
 
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         await asyncio.gather(*(fill() for _ in range(8)))
-        took_s = time.perf_counter() - began_s
-        print(f"{megabytes} MB written in values of 512 KiB: {megabytes / took_s:.0f} MB/s", flush=True)
+        elapsed_s = time.perf_counter() - started_s
+        print(f"{megabytes} MB written in values of 512 KiB: {megabytes / elapsed_s:.0f} MB/s", flush=True)
         await asyncio.sleep(12)
         follower = next(node for node in nodes if node is not leader)
         await follower.kill()
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         await follower.start()
         async with KvClient([follower.address], timeout_s=30) as restarted:
             assert await restarted.get(b"large/000000", stale=True) is not None
         print(
-            f"restart with {megabytes} MB of state: {time.perf_counter() - began_s:.2f} s to serve",
+            f"restart with {megabytes} MB of state: {time.perf_counter() - started_s:.2f} s to serve",
             flush=True,
         )
-        newcomer = Node("n4", directory)
-        await newcomer.start()
-        began_s = time.perf_counter()
-        await client.change("add-node", newcomer.name, newcomer.address)
-        async with KvClient([newcomer.address], timeout_s=30) as joined:
+        new_node = Node("n4", directory)
+        await new_node.start()
+        started_s = time.perf_counter()
+        await client.change("add-node", new_node.name, new_node.address)
+        async with KvClient([new_node.address], timeout_s=30) as joined:
             while await joined.get(b"large/%06d" % (total - 1), stale=True) is None:
                 await asyncio.sleep(0.01)
-        took_s = time.perf_counter() - began_s
+        elapsed_s = time.perf_counter() - started_s
         print(
-            f"a newcomer has {megabytes} MB after {took_s:.1f} s: {megabytes / took_s:.0f} MB/s", flush=True
+            f"a new node has {megabytes} MB after {elapsed_s:.1f} s: {megabytes / elapsed_s:.0f} MB/s",
+            flush=True,
         )
-        await newcomer.kill()
+        await new_node.kill()
 
 
-async def ours(directory: Path, seconds: float, kills: int, megabytes: int) -> list[Figures]:
-    nodes = await cluster(directory)
+async def measure_raftcore(directory: Path, seconds: float, kills: int, megabytes: int) -> list[Measurement]:
+    nodes = await start_nodes(directory)
     try:
-        leader = await leader_of(nodes)
-        bodies = [
+        leader = await find_leader(nodes)
+        bodies = repeat_with_fresh_ids(
             Request(
-                write=Command(request_id=secrets.token_bytes(16), set=Set(key=b"k%04d" % n, value=VALUE))
+                write=Command(request_id=UNIQUE_ID.encode(), set=Set(key=b"k%04d" % n, value=VALUE))
             ).SerializeToString()
-            for n in range(20_000)
-        ]
-        figures = await loads("raftcore.kv", leader.address, CALL, bodies, seconds)
-        told("raftcore.kv", await failovers(nodes, kills))
+            for n in range(1000)
+        )
+        figures = await run_loads("raftcore.kv", leader.address, CALL, bodies, seconds)
+        print_failovers("raftcore.kv", await time_failovers(nodes, kills))
         if megabytes:
-            await large_state(nodes, directory, megabytes)
+            await measure_large_state(nodes, directory, megabytes)
     finally:
         for node in nodes:
             await node.kill()
     return figures
 
 
-async def etcd_failovers(servers: etcd.EtcdCluster, kills: int) -> list[float]:
-    took = []
+async def time_etcd_failovers(servers: etcd.EtcdCluster, kills: int) -> list[float]:
+    durations_s = []
     for _ in range(kills):
-        leader = await servers.leader()
+        leader = await servers.find_leader()
         others = [endpoint for number, endpoint in enumerate(servers.endpoints) if number != leader]
         servers.kill(leader)
         channels = [grpc.aio.insecure_channel(endpoint) for endpoint in others]
         puts = itertools.cycle([channel.unary_unary(etcd.PUT) for channel in channels])
 
         async def put(puts: Iterator[Callable[..., Awaitable[bytes]]] = puts) -> None:
-            await next(puts)(etcd.put(b"failover", b"1"), timeout=_TRY_S)
+            await next(puts)(etcd.encode_put(b"failover", b"1"), timeout=_ATTEMPT_TIMEOUT_S)
 
-        took.append(await until_written(put, (grpc.aio.AioRpcError,)))
+        durations_s.append(await time_first_write_s(put, (grpc.aio.AioRpcError,)))
         for channel in channels:
             await channel.close()
         servers.start(leader)
         await asyncio.sleep(1.5)
-    return took
+    return durations_s
 
 
-async def theirs(directory: Path, seconds: float, kills: int) -> list[Figures]:
-    servers = etcd.EtcdCluster(directory)
-    try:
-        address = servers.endpoints[await servers.leader()]
-        bodies = [etcd.put(b"k%04d" % n, VALUE) for n in range(1000)]
-        figures = await loads("etcd", address, etcd.PUT, bodies, seconds)
-        told("etcd", await etcd_failovers(servers, kills))
-    finally:
-        servers.stop()
+async def measure_etcd(directory: Path, seconds: float, kills: int) -> list[Measurement]:
+    with etcd.EtcdCluster(directory) as servers:
+        address = servers.endpoints[await servers.find_leader()]
+        bodies = repeat_with_fresh_ids(etcd.encode_put(b"k%04d" % n, VALUE) for n in range(1000))
+        figures = await run_loads("etcd", address, etcd.PUT, bodies, seconds)
+        print_failovers("etcd", await time_etcd_failovers(servers, kills))
     return figures
 
 
@@ -328,13 +334,15 @@ def main() -> None:
     parser.add_argument("--state-mb", type=int, default=1000)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="z4-bench-") as directory:
-        inner = uvloop.run(inside(Path(directory), options.seconds))
-        mine = uvloop.run(ours(Path(directory), options.seconds, options.kills, options.state_mb))
-        if not etcd.installed():
-            print("etcd is not installed: no ratio")
+        inner = uvloop.run(measure_in_process(Path(directory), options.seconds))
+        raftcore_results = uvloop.run(
+            measure_raftcore(Path(directory), options.seconds, options.kills, options.state_mb)
+        )
+        if not etcd.is_installed():
+            print("etcd is not installed, so no ratios are reported.")
             return
-        other = uvloop.run(theirs(Path(directory), options.seconds, options.kills))
-        print(table(inner, mine, other))
+        etcd_results = uvloop.run(measure_etcd(Path(directory), options.seconds, options.kills))
+        print(format_table(inner, raftcore_results, etcd_results))
 
 
 if __name__ == "__main__":

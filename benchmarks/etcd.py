@@ -1,6 +1,6 @@
-"""Three etcd servers on loopback, each put durable on a majority: the peer of the write benchmarks.
+"""Three etcd servers on loopback, which the write benchmarks compare with.
 
-Messages are the few fields of etcd's public API (rpc.proto: KV.Put, KV.Txn) that a put needs.
+The requests are encoded by hand, because only a few fields of etcd's ``rpc.proto`` are needed.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import asyncio
 import shutil
 import subprocess
 from pathlib import Path
+from typing import Self
 
 import grpc
 
@@ -19,11 +20,13 @@ TRANSACTION = "/etcdserverpb.KV/Txn"
 STATUS = "/etcdserverpb.Maintenance/Status"
 
 
-def installed() -> bool:
+def is_installed() -> bool:
     return shutil.which("etcd") is not None
 
 
 class EtcdCluster:
+    """A running cluster with etcd's default durability. Leaving the context kills its servers."""
+
     def __init__(self, directory: Path) -> None:
         ports = free_ports(6)
         self.endpoints = [f"127.0.0.1:{port}" for port in ports[:3]]
@@ -34,6 +37,7 @@ class EtcdCluster:
             + ["--listen-client-urls", f"http://{endpoint}", "--advertise-client-urls", f"http://{endpoint}"]
             + ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             + ["--initial-cluster", initial, "--initial-cluster-state", "new", "--log-level", "error"]
+            + ["--max-txn-ops", "500", "--quota-backend-bytes", str(8 << 30)]
             for n, (endpoint, peer) in enumerate(zip(self.endpoints, peers, strict=True))
         ]
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -49,38 +53,46 @@ class EtcdCluster:
         self._processes[number].kill()
         self._processes[number].wait(10)
 
-    def stop(self) -> None:
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
         for number in self._processes:
             self.kill(number)
 
-    async def leader(self) -> int:
-        """The number of the server that leads, by its own account."""
+    def name_processes(self, leader: int) -> dict[str, int]:
+        """Return the process IDs by role, given the index of the leader."""
+        roles = enumerate(("leader", "follower1", "follower2"), leader)
+        return {role: self._processes[number % 3].pid for number, role in roles}
+
+    async def find_leader(self) -> int:
+        """Return the index of the server that reports itself as the leader."""
         async with asyncio.timeout(30):
             while True:
                 for number, endpoint in enumerate(self.endpoints):
                     async with grpc.aio.insecure_channel(endpoint) as channel:
                         try:
-                            answer = await channel.unary_unary(STATUS)(b"", timeout=0.5)
+                            response = await channel.unary_unary(STATUS)(b"", timeout=0.5)
                         except grpc.aio.AioRpcError:
                             continue
-                    fields = _varints(answer)
-                    header = _varints(fields[1]) if isinstance(fields.get(1), bytes) else {}
+                    fields = _decode_fields(response)
+                    header = _decode_fields(fields[1]) if isinstance(fields.get(1), bytes) else {}
                     if fields.get(4) and fields.get(4) == header.get(2):
                         return number
                 await asyncio.sleep(0.05)
 
 
-def put(key: bytes, value: bytes) -> bytes:
-    """An encoded PutRequest."""
-    return _field(1, key) + _field(2, value)
+def encode_put(key: bytes, value: bytes) -> bytes:
+    """Return a serialized PutRequest."""
+    return _encode_field(1, key) + _encode_field(2, value)
 
 
-def transaction(puts: list[bytes]) -> bytes:
-    """An encoded TxnRequest that carries out every PutRequest."""
-    return b"".join(_field(2, _field(2, one)) for one in puts)
+def encode_transaction(puts: list[bytes]) -> bytes:
+    """Return a serialized TxnRequest that executes the serialized PutRequests."""
+    return b"".join(_encode_field(2, _encode_field(2, put)) for put in puts)
 
 
-def _field(number: int, data: bytes) -> bytes:
+def _encode_field(number: int, data: bytes) -> bytes:
     length, out = len(data), bytearray([number << 3 | 2])
     while length > 127:
         out.append(length & 127 | 128)
@@ -89,12 +101,12 @@ def _field(number: int, data: bytes) -> bytes:
     return bytes(out) + data
 
 
-def _varints(data: bytes) -> dict[int, int | bytes]:
-    """The last value of each field of an encoded message: numbers, and bytes."""
-    found: dict[int, int | bytes] = {}
+def _decode_fields(data: bytes) -> dict[int, int | bytes]:
+    """Return the last value of each field of a serialized message, by field number."""
+    fields: dict[int, int | bytes] = {}
     at = 0
 
-    def varint() -> int:
+    def read_varint() -> int:
         nonlocal at
         value = shift = 0
         while True:
@@ -106,12 +118,12 @@ def _varints(data: bytes) -> dict[int, int | bytes]:
                 return value
 
     while at < len(data):
-        tag = varint()
+        tag = read_varint()
         if tag & 7 == 0:
-            found[tag >> 3] = varint()
+            fields[tag >> 3] = read_varint()
         else:
-            assert tag & 7 == 2, "the messages asked for hold numbers and bytes"
-            length = varint()
-            found[tag >> 3] = data[at : at + length]
+            assert tag & 7 == 2, "unsupported wire type"
+            length = read_varint()
+            fields[tag >> 3] = data[at : at + length]
             at += length
-    return found
+    return fields

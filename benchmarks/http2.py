@@ -1,7 +1,7 @@
-"""gRPC calls as bare HTTP/2 frames: a load generator that costs a few microseconds a message.
+"""A load client that writes gRPC calls as raw HTTP/2 frames, at a few microseconds per message.
 
-On a machine of two cores an ordinary client takes as much of them as the servers that it measures. Here the
-frames are made once; a call is a patched stream number and a write. RFC 9113 §4.1, §6; gRPC over HTTP/2.
+On a small machine, an ordinary gRPC client would use as much CPU as the servers that it measures. The frame
+formats are defined in RFC 9113 §4.1 and §6.
 """
 
 from __future__ import annotations
@@ -11,45 +11,40 @@ import socket
 import struct
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator
 from typing import cast
 
-from benchmarks.load import Figures
+from benchmarks.load import Measurement
 
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 _END_STREAM, _END_HEADERS, _ACK = 1, 4, 1
-_WINDOW_MAX = (1 << 31) - 1
-_WINDOW_DEFAULT = 65_535
+_MAX_WINDOW = (1 << 31) - 1
+_DEFAULT_WINDOW = 65_535
 _REFILL_BYTES = 1 << 20
 
 
 class CallFailed(Exception):
-    """A call ended otherwise than with status 0."""
+    """A call or its connection failed."""
 
 
-def host_and_port(address: str) -> tuple[str, int]:
-    host, port = address.rsplit(":", 1)
-    return host, int(port)
-
-
-def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+def _encode_frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
     return struct.pack(">I", len(payload))[1:] + bytes((kind, flags)) + struct.pack(">I", stream) + payload
 
 
-def message(body: bytes) -> bytes:
-    """A gRPC message as it stands in DATA frames."""
+def encode_message(body: bytes) -> bytes:
+    """Add the gRPC length prefix to a serialized message."""
     return struct.pack(">BI", 0, len(body)) + body
 
 
-def _literal(name: bytes, value: bytes) -> bytes:
-    """A header field that no table remembers (RFC 7541 §6.2.2)."""
+def _encode_literal(name: bytes, value: bytes) -> bytes:
+    """Encode a header field without indexing (RFC 7541 §6.2.2)."""
     assert len(name) < 127
     assert len(value) < 127
     return b"\0" + bytes((len(name),)) + name + bytes((len(value),)) + value
 
 
-def request_headers(path: str) -> bytes:
+def encode_headers(path: str) -> bytes:
     fields = (
         (b":method", b"POST"),
         (b":scheme", b"http"),
@@ -58,11 +53,15 @@ def request_headers(path: str) -> bytes:
         (b"te", b"trailers"),
         (b"content-type", b"application/grpc"),
     )
-    return b"".join(_literal(name, value) for name, value in fields)
+    return b"".join(_encode_literal(name, value) for name, value in fields)
 
 
 class Connection(asyncio.Protocol):
-    """One HTTP/2 connection; tells ``on_end`` every stream that ended, ``on_data`` every DATA frame."""
+    """An HTTP/2 client connection.
+
+    It calls `on_end` with the ID and start time of each stream that ends, and `on_data` with the stream ID
+    and payload of each DATA frame.
+    """
 
     def __init__(self, on_end: Callable[[int, float], None], on_data: Callable[[int, bytes], None]) -> None:
         self._on_end = on_end
@@ -70,29 +69,28 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._received = bytearray()
         self._consumed = 0
-        self._send_window = _WINDOW_DEFAULT
-        self._stream_window = _WINDOW_DEFAULT
+        self._send_window = _DEFAULT_WINDOW
         self._waiting: deque[bytes] = deque()
         self._started: dict[int, float] = {}
-        self.failure: CallFailed | None = None
+        self._failure: CallFailed | None = None
         self._next_stream = 1
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        window = struct.pack(">HI", 4, _WINDOW_MAX)
+        window = struct.pack(">HI", 4, _MAX_WINDOW)
         transport.write(
             _PREFACE
-            + frame(_SETTINGS, 0, 0, window)
-            + frame(_WINDOW_UPDATE, 0, 0, struct.pack(">I", _WINDOW_MAX - _WINDOW_DEFAULT))
+            + _encode_frame(_SETTINGS, 0, 0, window)
+            + _encode_frame(_WINDOW_UPDATE, 0, 0, struct.pack(">I", _MAX_WINDOW - _DEFAULT_WINDOW))
         )
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self.failure is None and self._started:
-            self.failure = CallFailed(f"the connection was lost: {exc}")
+        if self._failure is None and self._started:
+            self._failure = CallFailed(f"the connection was lost: {exc}")
 
     def call(self, headers: bytes, body: bytes) -> int:
-        """Start a unary call; its stream's number."""
+        """Start a unary call, and return its stream ID."""
         stream = self.open(headers)
         self.send(stream, body, end=True)
         return stream
@@ -100,18 +98,20 @@ class Connection(asyncio.Protocol):
     def open(self, headers: bytes) -> int:
         stream, self._next_stream = self._next_stream, self._next_stream + 2
         self._started[stream] = time.perf_counter()
-        self._transport.write(frame(_HEADERS, _END_HEADERS, stream, headers))
+        self._transport.write(_encode_frame(_HEADERS, _END_HEADERS, stream, headers))
         return stream
 
     def send(self, stream: int, body: bytes, *, end: bool = False) -> None:
-        """Send the bytes of one or more messages in one DATA frame, at most 16 KiB."""
+        """Send up to 16 KiB in one DATA frame."""
         assert len(body) <= 16_384
-        self._waiting.append(frame(_DATA, _END_STREAM if end else 0, stream, body))
+        self._waiting.append(_encode_frame(_DATA, _END_STREAM if end else 0, stream, body))
         self._flush()
 
     def close(self) -> None:
         self._started.clear()
         self._transport.close()
+        if self._failure is not None:
+            raise self._failure
 
     def _flush(self) -> None:
         ready = []
@@ -132,14 +132,14 @@ class Connection(asyncio.Protocol):
                 break
             kind, flags = received[at + 3], received[at + 4]
             stream = int.from_bytes(received[at + 5 : at + 9], "big")
-            self._frame(kind, flags, stream, received, at + 9, length)
+            self._on_frame(kind, flags, stream, received, at + 9, length)
             at += 9 + length
         del received[:at]
         if self._consumed >= _REFILL_BYTES:
-            self._transport.write(frame(_WINDOW_UPDATE, 0, 0, struct.pack(">I", self._consumed)))
+            self._transport.write(_encode_frame(_WINDOW_UPDATE, 0, 0, struct.pack(">I", self._consumed)))
             self._consumed = 0
 
-    def _frame(self, kind: int, flags: int, stream: int, data: bytearray, at: int, length: int) -> None:
+    def _on_frame(self, kind: int, flags: int, stream: int, data: bytearray, at: int, length: int) -> None:
         if kind == _DATA:
             self._consumed += length
             self._on_data(stream, bytes(data[at : at + length]))
@@ -152,12 +152,12 @@ class Connection(asyncio.Protocol):
                 self._flush()
         elif kind == _SETTINGS:
             if not flags & _ACK:
-                self._transport.write(frame(_SETTINGS, _ACK, 0, b""))
+                self._transport.write(_encode_frame(_SETTINGS, _ACK, 0, b""))
         elif kind == _PING:
             if not flags & _ACK:
-                self._transport.write(frame(_PING, _ACK, 0, bytes(data[at : at + length])))
+                self._transport.write(_encode_frame(_PING, _ACK, 0, bytes(data[at : at + length])))
         elif kind in (_RESET, _GOAWAY):
-            self.failure = CallFailed(f"stream {stream} was reset: {bytes(data[at : at + length])!r}")
+            self._failure = CallFailed(f"stream {stream} was reset: {bytes(data[at : at + length])!r}")
 
     def _end(self, stream: int, _trailers: bytes) -> None:
         started = self._started.pop(stream, None)
@@ -165,141 +165,102 @@ class Connection(asyncio.Protocol):
             self._on_end(stream, started)
 
 
-async def unary_load(
-    name: str,
-    address: tuple[str, int],
-    path: str,
-    bodies: Sequence[bytes],
-    *,
-    callers: int,
-    seconds: float,
-    warm_up_s: float = 1.0,
-) -> tuple[Figures, int]:
-    """``callers`` unary calls on their way at any time; the figures, and how many calls were made in all."""
+async def connect(
+    address: str, on_end: Callable[[int, float], None], on_data: Callable[[int, bytes], None]
+) -> Connection:
+    """Open a connection to ``HOST:PORT``. See `Connection` for the callbacks."""
+    host, port = address.rsplit(":", 1)
     loop = asyncio.get_running_loop()
-    figures = Figures(name)
-    headers = request_headers(path)
-    framed = [message(body) for body in bodies]
-    ended = loop.create_future()
-    begun = time.perf_counter()
-    measure_from, until = begun + warm_up_s, begun + warm_up_s + seconds
-    made = answered = 0
+    _, connection = await loop.create_connection(lambda: Connection(on_end, on_data), host, int(port))
+    return connection
 
-    def start() -> None:
-        nonlocal made
-        connection.call(headers, framed[made % len(framed)])
-        made += 1
 
-    def on_end(_stream: int, started: float) -> None:
-        nonlocal answered
-        answered += 1
-        now = time.perf_counter()
-        if started >= measure_from and now <= until:
-            figures.units += 1
-            figures.latencies_s.append(now - started)
-        if now < until:
-            start()
-        elif answered == made and not ended.done():
-            ended.set_result(None)
+async def run_unary_load(
+    address: str, path: str, requests: Iterator[bytes], *, callers: int, seconds: float
+) -> Measurement:
+    """Keep `callers` unary calls in flight on one connection.
 
-    replies = 0
+    Raises:
+        CallFailed: If any call fails.
+    """
+    headers = encode_headers(path)
+    done = asyncio.get_running_loop().create_future()
+    active, responses = callers, 0
+
+    def on_end(_stream: int, started_s: float) -> None:
+        nonlocal active
+        if measurement.record(started_s):
+            connection.call(headers, encode_message(next(requests)))
+            return
+        active -= 1
+        if not active:
+            done.set_result(None)
 
     def on_data(_stream: int, _data: bytes) -> None:
-        nonlocal replies
-        replies += 1
+        nonlocal responses
+        responses += 1
 
-    _, connection = await loop.create_connection(lambda: Connection(on_end, on_data), *address)
+    connection = await connect(address, on_end, on_data)
+    measurement = Measurement(seconds)
     for _ in range(callers):
-        start()
-    await asyncio.wait_for(ended, seconds + warm_up_s + 30)
+        connection.call(headers, encode_message(next(requests)))
+    await asyncio.wait_for(done, seconds + 60)
     connection.close()
-    if connection.failure is not None:
-        raise connection.failure
-    # A call that failed has trailers only: no message.
-    if replies < made:
-        raise CallFailed(f"{made - replies} of {made} calls were answered without a message")
-    figures.took_s = seconds
-    return figures, made
+    # A failed call has trailers but no message.
+    if responses < measurement.total_units:
+        raise CallFailed(f"{measurement.total_units - responses} of {measurement.total_units} calls failed")
+    return measurement
 
 
-def count_messages(data: bytes) -> tuple[int, bytes]:
-    """Return the number of complete gRPC messages in ``data``, and the bytes that follow them."""
-    at = count = 0
+def split_messages(data: bytes) -> tuple[list[bytes], bytes]:
+    """Return the complete gRPC messages in `data`, and the bytes that follow them."""
+    messages, at = [], 0
     while len(data) - at >= 5:
-        length = int.from_bytes(data[at + 1 : at + 5], "big")
-        if len(data) - at < 5 + length:
+        end = at + 5 + int.from_bytes(data[at + 1 : at + 5], "big")
+        if end > len(data):
             break
-        at += 5 + length
-        count += 1
-    return count, data[at:]
+        messages.append(data[at + 5 : end])
+        at = end
+    return messages, data[at:]
 
 
-async def stream_load(
-    name: str,
-    address: tuple[str, int],
-    path: str,
-    bodies: Sequence[bytes],
-    *,
-    streams: int,
-    window: int,
-    seconds: float,
-    warm_up_s: float = 1.0,
-) -> tuple[Figures, int]:
-    """``streams`` streams on a connection each, ``window`` single messages on their way on each.
+async def run_stream_load(
+    address: str, path: str, requests: Iterator[bytes], *, streams: int, window: int, seconds: float
+) -> Measurement:
+    """Keep `window` messages in flight on each of `streams` streams, which have separate connections.
 
-    Latencies are of one message, from its sending to its answer.
+    Raises:
+        CallFailed: If the server closes a stream.
     """
-    loop = asyncio.get_running_loop()
-    figures = Figures(name)
-    framed = [message(body) for body in bodies]
-    begun = time.perf_counter()
-    measure_from, until = begun + warm_up_s, begun + warm_up_s + seconds
-    made = answered = 0
-    ended = loop.create_future()
-    sent: list[deque[float]] = [deque() for _ in range(streams)]
-    partial = [b""] * streams
-    connections: list[Connection] = []
-    numbers: list[int] = []
+    measurement = Measurement(seconds)
 
-    def send(which: int, count: int) -> None:
-        nonlocal made
-        now = time.perf_counter()
-        for _ in range(count):
-            connections[which].send(numbers[which], framed[made % len(framed)])
-            sent[which].append(now)
-            made += 1
+    async def run_stream() -> None:
+        done = asyncio.get_running_loop().create_future()
+        sent_s: deque[float] = deque()
+        buffer = b""
 
-    def received(which: int, data: bytes) -> None:
-        nonlocal answered
-        count, partial[which] = count_messages(partial[which] + data)
-        answered += count
-        now = time.perf_counter()
-        for _ in range(count):
-            started = sent[which].popleft()
-            if started >= measure_from and now <= until:
-                figures.units += 1
-                figures.latencies_s.append(now - started)
-        if now < until:
-            send(which, count)
-        elif answered == made and not ended.done():
-            ended.set_result(None)
+        def send() -> None:
+            connection.send(stream, encode_message(next(requests)))
+            sent_s.append(time.perf_counter())
 
-    def stream_ended(_stream: int, _started: float) -> None:
-        if not ended.done():
-            ended.set_exception(CallFailed("a stream ended by itself"))
+        def on_data(_stream: int, data: bytes) -> None:
+            nonlocal buffer
+            messages, buffer = split_messages(buffer + data)
+            for _ in messages:
+                if measurement.record(sent_s.popleft()):
+                    send()
+            if not sent_s:
+                done.set_result(None)
 
-    for which in range(streams):
-        _, connection = await loop.create_connection(
-            lambda which=which: Connection(stream_ended, lambda _, data: received(which, data)), *address
-        )
-        connections.append(connection)
-        numbers.append(connection.open(request_headers(path)))
-    for which in range(streams):
-        send(which, window)
-    await asyncio.wait_for(ended, seconds + warm_up_s + 30)
-    for connection in connections:
+        def on_end(_stream: int, _started_s: float) -> None:
+            done.set_exception(CallFailed("the server closed the stream"))
+
+        connection = await connect(address, on_end, on_data)
+        stream = connection.open(encode_headers(path))
+        for _ in range(window):
+            send()
+        await asyncio.wait_for(done, seconds + 60)
         connection.close()
-        if connection.failure is not None:
-            raise connection.failure
-    figures.took_s = seconds
-    return figures, made
+
+    await asyncio.gather(*(run_stream() for _ in range(streams)))
+    return measurement

@@ -1,4 +1,4 @@
-"""Closed-loop load: a number of callers, each with one call on its way, for a number of seconds."""
+"""Closed-loop load, in which each caller starts its next call as soon as the previous one returns."""
 
 from __future__ import annotations
 
@@ -6,50 +6,64 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+
+WARM_UP_S = 1.0
 
 
-@dataclass
-class Figures:
-    """What a run reached. ``latencies_s`` are of whole calls."""
+class Measurement:
+    """The throughput and latencies of one load, whose clock starts when the object is created.
 
-    name: str
-    units: int = 0
-    took_s: float = 0.0
-    latencies_s: list[float] = field(default_factory=list)
+    A call counts if it ends inside the measured interval. Requiring it to start there too would penalize the
+    system whose calls take longer.
+
+    Attributes:
+        units: The number of tasks or keys in the calls that counted.
+        total_units: The number in all calls, including those of the warm-up.
+        latencies_s: The durations of the calls that counted, in seconds.
+    """
+
+    def __init__(self, duration_s: float) -> None:
+        self.duration_s = duration_s
+        self.units = 0
+        self.total_units = 0
+        self.latencies_s: list[float] = []
+        self._start_s = time.perf_counter() + WARM_UP_S
+        self._end_s = self._start_s + duration_s
+
+    def record(self, started_s: float, units: int = 1) -> bool:
+        """Record a call that has just ended, and return True if the load should continue."""
+        now_s = time.perf_counter()
+        self.total_units += units
+        if self._start_s <= now_s < self._end_s:
+            self.units += units
+            self.latencies_s.append(now_s - started_s)
+        return now_s < self._end_s
 
     @property
     def per_second(self) -> float:
-        return self.units / self.took_s
+        return self.units / self.duration_s
 
-    def percentile_ms(self, share: float) -> float:
-        """Not a number when no call began and ended within the run."""
+    def percentile_ms(self, fraction: float) -> float:
+        """Return a latency percentile, such as 0.99 for p99, or NaN if no call counted."""
         ordered = sorted(self.latencies_s) or [math.nan]
-        return ordered[min(len(ordered) - 1, int(len(ordered) * share))] * 1000
+        return ordered[min(len(ordered) - 1, int(len(ordered) * fraction))] * 1000
 
     def __str__(self) -> str:
         return (
-            f"{self.name:<52} {self.per_second:>9,.0f}/s   p50 {self.percentile_ms(0.5):7.1f} ms"
-            f"   p99 {self.percentile_ms(0.99):7.1f} ms   n={self.units}"
+            f"{self.per_second:>9,.0f}/s   p50 {self.percentile_ms(0.5):6.1f} ms"
+            f"   p99 {self.percentile_ms(0.99):6.1f} ms"
         )
 
 
-async def closed_loop(
-    name: str, call: Callable[[int], Awaitable[int]], *, callers: int, seconds: float, warm_up_s: float = 1.0
-) -> Figures:
-    """Run ``call`` (which answers how many units it did) from ``callers`` at once."""
-    figures = Figures(name)
-    started = time.perf_counter()
-    measure_from, end = started + warm_up_s, started + warm_up_s + seconds
+async def run_closed_loop(call: Callable[[], Awaitable[int]], *, callers: int, seconds: float) -> Measurement:
+    """Run `call` repeatedly from `callers` concurrent tasks. It returns the number of units that it wrote."""
+    measurement = Measurement(seconds)
 
-    async def caller(number: int) -> None:
-        while (before := time.perf_counter()) < end:
-            units = await call(number)
-            after = time.perf_counter()
-            if before >= measure_from and after <= end:
-                figures.units += units
-                figures.latencies_s.append(after - before)
+    async def run_caller() -> None:
+        while True:
+            started_s = time.perf_counter()
+            if not measurement.record(started_s, await call()):
+                return
 
-    await asyncio.gather(*(caller(number) for number in range(callers)))
-    figures.took_s = seconds
-    return figures
+    await asyncio.gather(*(run_caller() for _ in range(callers)))
+    return measurement

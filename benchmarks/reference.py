@@ -1,4 +1,4 @@
-"""A MySQL server of one run, on loopback: the peer of the read benchmarks."""
+"""A temporary MySQL server on loopback, which the read benchmark compares with."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ class Reference:
             *("--innodb-buffer-pool-size=2G", "--innodb-buffer-pool-load-at-startup=0", "--skip-log-bin"),
             *(f"--pid-file={directory}/reference.pid", f"--tmpdir={directory}"),
         ]
-        self._process = self._started()
+        self._process = self._start()
 
     def restart(self) -> None:
-        """Stop it in order, and start it with an empty buffer pool."""
+        """Shut the server down cleanly, and start it again with an empty buffer pool."""
         self._process.terminate()
         self._process.wait(60)
-        self._process = self._started()
+        self._process = self._start()
 
-    def _started(self) -> subprocess.Popen[bytes]:
+    def _start(self) -> subprocess.Popen[bytes]:
         process = subprocess.Popen(self._command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         deadline = time.monotonic() + 60
         while True:
@@ -63,13 +63,13 @@ class Reference:
         )
 
     def create(self) -> None:
-        """An empty table of tasks."""
+        """Create an empty table of tasks."""
         with self.connect(None) as connection, connection.cursor() as cursor:
             cursor.execute("CREATE DATABASE z4")
             cursor.execute(TABLE)
 
     def load(self, rows: Iterable[tuple[str, ...]], directory: Path) -> None:
-        """Rows of (namespace, id, deliver_at, metadata, payload, state), all free of tabs and backslashes."""
+        """Load rows in the column order of `TABLE`. The values must not contain tabs or backslashes."""
         path = directory / "rows.tsv"
         with path.open("w") as file:
             for row in rows:

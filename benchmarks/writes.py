@@ -1,208 +1,181 @@
-"""Durable creates per second with three peers, their SQL processes running, beside etcd in the same run.
+"""Compares durable creates on three z4 peers with puts on three etcd servers.
 
-Every acknowledged task is counted again through SQL. ``python -m benchmarks.writes [--seconds N]``
+Both systems get the same load client, batch size and data, and every write has a new key. Each pass starts
+new clusters, one at a time, so that neither system's background work slows the other. Every acknowledged task
+is counted again through SQL.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import itertools
 import tempfile
-import time
+from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 import grpc
-import pymysql
 import uvloop
 
 from benchmarks import etcd, http2
-from benchmarks.load import Figures, closed_loop
-from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
+from benchmarks.cluster import CONFIGURATIONS, start_cluster
+from benchmarks.load import Measurement, run_closed_loop
+from benchmarks.processes import CpuMeter
+from benchmarks.report import Report, print_environment
+from benchmarks.workload import UNIQUE_ID, build_tasks, encode_value, repeat_with_fresh_ids, split
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
-BATCH = 500
-ETCD_BATCH = 128
-ETCD_KEYS = 500 * ETCD_BATCH
-WARM_UP_S = 2.0
-TARGETS = {"batches": 50_000, "streams": 12_000, "unary": 4_000}
-_CREATED_HEAD, _CREATED_BYTES = b"\x0a\x1c\x0a\x1a", 30
-"""A result that holds a task id of 26 characters and nothing else: no status, no message."""
-_MESSAGES = (("grpc.max_send_message_length", 64 << 20), ("grpc.max_receive_message_length", 64 << 20))
+BATCH_SIZE = 500
+_DISTINCT_TASKS = 20_000
+_STREAM_WINDOW = 64
 
 
-def request(number: int, namespace: str) -> pb.CreateTaskRequest:
-    """A task as services write them: three metadata keys, 100 bytes of payload."""
-    task = pb.CreateTaskRequest(
-        namespace=namespace,
-        metadata={
-            "user_id": f"user{number % 5000}@example.com",
-            "template": "welcome",
-            "region": ("us-east-1", "eu-west-1", "ap-south-1")[number % 3],
-        },
-        payload=b"x" * 100,
+@dataclass(frozen=True)
+class Load:
+    """One row of the results.
+
+    Attributes:
+        name: The description of the load.
+        rpc: The call that z4 receives. CreateTasks carries a request ID, as it does from the Python client.
+        callers: The number of concurrent calls, or of streams.
+        batch_size: The number of tasks or puts in each call.
+    """
+
+    name: str
+    rpc: Rpc
+    callers: int
+    batch_size: int = 1
+
+
+BATCHES = Load("Batches of 500, 16 callers", Rpc.CREATE_TASKS, 16, BATCH_SIZE)
+SINGLE_CREATES = Load("Single creates, 64 callers, no request IDs", Rpc.CREATE_TASK, 64)
+STREAMS = Load("16 streams, against etcd's puts from 64 callers", Rpc.CREATE_TASK_STREAM, 16)
+LOADS = (
+    Load("Single creates, one caller", Rpc.CREATE_TASK, 1),
+    SINGLE_CREATES,
+    Load("Single creates, 64 callers, with request IDs", Rpc.CREATE_TASKS, 64),
+    Load("Single creates, 256 callers", Rpc.CREATE_TASK, 256),
+    STREAMS,
+    BATCHES,
+)
+
+
+def _build_creates(load: Load) -> Iterator[bytes]:
+    tasks = build_tasks(_name_namespace(load), _DISTINCT_TASKS)
+    if load.rpc is not Rpc.CREATE_TASKS:
+        return repeat_with_fresh_ids(task.SerializeToString() for task in tasks)
+    return repeat_with_fresh_ids(
+        pb.CreateTasksRequest(request_id=UNIQUE_ID, tasks=batch).SerializeToString()
+        for batch in split(tasks, load.batch_size)
     )
-    task.deliver_at.seconds = 1_893_456_000 + number % 1_000_000
-    return task
 
 
-async def batches(address: str, seconds: float) -> Figures:
-    bodies = [
-        pb.CreateTasksRequest(
-            tasks=[request(n * BATCH + i, "batches") for i in range(BATCH)]
-        ).SerializeToString()
-        for n in range(20)
-    ]
-    async with grpc.aio.insecure_channel(address, options=_MESSAGES) as channel:
-        method = channel.unary_unary("/z4.Collection/CreateTasks")
-        turn = itertools.cycle(bodies)
-
-        async def call(_caller: int) -> int:
-            answer = await method(next(turn), timeout=30)
-            assert answer.count(_CREATED_HEAD) == BATCH and len(answer) == BATCH * _CREATED_BYTES
-            return BATCH
-
-        return await closed_loop("z4: batches of 500, 16 callers", call, callers=16, seconds=seconds)
+def _name_namespace(load: Load) -> str:
+    return f"load{LOADS.index(load)}"
 
 
-async def unary(address: str, seconds: float) -> Figures:
-    bodies = [request(n, "unary").SerializeToString() for n in range(1000)]
-    figures, _ = await http2.unary_load(
-        "z4: unary, 64 callers",
-        http2.host_and_port(address),
-        "/z4.Collection/CreateTask",
-        bodies,
-        callers=64,
-        seconds=seconds,
+def _build_puts(load: Load) -> Iterator[bytes]:
+    puts = (
+        etcd.encode_put(f"{task.deliver_at.ToMicroseconds()}/{UNIQUE_ID}".encode(), encode_value(task))
+        for task in build_tasks("", _DISTINCT_TASKS)
     )
-    return figures
+    if load.batch_size == 1:
+        return repeat_with_fresh_ids(puts)
+    return repeat_with_fresh_ids(map(etcd.encode_transaction, split(puts, load.batch_size)))
 
 
-async def streams(address: str, seconds: float) -> Figures:
-    """16 streams, each with 64 tasks on their way."""
-    bodies = [request(n, "streams").SerializeToString() for n in range(1000)]
-    figures, _ = await http2.stream_load(
-        "z4: 16 streams of single tasks",
-        http2.host_and_port(address),
-        "/z4.Collection/CreateTaskStream",
-        bodies,
-        streams=16,
-        window=64,
-        seconds=seconds,
-    )
-    return figures
-
-
-async def beside_a_flood(address: str, seconds: float) -> tuple[Figures, Figures]:
-    """Single creates of one caller while 32 streams have 256 tasks each on their way; and those streams."""
-    bodies = [request(n, "flood").SerializeToString() for n in range(1000)]
-    where, stranger = http2.host_and_port(address), request(0, "stranger").SerializeToString()
-    flood = http2.stream_load(
-        "z4: 32 streams that flood",
-        where,
-        "/z4.Collection/CreateTaskStream",
-        bodies,
-        streams=32,
-        window=256,
-        seconds=seconds,
-    )
-    single = http2.unary_load(
-        "z4: one caller beside the flood",
-        where,
-        "/z4.Collection/CreateTask",
-        [stranger],
-        callers=1,
-        seconds=seconds,
-    )
-    (flooding, _), (alone, _) = await asyncio.gather(flood, single)
-    return alone, flooding
-
-
-async def empty_calls(address: str, seconds: float) -> Figures:
-    """What the gRPC library and the machine leave for unary calls that do nothing."""
-    figures, _ = await http2.unary_load(
-        "z4: unary calls that do nothing, 64 callers",
-        http2.host_and_port(address),
-        "/z4.Admin/CheckHealth",
-        [b""],
-        callers=64,
-        seconds=seconds,
-    )
-    return figures
-
-
-async def etcd_puts(servers: etcd.EtcdCluster, seconds: float) -> tuple[Figures, Figures]:
-    """At the leader, by the clients that load z4, and with requests that are made before as well."""
-    address, value = servers.endpoints[await servers.leader()], b"x" * 250
-    puts = [etcd.put(b"k%012d" % number, value) for number in range(ETCD_KEYS)]
-    async with grpc.aio.insecure_channel(address, options=_MESSAGES) as channel:
-        transact = channel.unary_unary(etcd.TRANSACTION)
-        turn = itertools.cycle(
-            [etcd.transaction(puts[at : at + ETCD_BATCH]) for at in range(0, ETCD_KEYS, ETCD_BATCH)]
+async def _run_load(
+    load: Load, address: str, path: str, requests: Iterator[bytes], seconds: float
+) -> Measurement:
+    if path == Rpc.CREATE_TASK_STREAM:
+        return await http2.run_stream_load(
+            address, path, requests, streams=load.callers, window=_STREAM_WINDOW, seconds=seconds
         )
+    if load.batch_size == 1:
+        return await http2.run_unary_load(address, path, requests, callers=load.callers, seconds=seconds)
+    async with grpc.aio.insecure_channel(address) as channel:
+        method = channel.unary_unary(path)
 
-        async def batch(_caller: int) -> int:
-            await transact(next(turn), timeout=30)
-            return ETCD_BATCH
+        async def call() -> int:
+            await method(next(requests), timeout=30)
+            return load.batch_size
 
-        grouped = await closed_loop(
-            "etcd: transactions of 128 puts, 16 callers", batch, callers=16, seconds=seconds
-        )
-    single, _ = await http2.unary_load(
-        "etcd: single puts, 64 callers",
-        http2.host_and_port(address),
-        etcd.PUT,
-        puts,
-        callers=64,
-        seconds=seconds,
+        return await run_closed_loop(call, callers=load.callers, seconds=seconds)
+
+
+async def create_batches(address: str, seconds: float) -> Measurement:
+    """Run the batch load against the z4 peer at `address`."""
+    return await _run_load(BATCHES, address, BATCHES.rpc, _build_creates(BATCHES), seconds)
+
+
+async def create_during_flood(address: str, seconds: float) -> tuple[Measurement, Measurement]:
+    """Return the measurements of one caller, and of 32 streams that keep 256 creates each in flight."""
+    return await asyncio.gather(
+        http2.run_unary_load(
+            address, Rpc.CREATE_TASK, _build_creates(SINGLE_CREATES), callers=1, seconds=seconds
+        ),
+        http2.run_stream_load(
+            address, Rpc.CREATE_TASK_STREAM, _build_creates(STREAMS), streams=32, window=256, seconds=seconds
+        ),
     )
-    return grouped, single
 
 
-def stored(port: int, namespace: str) -> int:
-    connection = pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4", connect_timeout=60)
-    with connection, connection.cursor() as cursor:
-        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
-        cursor.execute(
-            "SELECT COUNT(*) FROM tasks WHERE namespace = %s AND deliver_at >= '1970-01-01'", (namespace,)
-        )
-        row = cursor.fetchone()
-        assert row is not None
-        return int(row[0])
+def _measure_z4(report: Report, system: str, loads: list[Load], seconds: float) -> None:
+    with start_cluster(CONFIGURATIONS[system]) as cluster:
+        for load in loads:
+            requests = _build_creates(load)
+            cluster.cpu.take_us()
+            result = uvloop.run(_run_load(load, cluster.address, load.rpc, requests, seconds))
+            report.add(load.name, system, result.per_second, cluster.cpu.take_us(result.total_units))
+            print(f"{system:<22} {load.name:<48} {result}", flush=True)
+            assert cluster.count_tasks(_name_namespace(load)) == result.total_units
+            cluster.cpu.wait_until_idle()
+
+
+def _measure_etcd(report: Report, loads: list[Load], seconds: float) -> None:
+    with (
+        tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
+        etcd.EtcdCluster(Path(directory)) as servers,
+    ):
+        leader = uvloop.run(servers.find_leader())
+        cpu = CpuMeter(servers.name_processes(leader))
+        for load in loads:
+            # etcd has no streaming writes.
+            equivalent = SINGLE_CREATES if load is STREAMS else load
+            path, requests = etcd.PUT if load.batch_size == 1 else etcd.TRANSACTION, _build_puts(load)
+            cpu.take_us()
+            result = uvloop.run(_run_load(equivalent, servers.endpoints[leader], path, requests, seconds))
+            report.add(load.name, "etcd", result.per_second, cpu.take_us(result.total_units))
+            print(f"{'etcd':<22} {load.name:<48} {result}", flush=True)
+            cpu.wait_until_idle()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=8.0)
-    seconds = parser.parse_args().seconds
-    with tempfile.TemporaryDirectory(prefix="z4-bench-") as directory:
-        ours = {}
-        with LocalCluster(Path(directory), free_ports(3)) as cluster:
-            cluster.form()
-            leader = cluster.peers[0].service_address
-            for peer in cluster.peers:
-                # Loading the engine takes each SQL process a second of a core: that is not what is measured.
-                stored(peer.ports.sql, "batches")
-            uvloop.run(batches(leader, WARM_UP_S))
-            for name, run in (("batches", batches), ("streams", streams), ("unary", unary)):
-                ours[name] = uvloop.run(run(leader, seconds))
-                time.sleep(1)
-                count = stored(cluster.peers[0].ports.sql, name)
-                print(f"{ours[name]}   target {TARGETS[name]:,}   SQL counts {count:,}", flush=True)
-                assert count >= ours[name].units
-            print(uvloop.run(empty_calls(leader, seconds)), flush=True)
-            print(*uvloop.run(beside_a_flood(leader, seconds)), sep="\n", flush=True)
-        if etcd.installed():
-            servers = etcd.EtcdCluster(Path(directory))
-            try:
-                grouped, single = uvloop.run(etcd_puts(servers, seconds))
-            finally:
-                servers.stop()
-            print(grouped, single, sep="\n")
-            print(f"ratio z4/etcd: batches {ours['batches'].per_second / grouped.per_second:.2f},", end=" ")
-            print(f"unary {ours['unary'].per_second / single.per_second:.2f}")
-        else:
-            print("etcd is not installed: no ratio")
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each load (default: 3)")
+    parser.add_argument("--passes", type=int, default=3, help="number of passes (default: 3)")
+    parser.add_argument("--load", default="", help="run only the loads whose name contains this text")
+    parser.add_argument("--flood", action="store_true", help="measure only one caller during a flood")
+    options = parser.parse_args()
+    if options.flood:
+        with start_cluster() as cluster:
+            caller, flood = uvloop.run(create_during_flood(cluster.address, options.seconds))
+        print(f"One caller {caller}\n32 streams {flood}")
+        return
+    has_etcd = etcd.is_installed()
+    print_environment(*([("etcd", "--version")] if has_etcd else []))
+    if not has_etcd:
+        print("etcd is not installed, so no ratios are reported.")
+    loads = [load for load in LOADS if options.load in load.name]
+    one_queried, all_queried = CONFIGURATIONS
+    report = Report()
+    for _ in range(options.passes):
+        _measure_z4(report, one_queried, loads, options.seconds)
+        if has_etcd:
+            _measure_etcd(report, loads, options.seconds)
+        _measure_z4(report, all_queried, loads, options.seconds)
+    report.print_summary("etcd")
 
 
 if __name__ == "__main__":

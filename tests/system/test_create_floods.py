@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from benchmarks.writes import beside_a_flood
+from benchmarks.writes import create_during_flood
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
 
@@ -21,5 +21,5 @@ def test_no_election_happens_while_streams_flood_the_leader(tmp_path: Path) -> N
 
         before = elections()
         # This returns once every create has a response, and raises if one is missing.
-        uvloop.run(beside_a_flood(cluster.peers[0].service_address, 5.0))
+        uvloop.run(create_during_flood(cluster.peers[0].service_address, 5.0))
         assert elections() == before

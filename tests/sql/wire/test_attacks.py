@@ -268,7 +268,9 @@ async def test_a_pattern_that_backtracks_is_stopped_as_in_mysql(service: QuerySe
 async def test_endless_queries_stop_at_the_recursion_limit_or_timeout(
     service: QueryService, sql: str, code: int
 ) -> None:
-    context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=300))
+    # On a busy machine, a short timeout could expire before the recursion limit is reached.
+    timeout_ms = 300 if code == 3024 else 50_000
+    context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=timeout_ms))
     async with asyncio.timeout(60):
         with pytest.raises(SqlError) as refused:
             await answer(service, sql, context)

@@ -1,0 +1,75 @@
+"""The three z4 peers that the benchmarks run against."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pymysql
+
+from benchmarks.processes import CpuMeter, list_children
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+
+CONFIGURATIONS = {"z4, one peer queried": 1, "z4, all peers queried": 3}
+"""The number of peers that receive SQL queries, by the name under which the results are reported."""
+
+
+class BenchmarkCluster:
+    """A running cluster whose first peer is the leader.
+
+    Attributes:
+        address: The service address of the leader.
+        pids: The process IDs of the peers and their SQL processes, by name.
+        cpu: The meter for those processes.
+    """
+
+    def __init__(self, peers: list[PeerProcess], queried: int) -> None:
+        self.address = peers[0].service_address
+        self._queried = peers[-queried:]
+        self.pids: dict[str, int] = {}
+        for name, peer in zip(("leader", "follower1", "follower2"), peers, strict=True):
+            assert peer.pid is not None
+            self.pids[name] = peer.pid
+            self.pids |= {f"{name} SQL": child for child in list_children(peer.pid)}
+        self.cpu = CpuMeter(self.pids)
+
+    def count_tasks(self, namespace: str) -> int:
+        """Count the tasks of a namespace on every queried peer, and check that the peers agree."""
+        (count,) = {_count_tasks(peer.ports.sql, namespace) for peer in self._queried}
+        return count
+
+
+@contextmanager
+def start_cluster(queried: int = 1) -> Iterator[BenchmarkCluster]:
+    """Run three peers with SQL enabled in a temporary directory.
+
+    The SQL processes of the last `queried` peers follow every write. The others become idle after one second
+    instead of ten minutes, so that the benchmark sees their steady state.
+    """
+    with (
+        tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
+        LocalCluster(Path(directory), free_ports(3)) as local,
+    ):
+        for peer in local.peers[:-queried]:
+            peer.environment["Z4_SQL_IDLE_SECONDS"] = "1"
+        for peer in local.peers[-queried:]:
+            peer.environment["Z4_SQL_IDLE_SECONDS"] = "0"
+        local.form()
+        cluster = BenchmarkCluster(local.peers, queried)
+        # The first query loads the SQL engine, which is not part of any measurement.
+        cluster.count_tasks("none")
+        cluster.cpu.wait_until_idle()
+        yield cluster
+
+
+def _count_tasks(port: int, namespace: str) -> int:
+    connection = pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4", connect_timeout=60)
+    with connection, connection.cursor() as cursor:
+        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
+        cursor.execute(
+            "SELECT COUNT(*) FROM tasks WHERE namespace = %s AND deliver_at >= '1970-01-01'", (namespace,)
+        )
+        ((count,),) = cursor.fetchall()
+        return int(count)

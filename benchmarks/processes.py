@@ -1,0 +1,73 @@
+"""Observes the server processes under test: their CPU time, memory, children and ports."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+_IDLE_TIMEOUT_S = 180.0
+_IDLE_CORES = 0.15
+
+
+class CpuMeter:
+    """Measures the user and system CPU time of named processes, and of the load client."""
+
+    def __init__(self, pids: Mapping[str, int]) -> None:
+        self._pids = {**pids, "client": os.getpid()}
+        self._previous_s = self._read_s()
+
+    def read_total_s(self) -> float:
+        """Return the CPU seconds that all processes except the client have used since they started."""
+        return sum(used_s for name, used_s in self._read_s().items() if name != "client")
+
+    def take_us(self, units: int = 1) -> dict[str, float]:
+        """Return each process's CPU microseconds per unit since the previous call."""
+        before_s, self._previous_s = self._previous_s, self._read_s()
+        return {name: (used_s - before_s[name]) / units * 1e6 for name, used_s in self._previous_s.items()}
+
+    def wait_until_idle(self) -> None:
+        """Wait up to three minutes for background work, such as compaction, to finish."""
+        deadline_s = time.monotonic() + _IDLE_TIMEOUT_S
+        while time.monotonic() < deadline_s:
+            before_s = self.read_total_s()
+            time.sleep(0.5)
+            if self.read_total_s() - before_s < 0.5 * _IDLE_CORES:
+                return
+        print(f"warning: the servers are still busy after {_IDLE_TIMEOUT_S:.0f} s")
+
+    def _read_s(self) -> dict[str, float]:
+        return {name: _read_cpu_s(pid) for name, pid in self._pids.items()}
+
+
+def _read_cpu_s(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def read_resident_mib(pid: int) -> float:
+    """Return the resident memory of a process, in MiB."""
+    return int(Path(f"/proc/{pid}/status").read_text().split("VmRSS:")[1].split()[0]) / 1024
+
+
+def list_children(pid: int) -> list[int]:
+    """Return the IDs of a process's children."""
+    paths = Path(f"/proc/{pid}/task").glob("*/children")
+    return [int(child) for path in paths for child in path.read_text().split()]
+
+
+def connect_when_listening(port: int) -> socket.socket:
+    """Connect to a loopback port, retrying for ten seconds while its server starts."""
+    deadline_s = time.monotonic() + 10
+    while True:
+        try:
+            connection = socket.create_connection(("127.0.0.1", port))
+        except OSError:
+            if time.monotonic() > deadline_s:
+                raise
+            time.sleep(0.02)
+        else:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            return connection

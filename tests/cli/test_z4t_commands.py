@@ -164,7 +164,7 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        ({"max_concurrency": -5}, "max_concurrency: must be between -1 and 1000000000, got -5"),
+        ({"max_concurrency": -5}, "max_concurrency: must not be negative, got -5"),
         ({"max_concurrency": 1 << 40}, "max_concurrency: .* is too large"),
         ({"rate_limit": 1e9}, "rate_limit: must be between 0 and 1000000"),
         ({"rate_limit": 1e-13}, "rate_limit: must be 0 or at least 1e-07"),

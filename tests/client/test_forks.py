@@ -278,7 +278,7 @@ def opened():
         own.create("loops")
         yield own
 
-# Closed when the interpreter takes its modules down, and no other thread runs any more.
+# This object is closed during interpreter shutdown, when no other thread runs.
 owner, generator = Owner(), opened()
 next(generator)
 """,

@@ -659,5 +659,5 @@ def test_worker_exits_with_an_error_when_it_can_no_longer_start_processes(cluste
         assert started_s() == "first"
         orphan = client.create("processes", payload=b"orphan")
         _, problems = run_program.communicate(timeout=60)
-    assert run_program.returncode == 1 and "was killed: run the worker again" in problems
+    assert run_program.returncode == 1 and "restart the worker" in problems
     assert state(client, "processes", orphan) == "done"

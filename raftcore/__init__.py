@@ -81,7 +81,7 @@ _EXPORTS = {
     "raftcore.host.context": "FIRST_SHARD",
     "raftcore.host.host": "Host",
     "raftcore.host.machine": "StateMachine TableMachine",
-    "raftcore.host.metrics": "HostReport Shares",
+    "raftcore.host.metrics": "HostReport HostUtilization",
     "raftcore.host.shard_creation": "CreatedShard",
     "raftcore.host.states": "state_directory",
     "h2rpc.pacer": "Pacer",

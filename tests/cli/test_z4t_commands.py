@@ -144,10 +144,10 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
     run("limit", "set", "keyed", "acme", "--rate-limit", "10")
     _, out, _ = run("limit", "list", "keyed")
     assert [line.split() for line in out.splitlines()[1:]] == [
-        ["b", "3", "at", "once", "each", "key", "0", "1"],
-        ["acme", "3", "at", "once,", "10", "a", "second", "this", "key", "0", "0"],
-        ["busy", "3", "at", "once", "each", "key", "0", "1"],
-        ["account", "0", "at", "once", "this", "key", "0", "0"],
+        ["b", "concurrency", "3", "each", "key", "0", "1"],
+        ["acme", "concurrency", "3,", "rate", "10/s", "this", "key", "0", "0"],
+        ["busy", "concurrency", "3", "each", "key", "0", "1"],
+        ["account", "concurrency", "0", "this", "key", "0", "0"],
     ]
     assert run("limit", "delete", "keyed", "acme")[0] == 0
     code, out, _ = run("limit", "get", "keyed", "acme", "-o", "json")

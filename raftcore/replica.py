@@ -393,6 +393,7 @@ class Replica:
         return turn
 
     def status(self) -> ReplicaStatus:
+        """Return a point-in-time view of the Raft state and the queue lengths."""
         state = self.state
         return ReplicaStatus(
             node=state.node,
@@ -711,6 +712,7 @@ class PendingTable:
         return self._own_bytes
 
     def add(self, entry: PendingEntry) -> None:
+        """Track an entry that this replica has just proposed."""
         require(
             not self._own or (self._own[-1].term == entry.term and self._own[-1].index < entry.index),
             "the leader must append entries in order",
@@ -721,6 +723,7 @@ class PendingTable:
         self._own_bytes += entry.size
 
     def command_count(self) -> int:
+        """The number of commands whose outcome is not yet known."""
         return sum(len(entry.dones) for entry in chain(self._own, self._orphans))
 
     def uncommitted_rounds(self, commit: Index) -> int:
@@ -795,6 +798,7 @@ class PendingTable:
         return expired_entries
 
     def take_all(self) -> list[PendingEntry]:
+        """Remove and return all pending entries."""
         entries = [*self._orphans, *self._own]
         self._own.clear()
         self._orphans.clear()
@@ -803,6 +807,7 @@ class PendingTable:
 
 
 def unknown_outcome() -> RaftError:
+    """Return the error for a proposed entry that may or may not have been committed."""
     return OutcomeUnknown(
         "the entry was proposed, but this replica cannot determine whether it was committed"
     )
@@ -871,6 +876,7 @@ class ReadTable:
             heappush(self._confirmed, (index, self._confirmed_count, waiting))
 
     def failed(self, id: int, error: RaftError) -> None:
+        """Fail the reads of the request ``id`` with ``error``."""
         waiting = self._unconfirmed.pop(id, None)
         if waiting is not None:
             self._finish(waiting, error)
@@ -898,6 +904,7 @@ class ReadTable:
             at = self.timeout_at()
 
     def fail_all(self) -> None:
+        """Fail all pending reads, because the replica is stopping."""
         arriving, self._arriving = self._arriving, []
         waiting = [*self._unconfirmed.values(), *(row[2] for row in self._confirmed)]
         self._unconfirmed.clear()

@@ -47,6 +47,9 @@ def encode_entry(entry: Entry) -> bytes:
 def decode_entry(encoded: bytes) -> Entry:
     """Decode one log entry, and cache ``encoded`` in it.
 
+    Returns:
+        The entry.
+
     Raises:
         BadFrame: If the length or checksum is wrong, or if the entry kind is unknown to this version.
     """

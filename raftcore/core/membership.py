@@ -49,6 +49,8 @@ def is_voter(membership: Membership, node: NodeId) -> bool:
 
 
 class VoteResult(IntEnum):
+    """The state of an election, given the votes received so far."""
+
     PENDING = 0
     LOST = 1
     WON = 2
@@ -261,6 +263,7 @@ class ConfigHistory:
         self.index, self.current = self._configs[-1] if self._configs else (Index(0), EMPTY_MEMBERSHIP)
 
     def append(self, index: Index, membership: Membership) -> None:
+        """Record the membership at log index ``index``, which must follow all recorded ones."""
         require(index > self.index, "memberships must be in log order", index=index, newest=self.index)
         self._configs.append((index, membership))
         self._update_current()
@@ -269,6 +272,9 @@ class ConfigHistory:
         """Delete the memberships at or above ``truncate_from``, and return True if any existed.
 
         Thesis §4.1.
+
+        Returns:
+            True if the effective membership was rolled back.
         """
         count = len(self._configs)
         while self._configs and self._configs[-1][0] >= truncate_from:

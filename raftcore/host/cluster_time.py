@@ -227,6 +227,9 @@ class ClusterTime:
     def decode_response(self, response: bytes, sent_us: int) -> ClockReading:
         """Decode another host's response to a clock request that was sent at cluster time ``sent_us``.
 
+        Returns:
+            The responder's clock readings, relative to this host's cluster time.
+
         Raises:
             ValueError: If the response is malformed.
         """

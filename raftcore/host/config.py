@@ -33,12 +33,15 @@ class DefaultPolicy:
     """The `MemberPolicy` under which every host votes and may become the leader."""
 
     def readers(self) -> Collection[str]:
+        """Return no names, because no host is a permanent learner."""
         return ()
 
     def draining(self) -> Collection[str]:
+        """Return no names, because no host is being drained."""
         return ()
 
     def has_enough_voters(self) -> bool:
+        """Return False, so that every new host becomes a voter."""
         return False
 
 

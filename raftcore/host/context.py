@@ -128,6 +128,9 @@ class HostContext:
     async def called(self, method: str, request: bytes) -> bytes:
         """Pass a call from another host to the handler of ``method``, and return the response.
 
+        Returns:
+            The handler's encoded response.
+
         Raises:
             PeerRejected: If there is no such handler, the host is not running, or the handler rejects the
                 call.

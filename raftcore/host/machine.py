@@ -87,7 +87,9 @@ class StateMachine(Protocol):
         """
         ...
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Release the state's files and memory."""
+        ...
 
 
 def syncs_while_applying(machine: StateMachine) -> bool:
@@ -108,7 +110,9 @@ class DirectoryMachine(Protocol):
     """
 
     @property
-    def directory(self) -> Path: ...
+    def directory(self) -> Path:
+        """The directory that holds the state's files."""
+        ...
 
 
 @runtime_checkable
@@ -290,6 +294,7 @@ class TableMachine(ABC):
         return self._reload()
 
     def close(self) -> None:
+        """Close the table."""
         self.table.close()
 
     def discard(self) -> None:

@@ -62,6 +62,9 @@ class CreatedShard:
         Args:
             data: The output of `encode`.
 
+        Returns:
+            The decoded record.
+
         Raises:
             BadFrame: If ``data`` is truncated or malformed.
         """

@@ -85,6 +85,9 @@ def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Inde
         min_applied: The last entry that the log cannot replay, or 0 if it can replay all entries.
         scratch: A directory on the file system of the state.
 
+    Returns:
+        The index of the last entry that the state has applied.
+
     Raises:
         Corrupt: If the state is damaged. The machine is closed and its files are unchanged.
         DataLost: Likewise, if a file is missing or the state is older than ``min_applied``.

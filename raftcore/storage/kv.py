@@ -143,6 +143,7 @@ class Batch:
 
     @property
     def size_bytes(self) -> int:
+        """The encoded size of the batch, in bytes."""
         return int(self._batch.size_in_bytes())
 
 
@@ -760,6 +761,9 @@ def storage_error(error: Exception, *, opening: Path | None = None) -> StorageEr
     """Convert an exception of the RocksDB binding to a `StorageError` subclass, based on its message.
 
     ``opening`` is the path to name in the message if the error occurred while a store was being opened.
+
+    Returns:
+        The exception for the caller to raise.
     """
     if isinstance(error, DbClosedError) or _CLOSING in str(error):
         return StoreClosed("the store was closed")

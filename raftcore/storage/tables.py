@@ -227,20 +227,24 @@ class MemoryTable(RocksTable):
         self._keys = sorted(self._rows)
 
     def get(self, key: bytes) -> bytes | None:
+        """Return the value of ``key``, or None if it does not exist."""
         return self._rows.get(key)
 
     def put(self, key: bytes, value: bytes) -> None:
+        """Set the value of ``key``."""
         if key not in self._rows:
             insort(self._keys, key)
         self._rows[key] = value
         super().put(key, value)
 
     def delete(self, key: bytes) -> None:
+        """Delete ``key`` if it exists."""
         if self._rows.pop(key, None) is not None:
             del self._keys[bisect_left(self._keys, key)]
             super().delete(key)
 
     def scan(self, lo: bytes, hi: bytes) -> Iterator[Row]:
+        """Yield the rows whose keys are in ``[lo, hi)``, in key order."""
         for at in range(bisect_left(self._keys, lo), bisect_left(self._keys, hi)):
             yield self._keys[at], self._rows[self._keys[at]]
 

@@ -44,7 +44,9 @@ log = structlog.get_logger()
 class SecretSource(Protocol):
     """A function that returns the current secrets. Empty strings are ignored."""
 
-    def __call__(self) -> Collection[str]: ...
+    def __call__(self) -> Collection[str]:
+        """Return the secrets that are currently valid."""
+        ...
 
 
 class PeerAuthenticator:

@@ -143,7 +143,9 @@ class Receiver(Protocol):
         """Handle the loss of a message to ``address``, or a failure to connect to it."""
         ...
 
-    def hello(self) -> HostInfo: ...
+    def hello(self) -> HostInfo:
+        """Return this host's description, for the response to a ``Hello`` request."""
+        ...
 
     def name_of(self, address: str) -> str:
         """Return the name of the member at ``address``, or an empty string if no known member is there."""

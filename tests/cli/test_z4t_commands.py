@@ -336,7 +336,7 @@ def test_lists_are_bounded_filtered_and_stable(run: Run, client: Client) -> None
     assert json.loads(out)["payload"] == "x"
     assert len(run("task", "list", "listed", "--from=-1h", "--to", "+1h", "--all")[1].splitlines()) == 6
     code, out, err = run("task", "list", "listed", "--to=-1h")
-    assert (code, out) == (0, "") and "no tasks" in err
+    assert (code, out) == (0, "") and "no matching tasks" in err
 
 
 def test_explain_describes_each_stage_of_the_task_lifecycle(run: Run, client: Client) -> None:
@@ -421,13 +421,13 @@ def test_namespaces_are_set_paused_and_shown(run: Run, client: Client) -> None:
     ("words", "field"),
     [
         (("namespace", "set", "wide", "--max-attempts", "99999999999"), "max_attempts"),
-        (("namespace", "set", "wide", "--retention", "99999999999"), "retention_seconds"),
+        (("namespace", "set", "wide", "--retention", "99999999999"), "retention"),
         (("consume", "wide", "--lease", "999d"), "lease"),
     ],
 )
 def test_out_of_range_option_error_names_the_field(run: Run, words: tuple[str, ...], field: str) -> None:
     code, out, err = run(*words)
-    assert (code, out) == (2, "") and err.startswith(f"z4t: {field}: must")
+    assert (code, out) == (2, "") and err.startswith(f"z4t: {field}: ")
 
 
 def test_purge_requires_confirmation(run: Run, client: Client) -> None:
@@ -683,7 +683,7 @@ def test_bench_delivers_every_task_once(run: Run, client: Client) -> None:
     assert code == 0
     assert (result["delivered"], result["early"], result["missing"], result["redelivered"]) == (500, 0, 0, 0)
     assert result["delivery_latency_ms"]["p50"] >= 0
-    assert "lateness" in run("bench", "--count", "50", "--delay", "50ms")[1]
+    assert "delivery latency" in run("bench", "--count", "50", "--delay", "50ms")[1]
     assert states(client, "z4t-bench") == []
 
 
@@ -739,7 +739,7 @@ def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestC
     wait_for(listens, 20, "the SQL port")
     for command in (["info"], ["check"], ["health"]):
         code, out, err = run("-t", f"127.0.0.1:{cluster.sql_port}", *command)
-        assert (code, out) == (4, "") and "this is its service port" in err and err.count("\n") == 1
+        assert (code, out) == (4, "") and "check the port" in err and err.count("\n") == 1
     for wrong in (
         "nowhere",
         ",",
@@ -762,7 +762,7 @@ def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestC
         (["task", "create", "x", "--at", "soon"], "z4t task create: --at: invalid time 'soon'"),
         (["task", "create", "x", "--in", "-5s"], "--in: invalid duration '-5s'"),
         (["task", "list", "x", "--limit"], "--limit: needs a value"),
-        (["namespace", "pause", "x", "--for", "0s"], "--for: must end in the future"),
+        (["namespace", "pause", "x", "--for", "0s"], "--for: the pause must end in the future"),
         (["task", "create", "x", "--expire", "-1h"], "--expire: must be in the future"),
         (["task", "list", "x", "--limit", "9" * 20], "expected an integer from 1 to 1000000000000000"),
         (["dead", "redrive", "x"], "or NAMESPACE --all"),

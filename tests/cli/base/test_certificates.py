@@ -24,7 +24,7 @@ pytestmark = pytest.mark.fast
 def ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TlsFiles:
     monkeypatch.setattr(certificates, "_SKEW", datetime.timedelta(days=3))
     monkeypatch.setattr(certificates, "_DAYS", -1)
-    certificates.make_set(tmp_path, ["peer2"], ["127.0.0.1"])
+    certificates.create_certificates(tmp_path, ["peer2"], ["127.0.0.1"])
     return TlsFiles(tmp_path / "peer2.crt", tmp_path / "peer2.key", tmp_path / "ca.crt")
 
 

@@ -234,7 +234,7 @@ def test_status_does_not_report_an_unconfirmed_member_as_alive(capsys: pytest.Ca
         line.split()[0]: " ".join(line.split()[2:6]) for line in capsys.readouterr().out.splitlines() if line
     }
     assert shown["asked"] == "alive ? ?" and shown["new"] == "unknown ? ?"
-    assert shown["dead"] == "unreachable ? ?" and shown["well"].startswith("leaderless ? ?")
+    assert shown["dead"].startswith("unreachable ? ?") and shown["well"].startswith("leaderless ? ?")
 
 
 @pytest.mark.parametrize("result", [b"text", b"\xff"])

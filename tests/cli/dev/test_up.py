@@ -50,7 +50,7 @@ def test_empty_values_are_unset_and_a_tilde_expands_to_the_home_directory(tmp_pa
         ("data: d\n", ":1: missing field `peers`"),
         ("peers:\n", ":1: `peers` is empty"),
         ("peers: {a: }\npears: {}\n", ":2: unknown field 'pears'"),
-        ("peers:\n  a:\n  b:\n  a:\n", ":4: peers has 'a' twice"),
+        ("peers:\n  a:\n  b:\n  a:\n", ":4: peers has a duplicate key 'a'"),
         (
             "peers:\n  a:\n    sql_prot: 1\n",
             ":3: a.sql_prot: unknown setting 'sql_prot'; did you mean",

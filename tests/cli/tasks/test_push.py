@@ -103,7 +103,7 @@ def test_push_signs_each_task_and_settles_it_by_the_http_response(
     try:
         assert "wrote a new secret" in pushing.stderr.readline()
         assert file.stat().st_mode & 0o777 == 0o600
-        assert re.search(r"tasks of 'hooks' go to http://[^/]+$", pushing.stderr.readline())
+        assert re.search(r"tasks of 'hooks' to http://[^/]+$", pushing.stderr.readline())
 
         def create(response: str) -> str:
             payload = json.dumps({"answer": response}).encode()

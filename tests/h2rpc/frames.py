@@ -91,7 +91,7 @@ async def conversation(port: int) -> AsyncIterator[Conversation]:
         writer.close()
 
 
-async def answer_to(port: int, data: bytes, timeout_s: float = 60.0) -> bytes:
+async def response_to(port: int, data: bytes, timeout_s: float = 60.0) -> bytes:
     """Send ``data`` on a new connection, and return all bytes received until the server closes it.
 
     Raises:

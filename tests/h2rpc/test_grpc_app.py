@@ -27,9 +27,9 @@ def method(channel: grpc.aio.Channel, name: str) -> grpc.aio.UnaryUnaryMultiCall
 
 
 async def refusal(call: grpc.aio.Call) -> grpc.aio.AioRpcError:
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    with pytest.raises(grpc.aio.AioRpcError) as rejected:
         await call
-    return refused.value
+    return rejected.value
 
 
 async def until(seen: str) -> None:
@@ -57,9 +57,9 @@ async def test_large_and_compressed_messages_arrive_intact(channel: grpc.aio.Cha
 async def test_error_status_carries_details_and_trailing_metadata(
     channel: grpc.aio.Channel, details: str
 ) -> None:
-    refused = await refusal(method(channel, "Refuse")(details.encode(), timeout=WAIT_S))
-    assert (refused.code(), refused.details()) == (StatusCode.NOT_FOUND, details)
-    assert dict(refused.trailing_metadata())["x-why-bin"] == b"\0\xff"
+    rejected = await refusal(method(channel, "Refuse")(details.encode(), timeout=WAIT_S))
+    assert (rejected.code(), rejected.details()) == (StatusCode.NOT_FOUND, details)
+    assert dict(rejected.trailing_metadata())["x-why-bin"] == b"\0\xff"
 
 
 async def test_unknown_failing_and_oversized_calls_get_distinct_status_codes(

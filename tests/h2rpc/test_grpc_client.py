@@ -63,7 +63,7 @@ def test_connect_canceled_just_as_it_succeeds_causes_no_later_errors(
     made: list[Http2Connection] = []
     connection_made = Http2Connection.connection_made
 
-    def cancelled_as_it_is_made(self: Http2Connection, transport: asyncio.BaseTransport) -> None:
+    def cancelled_while_connecting(self: Http2Connection, transport: asyncio.BaseTransport) -> None:
         connection_made(self, transport)
         made.append(self)
         self.loop.call_soon(dialing.cancel)
@@ -85,6 +85,6 @@ def test_connect_canceled_just_as_it_succeeds_causes_no_later_errors(
 
     dialing: asyncio.Task[object]
     faults: list[object] = []
-    monkeypatch.setattr(Http2Connection, "connection_made", cancelled_as_it_is_made)
+    monkeypatch.setattr(Http2Connection, "connection_made", cancelled_while_connecting)
     uvloop.run(dial())
     assert not faults

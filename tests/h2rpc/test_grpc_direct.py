@@ -33,15 +33,15 @@ pytestmark = pytest.mark.fast
 WAIT_S = 20.0
 
 
-class Desk:
+class CallRecorder:
     """A handler that echoes, rejects or holds a call, depending on the request."""
 
     def __init__(self) -> None:
-        self.kept: list[UnaryCall] = []
+        self.pending: list[UnaryCall] = []
 
     def begin(self, data: bytes, call: UnaryCall) -> None:
         if data == b"keep":
-            self.kept.append(call)
+            self.pending.append(call)
         elif data == b"refuse":
             call.end(CallEnded(StatusCode.NOT_FOUND, "señor", (("x-why-bin", b"\0\xff"),)))
         else:
@@ -49,13 +49,13 @@ class Desk:
 
 
 @pytest.fixture
-def desk() -> Desk:
-    return Desk()
+def recorder() -> CallRecorder:
+    return CallRecorder()
 
 
 @pytest.fixture
-async def listener(desk: Desk) -> AsyncIterator[Listener]:
-    direct = {b"/test.Service/Ask": partial(UnaryCall, begin=desk.begin, max_message_bytes=1 << 20)}
+async def listener(recorder: CallRecorder) -> AsyncIterator[Listener]:
+    direct = {b"/test.Service/Ask": partial(UnaryCall, begin=recorder.begin, max_message_bytes=1 << 20)}
     opened = Listener(told, "127.0.0.1", 0, direct=direct)
     await opened.start()
     yield opened
@@ -69,35 +69,35 @@ async def ask(listener: Listener) -> AsyncIterator[grpc.aio.UnaryUnaryMultiCalla
         yield channel.unary_unary("/test.Service/Ask")
 
 
-async def until_kept(desk: Desk) -> UnaryCall:
+async def wait_for_pending_call(recorder: CallRecorder) -> UnaryCall:
     async with asyncio.timeout(WAIT_S):
-        while not desk.kept:
+        while not recorder.pending:
             await asyncio.sleep(0.005)
-    return desk.kept.pop()
+    return recorder.pending.pop()
 
 
 async def test_responses_and_errors_reach_the_client(ask: grpc.aio.UnaryUnaryMultiCallable) -> None:
     assert await ask(b"") == b""
     assert await ask(b"x" * 900_000, compression=grpc.Compression.Gzip, timeout=WAIT_S) == b"x" * 900_000
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    with pytest.raises(grpc.aio.AioRpcError) as rejected:
         await ask(b"refuse")
-    assert (refused.value.code(), refused.value.details()) == (StatusCode.NOT_FOUND, "señor")
-    assert dict(refused.value.trailing_metadata())["x-why-bin"] == b"\0\xff"
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    assert (rejected.value.code(), rejected.value.details()) == (StatusCode.NOT_FOUND, "señor")
+    assert dict(rejected.value.trailing_metadata())["x-why-bin"] == b"\0\xff"
+    with pytest.raises(grpc.aio.AioRpcError) as rejected:
         await ask(b"x" * (1 << 21))
-    assert refused.value.code() is StatusCode.RESOURCE_EXHAUSTED
+    assert rejected.value.code() is StatusCode.RESOURCE_EXHAUSTED
 
 
 async def test_deferred_response_is_delivered_unless_the_deadline_has_passed(
-    ask: grpc.aio.UnaryUnaryMultiCallable, desk: Desk
+    ask: grpc.aio.UnaryUnaryMultiCallable, recorder: CallRecorder
 ) -> None:
     asking = asyncio.ensure_future(ask(b"keep"))
-    (await until_kept(desk)).respond(b"later")
+    (await wait_for_pending_call(recorder)).respond(b"later")
     assert await asking == b"later"
     with pytest.raises(grpc.aio.AioRpcError) as late:
         await ask(b"keep", timeout=0.1)
     assert late.value.code() is StatusCode.DEADLINE_EXCEEDED
-    call = await until_kept(desk)
+    call = await wait_for_pending_call(recorder)
     async with asyncio.timeout(WAIT_S):
         while not call.has_ended:
             await asyncio.sleep(0.005)
@@ -107,7 +107,7 @@ async def test_deferred_response_is_delivered_unless_the_deadline_has_passed(
 
 @pytest.mark.parametrize("body", [b"answered at once", b"refuse"])
 async def test_call_reset_in_the_same_read_does_not_affect_other_calls(
-    listener: Listener, desk: Desk, body: bytes
+    listener: Listener, recorder: CallRecorder, body: bytes
 ) -> None:
     def call(stream: int, body: bytes) -> bytes:
         head = frame(HEADERS, END_HEADERS, stream, request(b"/test.Service/Ask"))
@@ -115,19 +115,19 @@ async def test_call_reset_in_the_same_read_does_not_affect_other_calls(
 
     async with conversation(listener.port) as client:
         client.send(call(1, b"keep"))
-        kept = await until_kept(desk)
+        pending = await wait_for_pending_call(recorder)
         client.send(call(3, body) + frame(RESET, 0, 3, b"\0\0\0\x08"))
         client.send(call(5, b"next"))
         await client.until(DATA, b"next")
-        kept.respond(b"kept")
+        pending.respond(b"kept")
         await client.until(DATA, b"kept")
 
 
 async def test_stopping_the_server_fails_pending_calls_with_unavailable(
-    ask: grpc.aio.UnaryUnaryMultiCallable, desk: Desk, listener: Listener
+    ask: grpc.aio.UnaryUnaryMultiCallable, recorder: CallRecorder, listener: Listener
 ) -> None:
     asking = asyncio.ensure_future(ask(b"keep"))
-    await until_kept(desk)
+    await wait_for_pending_call(recorder)
     await listener.stop(0.1)
     with pytest.raises(grpc.aio.AioRpcError) as ended:
         await asking

@@ -45,10 +45,10 @@ def test_compressed_messages_of_all_sizes_are_decompressed_intact(pack: Callable
 @pytest.mark.parametrize("size", [0, 1_000, AT_ONCE_BYTES, BYTES_MAX, BYTES_MAX + 1, 20 * BYTES_MAX])
 def test_oversized_or_truncated_compressed_message_is_rejected(size: int) -> None:
     packed = gzip.compress(bytes(size))
-    with pytest.raises(CallEnded) as refused:
+    with pytest.raises(CallEnded) as rejected:
         taken(packed[:-9] if size <= BYTES_MAX else packed)
     code = StatusCode.INTERNAL if size <= BYTES_MAX else StatusCode.RESOURCE_EXHAUSTED
-    assert refused.value.code is code
+    assert rejected.value.code is code
 
 
 async def test_message_is_rejected_when_the_decompression_queue_is_too_slow(
@@ -67,9 +67,9 @@ async def test_message_is_rejected_when_the_decompression_queue_is_too_slow(
     first = Slow(packed, BYTES_MAX).decompress_in_background()
     second = CompressedMessage(packed, BYTES_MAX).decompress_in_background()
     await asyncio.sleep(0.6)
-    with pytest.raises(CallEnded) as refused:
+    with pytest.raises(CallEnded) as rejected:
         CompressedMessage(packed, BYTES_MAX).decompress_in_background()
-    assert refused.value.code is StatusCode.RESOURCE_EXHAUSTED
+    assert rejected.value.code is StatusCode.RESOURCE_EXHAUSTED
     go_on.set()
     # Block the loop until both jobs finish, so that the queue is empty when it resumes.
     time.sleep(0.3)

@@ -39,12 +39,12 @@ from tests.h2rpc.frames import (
     RESET,
     SETTINGS,
     WINDOW_UPDATE,
-    answer_to,
     conversation,
     frame,
     literal,
     message,
     request,
+    response_to,
 )
 from tests.h2rpc.serving import HANDLERS, SEEN, serving
 from z4sql.access.certificates import create_certificates
@@ -106,7 +106,7 @@ async def test_attack_closes_only_its_own_connection(listener: Listener, attack:
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}", LOCAL) as channel:
         method = channel.unary_unary("/test.Service/Echo")
         await method(b"before")
-        attacking = asyncio.ensure_future(answer_to(listener.port, OPENING + attack, 30))
+        attacking = asyncio.ensure_future(response_to(listener.port, OPENING + attack, 30))
         while not attacking.done():
             assert await method(b"meanwhile", timeout=60) == b"meanwhile"
         await attacking
@@ -211,12 +211,12 @@ async def test_incomplete_messages_are_evicted_at_the_memory_limit(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(grpc_messages, "MAX_INCOMPLETE_BYTES", 150_000)
-    begun = message(bytes(1 << 20))[:60_000]
+    started = message(bytes(1 << 20))[:60_000]
     async with conversation(listener.port) as client:
         for stream in (1, 3, 5):
             client.send(header(stream, ECHO))
-            for at in range(0, len(begun), 16_000):
-                client.send(frame(DATA, 0, stream, begun[at : at + 16_000]))
+            for at in range(0, len(started), 16_000):
+                client.send(frame(DATA, 0, stream, started[at : at + 16_000]))
         assert (await client.until(HEADERS))[0] == 1, "the slowest gives way"
         assert await echoed(listener.port, bytes(140_000)) == bytes(140_000)
 
@@ -292,7 +292,7 @@ async def test_asgi_scope_is_the_same_for_http1_and_http2() -> None:
     lines = (
         b"POST /a%20b?c=%20d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 8\r\nConnection: close\r\n\r\n"
     )
-    first = await answer_to(listener.port, lines + body)
+    first = await response_to(listener.port, lines + body)
     async with conversation(listener.port) as client:
         client.send(header(1, request(b"/a%20b?c=%20d", (b"host", b"smuggled"))))
         client.send(frame(DATA, END_STREAM, 1, body))
@@ -323,7 +323,7 @@ async def test_ambiguous_or_malformed_http1_request_is_rejected(request_text: by
 
     listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(client_timeout_s=0.3))
     await listener.start()
-    said = await answer_to(listener.port, request_text)
+    said = await response_to(listener.port, request_text)
     await listener.stop(0)
     assert not reached
     assert said[:12] in (b"", b"HTTP/1.1 400")
@@ -333,7 +333,7 @@ async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> flo
     """Send ``beginning``, then ``more`` byte by byte, and return the seconds until disconnection."""
     loop = asyncio.get_running_loop()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    began_s = loop.time()
+    started_s = loop.time()
     writer.write(beginning)
     reading = asyncio.ensure_future(reader.read())
     try:
@@ -347,7 +347,7 @@ async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> flo
                 await reading
     finally:
         writer.close()
-    return loop.time() - began_s
+    return loop.time() - started_s
 
 
 async def test_every_phase_of_a_request_has_a_timeout() -> None:
@@ -362,9 +362,9 @@ async def test_every_phase_of_a_request_has_a_timeout() -> None:
 
     listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(client_timeout_s=2.0))
     await listener.start()
-    kept, keeper = await asyncio.open_connection("127.0.0.1", listener.port)
+    pending, keeper = await asyncio.open_connection("127.0.0.1", listener.port)
     keeper.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
-    await kept.readuntil(b"\r\n0\r\n\r\n")
+    await pending.readuntil(b"\r\n0\r\n\r\n")
     head = b"POST / HTTP/1.1\r\nHost: a\r\n"
     chunked = head + b"Transfer-Encoding: chunked\r\n\r\n"
     nothing_s, *others_s = await asyncio.gather(
@@ -386,7 +386,7 @@ async def test_every_phase_of_a_request_has_a_timeout() -> None:
     )
     writer.close()
     keeper.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
-    assert await kept.read(15) == b"HTTP/1.1 200 OK", "between requests a connection is kept for long"
+    assert await pending.read(15) == b"HTTP/1.1 200 OK", "between requests a connection is kept for long"
     keeper.close()
     await listener.stop(0)
 
@@ -464,7 +464,7 @@ async def test_unparsed_body_buffer_stays_bounded(monkeypatch: pytest.MonkeyPatc
     await listener.start()
     body = bytes(8 << 20)
     head = b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(body)
-    assert b"200" in await answer_to(listener.port, head + body, 60)
+    assert b"200" in await response_to(listener.port, head + body, 60)
     await listener.stop(0)
     assert 0 < max(waiting_bytes) < 1 << 20
 
@@ -484,7 +484,7 @@ async def test_pipelined_requests_are_scheduled_one_at_a_time(monkeypatch: pytes
     asked = [b"GET /%d HTTP/1.1\r\nHost: a\r\n\r\n" % number for number in range(600)]
     asked[7] = b"POST /7 HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello"
     asked[-1] = b"GET /599 HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
-    said = await answer_to(listener.port, b"".join(asked), 20)
+    said = await response_to(listener.port, b"".join(asked), 20)
     await listener.stop(0)
     assert re.findall(rb"'/(\d+)'", said) == [b"%d" % number for number in range(600)]
     assert len(parts) >= len(asked)
@@ -532,7 +532,7 @@ async def test_unread_responses_apply_backpressure_to_new_requests() -> None:
         client.send(windows(0) + calls(50, page))
         await pages.until(3)
         for _ in range(20):
-            await answer_to(listener.port, b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+            await response_to(listener.port, b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
         assert pages.count - 20 < 10, "others are answered meanwhile"
         client.send(windows(100 * Pages.SIZE))
         reading = asyncio.create_task(client.until_closed())
@@ -596,10 +596,10 @@ async def test_stream_with_the_oldest_unread_body_is_reset_at_the_memory_limit(
 @pytest.mark.parametrize("path", [b"/answered", b"/given-up"])
 async def test_finished_request_is_freed_without_garbage_collection(path: bytes) -> None:
     """Requests must not rely on the cycle collector, which can leave hundreds of megabytes uncollected."""
-    begun: asyncio.Queue[weakref.ref[object]] = asyncio.Queue()
+    started: asyncio.Queue[weakref.ref[object]] = asyncio.Queue()
 
     async def application(scope: Scope, receive: Receive, send: Send) -> None:
-        begun.put_nowait(weakref.ref(receive.__self__))  # type: ignore[attr-defined]
+        started.put_nowait(weakref.ref(receive.__self__))  # type: ignore[attr-defined]
         if scope["path"] == "/given-up":
             await asyncio.Event().wait()
         await send({"type": "http.response.start", "status": 200, "headers": []})
@@ -611,7 +611,7 @@ async def test_finished_request_is_freed_without_garbage_collection(path: bytes)
     try:
         async with conversation(listener.port) as client, asyncio.timeout(60):
             client.send(header(1, request(path)) + frame(DATA, 0, 1, bytes(10_000)))
-            over = await begun.get()
+            over = await started.get()
             client.send(frame(RESET, 0, 1, b"\0\0\0\x08"))
             while over() is not None:
                 await asyncio.sleep(0.01)
@@ -662,7 +662,7 @@ async def test_authenticated_requests_take_priority_over_an_unauthenticated_floo
         calling = channel.unary_unary("/test.Service/Echo")(
             b"x", metadata=(("authorization", "Bearer right"),), timeout=60
         )
-        assert b"200" in await answer_to(listener.port, known)
+        assert b"200" in await response_to(listener.port, known)
         assert await calling == b"x"
     assert mark_responded.count("/crowd") < 800, "a few in each turn of the loop, and not all 8000 before"
     for writer in crowd:
@@ -676,7 +676,7 @@ async def test_http1_header_size_is_limited() -> None:
     for size, status in ((60_000, b"200"), (66_000, b"431"), (100_000, b"400")):
         field = b"x: " + b"y" * size
         lines = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n" + field + b"\r\n\r\n"
-        assert (await answer_to(listener.port, lines))[9:12] == status, size
+        assert (await response_to(listener.port, lines))[9:12] == status, size
     await listener.stop(0)
 
 
@@ -764,13 +764,13 @@ async def test_stop_during_tls_handshakes_closes_all_connections(tmp_path: Path,
     files = TlsFiles(tmp_path / "server.crt", tmp_path / "server.key", tmp_path / "ca.crt")
     listener = Listener(told, "127.0.0.1", 0, server_context(files, alpn=ALPN))
     await listener.start()
-    begun = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(20)]
-    for _, writer in begun:
+    started = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(20)]
+    for _, writer in started:
         writer.write(b"\x16\x03\x01\x02\0")
     await asyncio.sleep(wait_s)
     await listener.stop(0)
     assert not listener.connections_count
-    for reader, writer in begun:
+    for reader, writer in started:
         with suppress(ConnectionError):
             assert await asyncio.wait_for(reader.read(), 10) == b""
         writer.close()

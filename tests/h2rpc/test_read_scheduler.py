@@ -203,11 +203,13 @@ async def test_open_streams_are_subject_to_the_per_iteration_time_limit(
             clock.now_s += 2 * PART_S
             await asyncio.sleep(0)
 
-    async def answer_in_parts() -> None:
+    async def respond_in_parts() -> None:
         await asyncio.gather(*(call_task(answer()) for _ in range(5)))
 
     crowd = [Metered(shared, Share(is_authenticated=is_authenticated), answer()) for _ in range(100)]
-    crowd += [Metered(shared, Share(is_authenticated=is_authenticated), answer_in_parts()) for _ in range(20)]
+    crowd += [
+        Metered(shared, Share(is_authenticated=is_authenticated), respond_in_parts()) for _ in range(20)
+    ]
     assert await longest_turn_s(clock, crowd) < 0.015
 
 

@@ -12,7 +12,7 @@ import pytest
 from raftcore.cluster.bus import Bus
 from raftcore.core.errors import NotAccepted
 from raftcore.core.types import ShardId
-from tests.raftcore.host.led_host import ask_leader, leads, names, until
+from tests.raftcore.host.led_host import call_leader, leads, names, until
 from tests.raftcore.host.parent_shard import CHILD, Parent, cluster, create, hand_over, total
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -39,7 +39,7 @@ async def test_every_host_can_propose_to_and_query_every_shard(
     async with cluster(tmp_path, 3) as hosts:
         buses = [Bus(host, {"totals": CHILD}) for host in hosts]
         await create(hosts)
-        await ask_leader(
+        await call_leader(
             hosts,
             lambda leader: leader.remove_member("peer3", 20, shard=CHILD),
             CHILD,

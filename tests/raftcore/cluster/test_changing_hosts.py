@@ -16,7 +16,7 @@ from raftcore.host.host import Host
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.shard import KvShard
 from raftcore.sim.linearizability import CallKind, Operation, check
-from tests.raftcore.host.led_host import FIRST, ask_leader, leads, names, until
+from tests.raftcore.host.led_host import FIRST, call_leader, leads, names, until
 from tests.raftcore.host.parent_shard import CHILD, create_reconciler, host_at, join
 from z4sql.testing.ports import free_address
 
@@ -60,7 +60,7 @@ class Replaced:
 
     async def remove(self, host: Host) -> None:
         name = host.config.name
-        await ask_leader(
+        await call_leader(
             self.hosts,
             lambda leader: self.shards[leader].remove_member(name, 20),
             is_done=lambda leader: name not in names(leader, FIRST),
@@ -72,7 +72,7 @@ class Replaced:
         dice, values = Random(number), count(1)
         while not self.is_over:
             host, key = dice.choice(self.hosts), f"{dice.randrange(KEYS)}"
-            began_s, value, kind = time.monotonic(), b"%d.%d" % (number, next(values)), CallKind.WRITE
+            started_s, value, kind = time.monotonic(), b"%d.%d" % (number, next(values)), CallKind.WRITE
             result, ended_s = None, None
             try:
                 if dice.random() < 0.5:
@@ -89,7 +89,7 @@ class Replaced:
                 await asyncio.sleep(0.01)
                 continue
             if ended_s is not None or kind is CallKind.WRITE:
-                self.operations.append(Operation(f"c{number}", kind, key, value, began_s, ended_s, result))
+                self.operations.append(Operation(f"c{number}", kind, key, value, started_s, ended_s, result))
             await asyncio.sleep(0.005)
 
 

@@ -32,8 +32,8 @@ def led(
 
 
 def test_host_replicas_encoding_round_trips() -> None:
-    said = HostReplicas({SHARD: NodeId(7)}, led(3, 12, FIRST))
-    assert HostReplicas.decode(said.encode()) == said
+    sent = HostReplicas({SHARD: NodeId(7)}, led(3, 12, FIRST))
+    assert HostReplicas.decode(sent.encode()) == sent
 
 
 def test_gathered_uses_the_newest_leader_and_finds_stray_and_lost_replicas() -> None:

@@ -117,8 +117,8 @@ class Cluster:
 
     @property
     def wanted_count(self) -> int:
-        may_vote = [name for name in self.names if "reader" not in self.desired.hosts[name].tags]
-        return min(self.desired.voters or len(may_vote), len(may_vote))
+        eligible = [name for name in self.names if "reader" not in self.desired.hosts[name].tags]
+        return min(self.desired.voters or len(eligible), len(eligible))
 
     @property
     def wanted_counts(self) -> dict[ShardId, int]:
@@ -186,7 +186,7 @@ class Cluster:
     def heir(self, members: Membership) -> str:
         return next(each for each in voting(members) if each not in self.down)
 
-    def come_back(self, name: str) -> None:
+    def recover_host(self, name: str) -> None:
         self.down.pop(name, None)
 
     def drain(self, name: str) -> None:
@@ -194,7 +194,7 @@ class Cluster:
         if has_other_leader_candidate(self.desired, self.observed, self.now, name):
             self._change_host(name, is_draining=True)
 
-    def use_again(self, name: str) -> None:
+    def undrain(self, name: str) -> None:
         self._change_host(name, is_draining=False)
 
     def become_a_reader(self, name: str) -> None:
@@ -210,10 +210,10 @@ class Cluster:
             )
             self._change_host(name)
 
-    def want_voters(self, name: str) -> None:
+    def set_voter_count(self, name: str) -> None:
         self.desired = replace(self.desired, voters=NAMES.index(name))
 
-    def want_copies(self, name: str) -> None:
+    def set_replica_count(self, name: str) -> None:
         """Set the replica count of `SESSIONS` to the position of ``name`` in `NAMES`.
 
         The count is at least 1, and at least the number of pinned replicas.
@@ -221,20 +221,20 @@ class Cluster:
         former = self.desired.shards.get(SESSIONS, DesiredShard("sessions", 1))
         self._want(replace(former, copies=max(1, NAMES.index(name), len(former.voters))))
 
-    def want_a_copy_here(self, name: str) -> None:
+    def add_replica_on(self, name: str) -> None:
         former = self.desired.shards.get(SESSIONS, DesiredShard("sessions", 0))
         if name not in former.voters | former.readers:
             voters, avoided = former.voters | {name}, former.avoided - {name}
             self._want(replace(former, copies=former.copies + 1, voters=voters, avoided=avoided))
 
-    def want_no_copy_here(self, name: str) -> None:
+    def remove_replica_from(self, name: str) -> None:
         """If a `SESSIONS` replica is pinned to ``name``, unpin it and avoid that host."""
         former = self.desired.shards.get(SESSIONS, DesiredShard("sessions", 1))
         if name in former.voters:
             copies, voters = max(1, former.copies - 1), former.voters - {name}
             self._want(replace(former, copies=copies, voters=voters, avoided=former.avoided | {name}))
 
-    def want_a_reader_here(self, name: str) -> None:
+    def add_reader_on(self, name: str) -> None:
         former = self.desired.shards.get(SESSIONS, DesiredShard("sessions", 1))
         if name not in former.voters:
             self._want(replace(former, readers=former.readers | {name}))
@@ -253,16 +253,16 @@ class Cluster:
 
 EVENTS: list[Callable[[Cluster, str], None]] = [
     Cluster.fail,
-    Cluster.come_back,
+    Cluster.recover_host,
     Cluster.drain,
-    Cluster.use_again,
+    Cluster.undrain,
     Cluster.become_a_reader,
     Cluster.join,
-    Cluster.want_voters,
-    Cluster.want_copies,
-    Cluster.want_a_copy_here,
-    Cluster.want_no_copy_here,
-    Cluster.want_a_reader_here,
+    Cluster.set_voter_count,
+    Cluster.set_replica_count,
+    Cluster.add_replica_on,
+    Cluster.remove_replica_from,
+    Cluster.add_reader_on,
     Cluster.wait,
 ]
 HISTORIES = st.lists(st.tuples(st.sampled_from(EVENTS), st.sampled_from(NAMES)), max_size=12)
@@ -271,7 +271,7 @@ HISTORIES = st.lists(st.tuples(st.sampled_from(EVENTS), st.sampled_from(NAMES)),
 def live(history: list[tuple[Callable[[Cluster, str], None], str]]) -> None:
     cluster = Cluster("abc", "d")
     for event, name in history:
-        if name in cluster.names or event in (Cluster.join, Cluster.want_voters, Cluster.wait):
+        if name in cluster.names or event in (Cluster.join, Cluster.set_voter_count, Cluster.wait):
             event(cluster, name)
         cluster.settle()
     cluster.wait("")
@@ -351,7 +351,7 @@ def move_copies_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
 def test_planted_placement_bug_is_detected(
     plant: Callable[[pytest.MonkeyPatch], None], what: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    history = [(Cluster.want_voters, "d"), (Cluster.want_copies, "d"), (Cluster.drain, "b")]
+    history = [(Cluster.set_voter_count, "d"), (Cluster.set_replica_count, "d"), (Cluster.drain, "b")]
     live(history)
     plant(monkeypatch)
     with pytest.raises(AssertionError, match=what):
@@ -405,7 +405,7 @@ def test_departing_host_is_replaced_from_the_same_zone(
     cluster = Cluster("abc", "def", voters=3)
     hosts = {each: DesiredHost(frozenset({f"zone={zone}"})) for each, zone in zones.items()}
     cluster.desired = replace(cluster.desired, hosts=hosts)
-    cluster.want_copies("d")
+    cluster.set_replica_count("d")
     cluster.settle()
     leave(cluster, name)
     cluster.wait("")
@@ -430,16 +430,16 @@ def test_replicas_are_spread_replaced_and_placed_as_requested() -> None:
     cluster = Cluster("abc", "de", voters=3)
     hosts = {name: DesiredHost(frozenset({zone})) for name, zone in ZONES}
     cluster.desired = replace(cluster.desired, hosts=hosts)
-    cluster.want_copies("d")
+    cluster.set_replica_count("d")
     cluster.settle()
     assert cluster.steps == [CreateShard(SESSIONS, ("a", "c", "e"))]
     cluster.fail("e")
     cluster.now += REPLACE_AFTER_US
     cluster.settle()
     assert voting(cluster.observed.others[SESSIONS]) == "abc"
-    cluster.come_back("e")
-    cluster.want_a_copy_here("e")
-    cluster.want_a_reader_here("d")
+    cluster.recover_host("e")
+    cluster.add_replica_on("e")
+    cluster.add_reader_on("d")
     cluster.settle()
     assert voting(cluster.observed.others[SESSIONS]) == "abce"
     assert {each.name for each in cluster.observed.others[SESSIONS].members} == set("abcde")
@@ -486,9 +486,9 @@ def test_reducing_the_replica_count_keeps_pinned_replicas(named: str) -> None:
 def test_replica_is_removed_from_the_named_host(named: str) -> None:
     """This holds even if the host is the leader, or if removing another replica would do equally well."""
     cluster = Cluster("abc")
-    cluster.want_copies("c")
+    cluster.set_replica_count("c")
     cluster.settle()
-    for change in (cluster.want_a_copy_here, cluster.want_no_copy_here):
+    for change in (cluster.add_replica_on, cluster.remove_replica_from):
         change(named)
         cluster.settle()
     assert set(voting(cluster.observed.others[SESSIONS])) == set("abc") - {named}
@@ -496,8 +496,8 @@ def test_replica_is_removed_from_the_named_host(named: str) -> None:
 
 def test_plan_reports_replicas_that_wait_for_an_unreachable_host() -> None:
     cluster = Cluster("abc", "de")
-    cluster.want_copies("b")
-    for host, want in (("d", cluster.want_a_copy_here), ("e", cluster.want_a_reader_here)):
+    cluster.set_replica_count("b")
+    for host, want in (("d", cluster.add_replica_on), ("e", cluster.add_reader_on)):
         cluster.fail(host)
         want(host)
     cluster.settle()
@@ -515,7 +515,7 @@ def test_plan_reports_when_there_are_fewer_voters_than_desired() -> None:
 
 def test_sole_replica_is_moved_before_its_host_is_removed() -> None:
     cluster = Cluster("abc")
-    cluster.want_copies("b")
+    cluster.set_replica_count("b")
     cluster.settle()
     (only,) = voting(cluster.observed.others[SESSIONS])
     steps = []

@@ -23,7 +23,7 @@ from raftcore.core.errors import MembershipError
 from raftcore.core.types import ShardId
 from raftcore.host.host import Host
 from raftcore.transport.faults import LinkFault
-from tests.raftcore.host.led_host import FIRST, ask_leader, leads, names, until
+from tests.raftcore.host.led_host import FIRST, call_leader, leads, names, until
 from tests.raftcore.host.parent_shard import (
     CHILD,
     Policy,
@@ -71,7 +71,7 @@ async def leader_of(hosts: Sequence[Host]) -> Host:
 
 async def let_go(name: str, hosts: Sequence[Host], shards: Mapping[Host, Reconciler]) -> None:
     """Remove the member ``name`` from every shard."""
-    await ask_leader(
+    await call_leader(
         hosts,
         lambda leader: shards[leader].remove_member(name, 20),
         is_done=lambda leader: name not in names(leader, FIRST),
@@ -113,7 +113,7 @@ async def test_removal_changes_no_shard_when_any_shard_would_lose_quorum(tmp_pat
         # The stopped host responded a moment ago, but must not be counted as reachable.
         reason = f"{wanted}: the cluster would lose quorum because {away} is unreachable"
         with pytest.raises(MembershipError, match=reason):
-            await ask_leader(there, lambda leader: shards[leader].remove_member(wanted, 10))
+            await call_leader(there, lambda leader: shards[leader].remove_member(wanted, 10))
         for shard in (FIRST, CHILD):
             assert voters(leader, shard) == {"peer1", "peer2", "peer3"}
             await add_up_to(1, there, shard)
@@ -142,7 +142,7 @@ async def test_first_shard_leader_joins_and_leads_a_shard_it_has_no_replica_of(t
         leader = await create(hosts)
         heir = next(host for host in hosts if host is not leader)
         name = heir.config.name
-        await ask_leader(
+        await call_leader(
             hosts,
             lambda leader: leader.remove_member(name, 5, shard=CHILD),
             CHILD,
@@ -303,10 +303,10 @@ async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(t
         last.faults.set(LinkFault(is_cut=True))
         await leader_of(others)
         with pytest.raises(MembershipError, match=f"cannot remove {heir}: sessions has no leader"):
-            await ask_leader(others, lambda leader: shards[leader].remove_member(heir, 20))
+            await call_leader(others, lambda leader: shards[leader].remove_member(heir, 20))
         # If the host to drain is the leader, it transfers leadership first.
         desired = replace(desired, hosts={**calm, heir: DesiredHost(is_draining=True)})
-        planned = await ask_leader(others, lambda leader: shards[leader].plan())
+        planned = await call_leader(others, lambda leader: shards[leader].plan())
         assert (
             f"cannot move the replica of sessions from {heir}: the shard has no leader" in planned.obstacles
         )

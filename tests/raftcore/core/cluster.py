@@ -339,8 +339,8 @@ class Cluster:
         elif isinstance(wanted, InstallSnapshot) and core.state.installing == wanted.meta:
             node.applied = dict(self.snapshots[wanted.meta.id])
             self.sync(node)
-            has_kept = node.store.install(SHARD, core.state.node, wanted.meta)
-            assert has_kept == core.state.keeps_log(wanted.meta), "log and log store agree"
+            is_log_retained = node.store.install(SHARD, core.state.node, wanted.meta)
+            assert is_log_retained == core.state.keeps_log(wanted.meta), "log and log store agree"
             self.note(node, f"install {wanted.meta.term}/{wanted.meta.index} from {wanted.source}")
             core.snapshot_installed(wanted.meta)
 

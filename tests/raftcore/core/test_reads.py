@@ -163,10 +163,10 @@ def test_follower_fails_reads_on_rejection_timeout_or_leader_change() -> None:
     core = voter_of(2, 1, 2, 3)
     core.step(Heartbeat(1, 1, 2, 1, 0, 0))
     drain(core)
-    refused = core.read()
+    rejected = core.read()
     (request,) = drain(core).messages
     core.step(ReadReply(1, 1, 2, 1, request.id, Index(0)))  # type: ignore[union-attr]
-    assert drain(core).failed_reads == [refused]
+    assert drain(core).failed_reads == [rejected]
     late = core.read()
     drain(core)
     core.observe(Instant(core.state.now + CONFIG.election_timeout_us))

@@ -332,9 +332,9 @@ def test_stale_replies_do_not_change_progress(state: ProgressState) -> None:
 def test_proposal_is_rejected_on_a_follower_or_when_too_large() -> None:
     core = voter_of(1, 1, 2, 3)
     core.step(Heartbeat(1, 2, 1, 1, 0, 0))
-    with pytest.raises(NotLeader) as refused:
+    with pytest.raises(NotLeader) as rejected:
         core.propose(b"x")
-    assert refused.value.leader == 2
+    assert rejected.value.leader == 2
     config = replace(CONFIG, max_entry_bytes=10)
     core = lead(core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, membership_of(1))]), config))
     core.propose(b"x" * 10)

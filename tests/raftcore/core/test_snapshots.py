@@ -31,7 +31,7 @@ def meta_of(index: int, membership: Membership, *, term: int = 1, id: str = "s")
     return SnapshotMeta(Index(index), Term(term), membership, Index(1), id)
 
 
-def leader_with_a_peer_in_need() -> RaftCore:
+def leader_with_lagging_peer() -> RaftCore:
     """Return replica 1 as a leader that has requested a snapshot for replica 3 but has none yet."""
     core = lead(voter_of(1, 1, 2, 3, terms=(1,) * 6, commit=6, applied=6), 2)
     ack(core, 2, 7)
@@ -100,7 +100,7 @@ def test_only_a_newer_snapshot_supersedes_the_one_in_progress() -> None:
 def test_snapshot_transfer_outcome_does_not_count_as_peer_contact() -> None:
     """Only a message from the peer counts as contact (etcd #5879)."""
     for ok in (True, False):
-        core = leader_with_a_peer_in_need()
+        core = leader_with_lagging_peer()
         core.snapshot_ready(NodeId(3), meta_of(6, membership_of(1, 2, 3)))
         drain(core)
         contact = core.state.progress[NodeId(3)].contact
@@ -114,7 +114,7 @@ def test_snapshot_transfer_outcome_does_not_count_as_peer_contact() -> None:
 
 def test_heartbeats_and_replies_do_not_restart_a_snapshot_transfer() -> None:
     """Heartbeats continue during the transfer, and no reply restarts it (etcd #9962)."""
-    core = leader_with_a_peer_in_need()
+    core = leader_with_lagging_peer()
     meta = meta_of(6, membership_of(1, 2, 3))
     core.snapshot_ready(NodeId(3), meta)
     drain(core)
@@ -165,7 +165,7 @@ def test_installing_replica_does_not_reply_in_an_unpersisted_term() -> None:
 
 
 def test_leader_requests_a_snapshot_again_when_the_peer_next_responds() -> None:
-    core = leader_with_a_peer_in_need()
+    core = leader_with_lagging_peer()
     core.snapshot_ready(NodeId(3), None)
     assert drain(core).snapshot is None, "not in a loop: only when the peer is heard again"
     core.step(HeartbeatReply(core.state.shard, NodeId(3), core.state.node, core.state.term, 0))
@@ -173,7 +173,7 @@ def test_leader_requests_a_snapshot_again_when_the_peer_next_responds() -> None:
 
 
 def test_snapshot_that_ends_before_the_log_starts_is_not_offered() -> None:
-    core = leader_with_a_peer_in_need()
+    core = leader_with_lagging_peer()
     core.snapshot_ready(NodeId(3), meta_of(4, membership_of(1, 2, 3)))
     assert not [message for message in drain(core).messages if isinstance(message, Snapshot)]
 

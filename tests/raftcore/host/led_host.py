@@ -54,7 +54,7 @@ def names(host: Host, shard: ShardId = FIRST) -> set[str]:
     return set() if status is None else {member.name for member in status.membership.members}
 
 
-async def ask_leader(
+async def call_leader(
     hosts: Sequence[Host],
     request: Callable[[Host], Awaitable[T]],
     shard: ShardId = FIRST,

@@ -22,7 +22,7 @@ from raftcore.host.machine import TableMachine
 from raftcore.host.shard_creation import CreatedShard
 from raftcore.host.states import state_directory
 from raftcore.storage.tables import MemoryTable
-from tests.raftcore.host.led_host import FIRST, ask_leader, caught_up, config_of, leads, names, until
+from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, config_of, leads, names, until
 from z4sql.testing.ports import free_address
 
 CHILD = ShardId(2)
@@ -83,12 +83,12 @@ async def hand_over(hosts: Sequence[Host], heir: Host, shard: ShardId = FIRST) -
     async with asyncio.timeout(60):
         while not leads(heir, shard):
             with suppress(MembershipError):
-                await ask_leader(hosts, lambda leader: leader.transfer_leadership(name, 5, shard), shard)
+                await call_leader(hosts, lambda leader: leader.transfer_leadership(name, 5, shard), shard)
 
 
 async def create(hosts: Sequence[Host]) -> Host:
     """Create the `CHILD` shard and return the host that is its leader."""
-    await ask_leader(
+    await call_leader(
         hosts,
         lambda leader: leader.create_shard(create_child),
         is_done=lambda leader: leader.created_shards(),
@@ -106,7 +106,7 @@ async def add_up_to(number: int, hosts: Sequence[Host], shard: ShardId) -> None:
         if missing:
             await leader.apply(b"%d" % missing, 20, shard)
 
-    await ask_leader(hosts, add, shard)
+    await call_leader(hosts, add, shard)
 
 
 async def total(host: Host, shard: ShardId) -> bytes | None:
@@ -144,7 +144,7 @@ async def join(
         else:
             await add_member(leader, name, address, 60)
 
-    await ask_leader(hosts, add)
+    await call_leader(hosts, add)
 
 
 def create_reconciler(

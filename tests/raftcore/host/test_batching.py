@@ -104,11 +104,11 @@ async def test_busy_host_proposes_commands_together_and_in_order() -> None:
     outcomes = [watched.add(command) for command in (b"a", b"b", b"c")]
     assert watched.proposed == []
     loop = asyncio.get_running_loop()
-    begun_s = loop.time()
+    started_s = loop.time()
     async with asyncio.timeout(20):
         while not watched.proposed:
             await asyncio.sleep(0.001)
-    assert loop.time() - begun_s >= MAX_DELAY_S / 2
+    assert loop.time() - started_s >= MAX_DELAY_S / 2
     assert watched.proposed == [b"a", b"b", b"c"]
     assert outcomes == [[b"result of a"], [b"result of b"], [b"result of c"]]
     watched.busy(0.1)

@@ -14,7 +14,7 @@ from raftcore.host.members import _CatchUpTracker
 NODE = NodeId(7)
 
 
-class Newcomer:
+class NewMember:
     """A stub of the leader's view of a new member, which records whether the timeout is extended."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class Newcomer:
 
 
 async def test_timeout_is_extended_only_by_new_snapshot_bytes_or_entries() -> None:
-    newcomer = Newcomer()
+    newcomer = NewMember()
     newcomer.last_index = 1_000
     assert not await newcomer.has_more_time()
     for sent_bytes, expected in ((10, True), (10, False), (20, True), (0, False), (15, False), (21, True)):
@@ -54,7 +54,7 @@ async def test_timeout_is_extended_only_by_new_snapshot_bytes_or_entries() -> No
 
 
 async def test_timeout_is_extended_only_while_the_first_snapshot_is_built() -> None:
-    newcomer = Newcomer()
+    newcomer = NewMember()
     newcomer.last_index = 1_000
     for pending_creation_id, expected in (
         (0, False),
@@ -69,7 +69,7 @@ async def test_timeout_is_extended_only_while_the_first_snapshot_is_built() -> N
 
 
 async def test_extensions_stop_when_new_member_is_slower_than_the_writes() -> None:
-    newcomer = Newcomer()
+    newcomer = NewMember()
     rounds = 0
     newcomer.last_index = 100
     assert not await newcomer.has_more_time()
@@ -88,7 +88,7 @@ async def test_extensions_stop_when_new_member_is_slower_than_the_writes() -> No
 
 def test_timeout_is_extended_by_its_full_duration() -> None:
     async def moved() -> float:
-        newcomer = Newcomer()
+        newcomer = NewMember()
         newcomer.sent_bytes = 1
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(5) as timeout:

@@ -58,8 +58,8 @@ def test_host_continues_from_the_cluster_time_it_received() -> None:
     theirs = ClusterTime(HostClocks(lambda: uptime_us[0], lambda: 1_000_000 + uptime_us[0]))
     ours.advance_to(8_000_000)
     ours.skewed_clocks = {"b": 77}
-    asked_us = ours.monotonic_us()
-    answer = ours.decode_response(theirs.respond(ours.encode_request(send_time=False)), asked_us)
+    sent_us = ours.monotonic_us()
+    answer = ours.decode_response(theirs.respond(ours.encode_request(send_time=False)), sent_us)
     assert not theirs.is_synchronized and answer == ClockReading(
         -8_000_000, -6_995_000, is_synchronized=False
     )

@@ -17,7 +17,7 @@ from raftcore.host.host import Host, HostConfig
 from raftcore.host.replicas import force_new_cluster
 from raftcore.storage.log_store import RocksLogStore
 from tests.raftcore.host.dict_machine import DictMachine
-from tests.raftcore.host.led_host import ask_leader, caught_up, leads, names, until
+from tests.raftcore.host.led_host import call_leader, caught_up, leads, names, until
 from tests.raftcore.host.parent_shard import Policy
 from z4sql.testing.ports import free_address
 
@@ -110,8 +110,8 @@ class Hosts:
     async def ask(
         self, request: Callable[[Host], Awaitable[T]], is_done: Callable[[Host], object] = lambda _: False
     ) -> T | None:
-        """Run ``request`` on the leader among the running hosts. See `ask_leader`."""
-        return await ask_leader(list(self.running.values()), request, is_done=is_done)
+        """Run ``request`` on the leader among the running hosts. See `call_leader`."""
+        return await call_leader(list(self.running.values()), request, is_done=is_done)
 
     async def add(self, name: str) -> None:
         address = self.addresses[name]
@@ -304,19 +304,19 @@ async def test_former_members_exit_when_they_reach_any_host_of_the_recovered_clu
     hosts.recover("peer2")
     await hosts.start("peer1", "peer2")
 
-    async def ends_and_joins(name: str) -> None:
+    async def stops_and_rejoins(name: str) -> None:
         await until(hosts.running[name].fatal.done)
         await hosts.stop(name)
         hosts.wipe(name)
         await hosts.start(name)
 
-    await ends_and_joins("peer1")
+    await stops_and_rejoins("peer1")
     await hosts.until_all_vote()
     await hosts.stop("peer2")
     await hosts.start("peer3")
     await until(hosts.running["peer3"].fatal.done)
     await hosts.start("peer2")
-    await ends_and_joins("peer3")
+    await stops_and_rejoins("peer3")
     await hosts.until_all_vote()
 
 

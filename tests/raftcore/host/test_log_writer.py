@@ -37,7 +37,7 @@ class Bench:
     def __init__(self, path: Path) -> None:
         self.store = GatedStore(path)
         self.store.bootstrap(SHARD, NODE, None)
-        self.said: list[str] = []
+        self.sent: list[str] = []
         self.failures: list[BaseException] = []
         self.runner = SimpleNamespace(shard=SHARD, node=NODE, stopped=False)
         self.writer = LogWriter(
@@ -50,7 +50,7 @@ class Bench:
         self.writer.start()
 
     def on_durable(self, runner: object, write: object, messages: list[str]) -> None:
-        self.said.extend(messages)
+        self.sent.extend(messages)
 
     def on_log_advanced(self) -> None:
         pass
@@ -58,12 +58,12 @@ class Bench:
     def on_log_failed(self, error: BaseException) -> None:
         self.failures.append(error)
 
-    def turn(self, index: int | None, said: str, *, must_sync: bool = True) -> None:
+    def turn(self, index: int | None, sent: str, *, must_sync: bool = True) -> None:
         write = None
         if index is not None:
             write = write_of(entries_in(index, index + 1, 1))
             write.must_sync = must_sync
-        self.writer.add(self.runner, write, [said])
+        self.writer.add(self.runner, write, [sent])
         self.writer.write()
 
     async def until(self, condition) -> None:
@@ -90,24 +90,24 @@ async def test_messages_wait_for_sync_and_one_sync_covers_all_queued_writes(benc
     bench.turn(2, "b")
     bench.turn(3, "c")
     await bench.until(lambda: bench.store.begun == 1)
-    assert bench.said == []
+    assert bench.sent == []
     bench.store.gate.release()
-    await bench.until(lambda: bench.said == ["a"])
+    await bench.until(lambda: bench.sent == ["a"])
     await bench.until(lambda: bench.store.begun == 2)
     bench.store.gate.release()
-    await bench.until(lambda: bench.said == ["a", "b", "c"])
+    await bench.until(lambda: bench.sent == ["a", "b", "c"])
     assert bench.store.begun == 2
 
 
 async def test_write_without_sync_waits_only_for_earlier_writes(bench: Bench) -> None:
     bench.turn(1, "a", must_sync=False)
-    assert bench.said == ["a"]
+    assert bench.sent == ["a"]
     bench.turn(2, "b")
     bench.turn(3, "c", must_sync=False)
     bench.turn(None, "d")
-    assert bench.said == ["a"]
+    assert bench.sent == ["a"]
     bench.store.gate.release()
-    await bench.until(lambda: bench.said == ["a", "b", "c", "d"])
+    await bench.until(lambda: bench.sent == ["a", "b", "c", "d"])
     assert bench.store.begun == 1
 
 
@@ -119,7 +119,7 @@ async def test_failed_sync_stops_all_messages_and_further_syncs(bench: Bench) ->
     await bench.until(lambda: bench.failures)
     bench.turn(3, "c")
     await asyncio.sleep(0.05)
-    assert bench.said == []
+    assert bench.sent == []
     assert bench.store.begun == 1
 
 
@@ -128,7 +128,7 @@ async def test_stopped_replica_is_not_notified(bench: Bench) -> None:
     bench.runner.stopped = True
     bench.store.gate.release()
     await asyncio.sleep(0.05)
-    assert bench.said == []
+    assert bench.sent == []
 
 
 async def test_durable_returns_once_all_earlier_writes_are_synced(bench: Bench) -> None:
@@ -136,7 +136,7 @@ async def test_durable_returns_once_all_earlier_writes_are_synced(bench: Bench) 
     waiting = asyncio.create_task(bench.writer.durable())
     await bench.until(lambda: bench.store.begun == 1)
     bench.store.gate.release()
-    await bench.until(lambda: bench.said == ["a"])
+    await bench.until(lambda: bench.sent == ["a"])
     assert not waiting.done(), "the first sync began before"
     bench.store.gate.release()
     await asyncio.wait_for(waiting, 10)

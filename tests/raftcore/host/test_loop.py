@@ -369,6 +369,6 @@ async def test_shares_reports_utilization_and_rejected_commands(host: Host) -> N
     again = host.shares()
     assert len(again.syncs_s) < len(shares.syncs_s) and not again.refused
     # On a loaded machine, the host may have lost leadership by now.
-    with pytest.raises((PayloadTooLarge, NotLeader)) as refused:
+    with pytest.raises((PayloadTooLarge, NotLeader)) as rejected:
         host.propose(b"x" * (64 << 20), lambda _: None)
-    assert host.shares().refused == {refused.typename: 1}
+    assert host.shares().refused == {rejected.typename: 1}

@@ -80,7 +80,7 @@ async def test_stopping_during_snapshot_creation_is_not_fatal(host: Host) -> Non
     assert not host.fatal.done()
 
 
-def knows_that_it_is_removed(runner: ReplicaRunner) -> None:
+def is_aware_of_removal(runner: ReplicaRunner) -> None:
     """Mark the replica as removed, as if its cluster had notified it."""
     core = runner.replica.core
     core.state.is_removed = True
@@ -102,7 +102,7 @@ async def test_discarding_a_replaced_replica_is_synced_to_disk(host: Host, monke
     monkeypatch.setattr(RocksLogStore, "discard", noted_discard)
     monkeypatch.setattr(Store, "sync_wal", noted_sync)
     former = host._context.runner()
-    knows_that_it_is_removed(former)
+    is_aware_of_removal(former)
     await host._replicas.join(Invitation(host.cluster_id, former.shard, NodeId(1000), "peer1"))
     assert "sync" in calls[calls.index(former.node) :]
 
@@ -110,7 +110,7 @@ async def test_discarding_a_replaced_replica_is_synced_to_disk(host: Host, monke
 async def test_replacing_a_replica_cancels_its_snapshot_creation(host: Host) -> None:
     await write(host, "first")
     former = host._context.runner()
-    knows_that_it_is_removed(former)
+    is_aware_of_removal(former)
     host._snapshots.outgoing.provide(former, PEER)
     await host._replicas.join(Invitation(host.cluster_id, former.shard, NodeId(1000), "peer1"))
     assert former.stopped and not host.fatal.done()
@@ -124,7 +124,7 @@ async def test_leftover_log_is_removed_after_a_crash_during_replica_replacement(
 ) -> None:
     await write(host, "first")
     former = host._context.runner()
-    knows_that_it_is_removed(former)
+    is_aware_of_removal(former)
     discard = RocksLogStore.discard
 
     def dying_discard(store: RocksLogStore, shard: ShardId, node: NodeId) -> None:
@@ -147,12 +147,12 @@ async def test_leftover_log_is_removed_after_a_crash_during_replica_replacement(
 
 
 async def test_stalled_state_sync_is_retried(host: Host, tmp_path: Path, monkeypatch) -> None:
-    sync, refused = DictMachine.sync, 0
+    sync, rejected = DictMachine.sync, 0
 
     def stalling_sync(machine: DictMachine) -> Index:
-        nonlocal refused
-        refused += 1
-        if refused <= 3:
+        nonlocal rejected
+        rejected += 1
+        if rejected <= 3:
             raise Stalled("not now")
         return sync(machine)
 
@@ -161,4 +161,4 @@ async def test_stalled_state_sync_is_retried(host: Host, tmp_path: Path, monkeyp
     state = tmp_path / f"state-{host._context.runner().node}" / "state.json"
     await until(lambda: host.fatal.done() or (state.exists() and "first" in state.read_text()))
     assert not host.fatal.done()
-    assert refused > 3
+    assert rejected > 3

@@ -19,7 +19,7 @@ from raftcore.host.host import Host
 from raftcore.host.runner import ReplicaRunner
 from raftcore.host.states import state_directory
 from raftcore.storage.tables import RocksTable
-from tests.raftcore.host.led_host import FIRST, ask_leader, caught_up, config_of, leads, until
+from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, config_of, leads, until
 from tests.raftcore.host.parent_shard import Parent, add_up_to, hand_over, join, total
 from tests.system.disks import flip_byte, newest_wal, truncate
 from z4sql.testing.ports import free_address
@@ -60,7 +60,7 @@ class Cluster:
         config = replace(config, name=name, address=address, listen=address, core=CoreConfig())
         return Host(config, lambda shard, node: RowMachine(RocksTable(state_directory(place, shard, node))))
 
-    async def start_again(self, number: int) -> Host:
+    async def restart_host(self, number: int) -> Host:
         config = self.hosts[number].config
         host = self.hosts[number] = self._create(config.name, config.address)
         await host.start()
@@ -88,7 +88,7 @@ async def cluster_of(directory: Path, count: int, **settings: float) -> AsyncIte
         await until(lambda: leads(hosts[0]))
         for host in hosts[1:]:
             await join(hosts, host)
-        await ask_leader(hosts, lambda leader: leader.apply(b"fill", 20))
+        await call_leader(hosts, lambda leader: leader.apply(b"fill", 20))
         filled = (await caught_up(hosts[0])).applied
         await add_up_to(1, hosts, FIRST)
         await until(lambda: all(host._context.runner().replica.state.first_index > filled for host in hosts))
@@ -140,7 +140,7 @@ async def test_replica_restores_a_state_that_was_damaged_while_it_was_down(tmp_p
         before = cluster.hosts[2]._context.runner().replica.state
         await cluster.hosts[2].stop()
         DAMAGE[kind](cluster.store(2))
-        host = await cluster.start_again(2)
+        host = await cluster.restart_host(2)
         after = host._context.runner().replica.state
         assert (after.node, after.term, after.vote) == (before.node, before.term, before.vote)
         assert after.last_index >= before.durable
@@ -170,7 +170,7 @@ async def test_damage_is_repaired_without_a_scrub(tmp_path: Path, finder: str, n
                 await host._context.runner().rewrite()
         else:
             with suppress(RaftError):
-                await ask_leader(cluster.hosts, lambda leader: leader.apply(b"read", 1))
+                await call_leader(cluster.hosts, lambda leader: leader.apply(b"read", 1))
         await cluster.wait_restored(host)
 
 
@@ -184,10 +184,10 @@ async def test_halted_replica_with_the_newest_entries_brings_the_others_up_to_da
         await add_up_to(77, cluster.hosts[:2], FIRST)
         await asyncio.gather(*(host.stop() for host in cluster.hosts[:2]))
         DAMAGE["missing table"](cluster.store(1))
-        damaged = await cluster.start_again(1)
+        damaged = await cluster.restart_host(1)
         with pytest.raises(ReadFailed):
             damaged.machine()
-        await cluster.start_again(2)
+        await cluster.restart_host(2)
         assert await total(damaged, FIRST) == b"77"
 
 
@@ -212,7 +212,7 @@ async def test_replica_repairs_its_log_and_its_state_together(tmp_path: Path, ki
         crashed.rename(host.config.data_dir)
         truncate(wal, wal.stat().st_size - size_bytes)
         DAMAGE[kind](cluster.store(2))
-        await cluster.wait_restored(await cluster.start_again(2))
+        await cluster.wait_restored(await cluster.restart_host(2))
 
 
 @long
@@ -230,7 +230,7 @@ async def test_damaged_replicas_keep_serving_and_keep_their_files_without_a_heal
         await add_up_to(5, cluster.hosts[:2], FIRST)
         assert all(host.damage() for host in cluster.hosts[:2])
         assert all(table.exists() for table in tables)
-        await cluster.start_again(2)
+        await cluster.restart_host(2)
         for host in cluster.hosts[:2]:
             await cluster.wait_restored(host)
 
@@ -243,7 +243,7 @@ async def test_single_host_reports_an_unusable_state_and_deletes_nothing(tmp_pat
         files = table_files(cluster.store(0))
         for _ in range(2):
             with pytest.raises((Corrupt, DataLost)):
-                await cluster.start_again(0)
+                await cluster.restart_host(0)
             assert table_files(cluster.store(0)) == files
 
 

@@ -21,7 +21,7 @@ from raftcore.host.shard_creation import CreatedShard
 from raftcore.replica import Replica, Turn
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.tables import RocksTable
-from tests.raftcore.host.led_host import FIRST, ask_leader, caught_up, leads, names, until
+from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, leads, names, until
 from tests.raftcore.host.parent_shard import (
     CHILD,
     add_up_to,
@@ -78,11 +78,11 @@ async def test_idle_shard_is_not_stepped_by_activity_in_another(
         await host.create_shard(create_child)
         await until(lambda: leads(host, CHILD))
         loop = asyncio.get_running_loop()
-        begun_s = loop.time()
+        started_s = loop.time()
         monkeypatch.setattr(Replica, "turn", turn)
         for _ in range(300):
             await host.apply(b"1", 20)
-        heartbeats = (loop.time() - begun_s) * 1e6 / host.config.core.heartbeat_interval_us
+        heartbeats = (loop.time() - started_s) * 1e6 / host.config.core.heartbeat_interval_us
         assert turns[ShardId(1)] > 300
         assert turns[CHILD] < 20 + 2 * heartbeats, turns
 
@@ -162,7 +162,7 @@ async def test_founder_listed_only_by_node_id_starts_alone_and_admits_others(
 ) -> None:
     async with cluster(tmp_path, 2) as hosts:
         command = create_child(Membership(frozenset((NodeId(1),))))
-        await ask_leader(
+        await call_leader(
             hosts, lambda leader: leader.create_shard(lambda _: command), is_done=Host.created_shards
         )
         await until(lambda: leads(hosts[0], CHILD))
@@ -207,7 +207,7 @@ async def test_host_removed_from_a_shard_does_not_recreate_its_replica(tmp_path:
     async with cluster(tmp_path, 2) as hosts:
         await create(hosts)
         await until(lambda: hosts[1].status(CHILD) is not None)
-        await ask_leader(
+        await call_leader(
             hosts,
             lambda leader: leader.remove_member("peer2", 20, shard=CHILD),
             CHILD,

@@ -24,8 +24,8 @@ async def test_loop_stall_is_counted_and_logged_and_the_host_continues(tmp_path:
                 # Block for longer than the heartbeat interval, so that a timer is certain to fire late.
                 time.sleep(0.06)  # noqa: ASYNC251
                 await asyncio.sleep(0.005)
-    said = next(event for event in events if event["event"] == "loop_stalled")
+    sent = next(event for event in events if event["event"] == "loop_stalled")
     assert host._context.saturation.stalls > before
-    assert said["late_ms"] >= 20 and said["log_level"] == "warning"
+    assert sent["late_ms"] >= 20 and sent["log_level"] == "warning"
     assert await command(host, "add", "a", 1) == 1
     await host.stop()

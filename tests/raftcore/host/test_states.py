@@ -33,11 +33,11 @@ async def test_hosts_with_swapped_state_directories_fail_to_start_and_keep_the_d
     assert len(found) > 2
     # Start each host twice, because a service manager restarts failed services.
     for host in (*hosts, *hosts):
-        with pytest.raises(StorageError, match="log and state do not match") as refused:
+        with pytest.raises(StorageError, match="log and state do not match") as rejected:
             await host.start()
         place = tmp_path / host.config.name
-        assert f"{place / 'log'} contains the log of replica" in str(refused.value)
-        assert f"{place} contains the state of another replica (state-1-" in str(refused.value)
+        assert f"{place / 'log'} contains the log of replica" in str(rejected.value)
+        assert f"{place} contains the state of another replica (state-1-" in str(rejected.value)
         assert states(tmp_path) == found
     exchange(*places)
     for host in hosts:

@@ -43,7 +43,7 @@ async def made(tmp_path: Path):
         await end()
 
 
-async def torment(cluster: Cluster, seed: int, seconds: float, replay: str) -> None:
+async def inject_faults(cluster: Cluster, seed: int, seconds: float, replay: str) -> None:
     """Run the clients with fault injection, then heal the cluster and check the history.
 
     Raises:
@@ -129,14 +129,14 @@ def seeds_or(*defaults: int) -> list[int]:
 
 @pytest.mark.parametrize("seed", seeds_or(1))
 async def test_three_node_history_is_linearizable_under_crashes(made, request, seed: int) -> None:
-    await torment(await made(3), seed, seconds_or(8), request.node.nodeid)
+    await inject_faults(await made(3), seed, seconds_or(8), request.node.nodeid)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("seed", seeds_or(11, 12, 13))
 async def test_histories_are_linearizable_for_minutes(made, request, seed: int, size: int) -> None:
-    await torment(await made(size), seed, seconds_or(60), request.node.nodeid)
+    await inject_faults(await made(size), seed, seconds_or(60), request.node.nodeid)
 
 
 @pytest.mark.long
@@ -145,7 +145,7 @@ async def test_histories_are_linearizable_for_minutes(made, request, seed: int, 
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("seed", seeds_or(21, 22))
 async def test_histories_are_linearizable_under_partitions(made, request, seed: int, size: int) -> None:
-    await torment(await made(size, partitions=True), seed, seconds_or(60), request.node.nodeid)
+    await inject_faults(await made(size, partitions=True), seed, seconds_or(60), request.node.nodeid)
 
 
 async def test_checker_flags_stale_follower_reads_but_not_linearizable_ones(made) -> None:

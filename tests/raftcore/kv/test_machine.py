@@ -327,10 +327,10 @@ def test_batch_is_atomic(driver: Driver) -> None:
     driver.do(Set(b"a", b"1"))
     off = pb.Condition(key=b"a", expected_version=7)
     fits = pb.Condition(key=b"a", expected_value=b"1")
-    refused = driver.do(Batch(Set(b"b", b"2"), conditions=(fits, off)))
-    assert refused == result(False, 1, 2, failed_condition=2)
-    refused = driver.do(Batch(Set(b"b", b"2"), Set(b"c", b"3", lease=b"none")))
-    assert refused == result(False, 0, 3, missing_lease=b"none")
+    rejected = driver.do(Batch(Set(b"b", b"2"), conditions=(fits, off)))
+    assert rejected == result(False, 1, 2, failed_condition=2)
+    rejected = driver.do(Batch(Set(b"b", b"2"), Set(b"c", b"3", lease=b"none")))
+    assert rejected == result(False, 0, 3, missing_lease=b"none")
     assert [item.key for item in driver.machine.scan(b"", 10).items] == [b"a"]
     assert driver.do(Batch(Set(b"b", b"2"), Delete(b"a"), conditions=(fits,))) == result(True, 3, 4)
     assert [item.key for item in driver.machine.scan(b"", 10).items] == [b"b"]

@@ -353,14 +353,14 @@ async def test_ttl_keys_and_unrenewed_leases_expire(tmp_path: Path, monkeypatch)
     async with serving(tmp_path) as store:
         await store.write(command(lease=pb.Lease(name=b"gone", ttl_ms=60_000)), 10)
         await put(store, b"leased", b"v", lease=b"gone")
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         await store.write(command(lease=pb.Lease(name=b"gone", ttl_ms=300)), 10)
         await put(store, b"own", b"v", ttl_ms=300)
         await put(store, b"stays", b"v")
         async with asyncio.timeout(60):
             while len((await store.scan(b"", 10, b"", 10)).items) > 1:
                 await asyncio.sleep(0.01)
-        assert time.monotonic() - began_s >= 0.3
+        assert time.monotonic() - started_s >= 0.3
         changes = store.state().changes(1, 100).changes
         assert sorted(change.key for change in changes if change.kind == "expire") == [b"leased", b"own"]
 

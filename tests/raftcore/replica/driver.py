@@ -23,7 +23,7 @@ SHARD = ShardId(1)
 CONFIG = CoreConfig()
 
 
-class Driven:
+class DrivenReplica:
     """A replica with an in-memory log store and a simple state machine."""
 
     def __init__(self, node: int, voters: list[int], limits: ReplicaLimits, config: CoreConfig) -> None:
@@ -62,7 +62,7 @@ class Cluster:
     ) -> None:
         voters = list(range(1, count + 1))
         self.now = Instant(0)
-        self.nodes = {node: Driven(node, voters, limits, config) for node in voters}
+        self.nodes = {node: DrivenReplica(node, voters, limits, config) for node in voters}
         self.cut: set[int] = set()
         self.drops: Callable[[Message], bool] = lambda message: False
         for driven in self.nodes.values():
@@ -101,7 +101,7 @@ class Cluster:
                 return
         raise AssertionError(f"{node} was not elected")
 
-    def _carry_out(self, driven: Driven, turn: Turn) -> None:
+    def _carry_out(self, driven: DrivenReplica, turn: Turn) -> None:
         self._send(driven, turn.messages)
         if turn.write is not None:
             driven.store.write([(SHARD, driven.node, turn.write)])
@@ -115,7 +115,7 @@ class Cluster:
             entries = driven.store.entries(SHARD, driven.node, load.lo, load.hi, load.max_bytes)
             driven.replica.loaded(load, entries)
 
-    def _send(self, driven: Driven, messages: list[Message]) -> None:
+    def _send(self, driven: DrivenReplica, messages: list[Message]) -> None:
         for message in messages:
             reachable = not {int(driven.node), int(message.dst)} & self.cut
             if reachable and message.dst in self.nodes and not self.drops(message):

@@ -15,7 +15,7 @@ from raftcore.sim.world import World
 _POLL_US = 200
 
 
-class LeadersStandStill(World):
+class LeadersArePaused(World):
     """A scenario that pauses or isolates the leader, and then reads from it after it may be deposed.
 
     Every read that it serves must be confirmed by a quorum. Replies to the messages that it sent before the

@@ -40,13 +40,13 @@ from raftcore.sim.swarm import Swarm
 from raftcore.sim.trace import SimulationFailed
 from raftcore.sim.world import DURATION_US, World, shrink
 from raftcore.storage import watermark
-from tests.raftcore.sim.leader_worlds import LeadersChangeMembers, LeadersStandStill
+from tests.raftcore.sim.leader_worlds import LeadersArePaused, LeadersChangeMembers
 from tests.samples import sampled
 
 SEEDS = 120
 
 
-class ForgetsItsVote(SimHost):
+class LosesVote(SimHost):
     """A host that loses its vote on restart. PySyncObj persists neither the term nor the vote."""
 
     def recover(self) -> Recovered:
@@ -54,7 +54,7 @@ class ForgetsItsVote(SimHost):
         return replace(recovered, hard_state=replace(recovered.hard_state, vote=NO_NODE))
 
 
-class AnswersBeforeTheSync(SimHost):
+class RepliesBeforeSync(SimHost):
     """A host that sends acknowledgments and votes before the fsync."""
 
     def await_sync(self, awaiting: AwaitedSync) -> None:
@@ -80,7 +80,7 @@ class SkipsAnEntry(SimHost):
         super().execute_actions(turn)
 
 
-class AnswersThoughTheSyncFailed(SimHost):
+class RepliesAfterFailedSync(SimHost):
     """A host that sends its replies after a failed sync, although the writes may not be durable."""
 
     def _sync_failed(self) -> None:
@@ -89,7 +89,7 @@ class AnswersThoughTheSyncFailed(SimHost):
         super()._sync_failed()
 
 
-class ForgetsThatItInstalls(SimHost):
+class IgnoresPendingInstall(SimHost):
     """A host that ignores the pending-install marker after a crash between the state and log updates."""
 
     def _finish_install(self) -> None:
@@ -219,7 +219,7 @@ def count_votes_per_message(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Candidate, "step", step)
 
 
-def commit_what_was_not_verified(patch: pytest.MonkeyPatch) -> None:
+def commit_unverified_entries(patch: pytest.MonkeyPatch) -> None:
     """Accept the leader's commit index for entries that the append did not verify (WRaft #118)."""
     original = Follower._on_append
 
@@ -281,7 +281,7 @@ def read_before_the_first_own_commit(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leader, "read", read)
 
 
-def refuse_what_was_proposed(patch: pytest.MonkeyPatch) -> None:
+def reject_pending_proposals(patch: pytest.MonkeyPatch) -> None:
     """Report pending writes as rejected when leadership is lost (hashicorp/raft #561)."""
 
     def lose_leadership(self: PendingTable, leading_in: Term | None, now: int) -> None:
@@ -292,7 +292,7 @@ def refuse_what_was_proposed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(PendingTable, "lose_leadership", lose_leadership)
 
 
-def answer_by_index_alone(patch: pytest.MonkeyPatch) -> None:
+def match_proposals_by_index_only(patch: pytest.MonkeyPatch) -> None:
     """Match applied entries to proposals by index alone, ignoring the term."""
     original = PendingTable.decided
 
@@ -317,7 +317,7 @@ def invite_blank_voters(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(World, "_invite", invite)
 
 
-class TakesDamageForATornWrite(SimHost):
+class IgnoresWatermarks(SimHost):
     """A host that does not check its log against the watermarks, so that lost entries go unnoticed."""
 
     def open_log(self) -> None:
@@ -419,7 +419,7 @@ PLANTED = [
     *[
         Planted(name, host=host, world=LogsAreDamaged, duration_us=3_000_000)
         for name, host in (
-            ("damage taken for a torn write", TakesDamageForATornWrite),
+            ("damage taken for a torn write", IgnoresWatermarks),
             ("watermarks before the sync", RecordsWatermarksBeforeTheSync),
         )
     ],
@@ -435,18 +435,18 @@ PLANTED = [
             apply_repaired_entries_twice,
         )
     ],
-    Planted("forgotten vote", host=ForgetsItsVote),
-    Planted("answer before fsync", host=AnswersBeforeTheSync),
+    Planted("forgotten vote", host=LosesVote),
+    Planted("answer before fsync", host=RepliesBeforeSync),
     Planted("persisted before fsync", host=ReportsUnsyncedWrites),
     Planted("entry skipped by the applier", host=SkipsAnEntry),
-    Planted("answer though the sync failed", host=AnswersThoughTheSyncFailed, first=8),
-    Planted("installation forgotten", host=ForgetsThatItInstalls),
-    Planted(spaced(answer_by_index_alone), plant=answer_by_index_alone, first=31),
-    Planted("commit what was not verified", plant=commit_what_was_not_verified, first=154),
+    Planted("answer though the sync failed", host=RepliesAfterFailedSync, first=8),
+    Planted("installation forgotten", host=IgnoresPendingInstall),
+    Planted(spaced(match_proposals_by_index_only), plant=match_proposals_by_index_only, first=31),
+    Planted("commit what was not verified", plant=commit_unverified_entries, first=154),
     Planted(spaced(commit_old_terms_by_counting), plant=commit_old_terms_by_counting, first=6),
     Planted(spaced(count_votes_per_message), plant=count_votes_per_message, first=7),
     *[
-        Planted(spaced(plant), plant=plant, world=LeadersStandStill, duration_us=2_000_000)
+        Planted(spaced(plant), plant=plant, world=LeadersArePaused, duration_us=2_000_000)
         for plant in (read_without_confirmation, reused_read_position)
     ],
     Planted(
@@ -467,7 +467,7 @@ PLANTED = [
             change_the_membership_while_a_change_is_pending,
             apply_before_durable,
             read_before_the_first_own_commit,
-            refuse_what_was_proposed,
+            reject_pending_proposals,
             invite_blank_voters,
         )
     ],

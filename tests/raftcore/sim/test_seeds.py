@@ -10,7 +10,7 @@ import pytest
 from raftcore.sim import world
 from raftcore.sim.trace import SimulationFailed, demand
 from raftcore.sim.world import Summary, World
-from tests.raftcore.sim.leader_worlds import CommandsPileUp, LeadersChangeMembers, LeadersStandStill
+from tests.raftcore.sim.leader_worlds import CommandsPileUp, LeadersArePaused, LeadersChangeMembers
 from tests.samples import repeats
 
 SEEDS = repeats(50)
@@ -35,7 +35,7 @@ def test_liveness_deadline_allows_time_for_queued_commands(
 
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_resumed_leader_serves_no_stale_reads(seed: int) -> None:
-    assert LeadersStandStill(seed, duration_us=2_000_000).run().read_count > 20
+    assert LeadersArePaused(seed, duration_us=2_000_000).run().read_count > 20
 
 
 @pytest.mark.parametrize("seed", range(1, 7))

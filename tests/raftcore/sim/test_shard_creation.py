@@ -24,7 +24,7 @@ from raftcore.storage.base import HostIdentity
 DURATION_US = 2_000_000
 
 
-class SomebodyIsAway(ParentWorld):
+class MemberIsDown(ParentWorld):
     """A scenario in which one voter is isolated during the creation and catches up by a later snapshot."""
 
     def choose(self, duration_us: int) -> Swarm:
@@ -41,7 +41,7 @@ class SomebodyIsAway(ParentWorld):
         super()._keep_creating()
 
 
-class HeedsTheEntryAlone(ParentHost):
+class IgnoresCreationInSnapshot(ParentHost):
     """A buggy host that ignores new shards that it learns about from a snapshot."""
 
     _has_missed = False
@@ -62,7 +62,7 @@ class VotesBeforeItsReplicaIsDurable(ParentHost):
         self._parent_world.replica_created(self)
 
 
-class LetsMembersGoMeanwhile(ParentHost):
+class AllowsConcurrentRemoval(ParentHost):
     """A buggy host that allows membership changes while a creation command is not yet applied."""
 
     def can_change_members(self) -> bool:
@@ -89,7 +89,7 @@ def test_shard_is_created_despite_random_faults(first: int) -> None:
 
 
 def test_isolated_host_creates_its_replica_from_a_snapshot() -> None:
-    world = SomebodyIsAway(1, duration_us=DURATION_US)
+    world = MemberIsDown(1, duration_us=DURATION_US)
     world.run()
     assert world.snapshot_count
     assert world.child is not None and len(world.child.hosts) == 3
@@ -98,9 +98,9 @@ def test_isolated_host_creates_its_replica_from_a_snapshot() -> None:
 @pytest.mark.parametrize(
     ("host", "world", "first", "what"),
     [
-        (HeedsTheEntryAlone, SomebodyIsAway, 1, "every member must have a replica"),
+        (IgnoresCreationInSnapshot, MemberIsDown, 1, "every member must have a replica"),
         (VotesBeforeItsReplicaIsDurable, ParentWorld, 1, "considers durable must be on disk"),
-        (LetsMembersGoMeanwhile, ParentWorld, 21, "must start with the current members"),
+        (AllowsConcurrentRemoval, ParentWorld, 21, "must start with the current members"),
     ],
 )
 def test_simulation_detects_planted_shard_creation_bugs(

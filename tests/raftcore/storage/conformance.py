@@ -59,7 +59,7 @@ def write_of(
     )
 
 
-def a_fresh_store_knows_nothing(reopen: Reopen) -> None:
+def a_new_store_is_empty(reopen: Reopen) -> None:
     store = reopen(None)
     _same(store.identity(), None)
     recovered = store.recover(SHARD, NODE, Index(0), _TAIL)
@@ -69,7 +69,7 @@ def a_fresh_store_knows_nothing(reopen: Reopen) -> None:
     store.close()
 
 
-def a_log_begins_behind_another_one_with_the_identity(reopen: Reopen) -> None:
+def a_log_can_start_after_a_snapshot(reopen: Reopen) -> None:
     store = reopen(None)
     identity = HostIdentity(
         "cluster", "peer1", ((SHARD, NODE), (ShardId(2), NodeId(7))), log_starts=((ShardId(2), Index(40)),)
@@ -205,7 +205,7 @@ def compaction_keeps_the_term_and_configuration_before_the_log(reopen: Reopen) -
     store.close()
 
 
-def a_log_may_be_compacted_away_whole(reopen: Reopen) -> None:
+def a_log_can_be_compacted_entirely(reopen: Reopen) -> None:
     store = reopen(None)
     store.bootstrap(SHARD, NODE, None)
     store.write([(SHARD, NODE, write_of(entries_in(1, 6, 4)))])
@@ -231,7 +231,7 @@ def the_tail_is_bounded_and_holds_the_newest(reopen: Reopen) -> None:
     store.close()
 
 
-def shards_and_replicas_do_not_meet(reopen: Reopen) -> None:
+def shards_and_replicas_are_isolated(reopen: Reopen) -> None:
     store = reopen(None)
     places = [(ShardId(1), NodeId(1)), (ShardId(1), NodeId(256)), (ShardId(2), NodeId(1))]
     for shard, node in places:
@@ -315,9 +315,9 @@ def an_installation_is_pending_until_it_ends(reopen: Reopen) -> None:
 
 
 CHECKS: tuple[Check, ...] = (
-    a_fresh_store_knows_nothing,
+    a_new_store_is_empty,
     identity_is_durable,
-    a_log_begins_behind_another_one_with_the_identity,
+    a_log_can_start_after_a_snapshot,
     bootstrap_writes_the_first_configuration_once,
     bootstrap_without_membership_leaves_an_empty_log,
     what_was_synced_is_recovered,
@@ -325,9 +325,9 @@ CHECKS: tuple[Check, ...] = (
     several_writes_of_one_replica_are_made_in_order,
     entries_are_read_within_bounds,
     compaction_keeps_the_term_and_configuration_before_the_log,
-    a_log_may_be_compacted_away_whole,
+    a_log_can_be_compacted_entirely,
     the_tail_is_bounded_and_holds_the_newest,
-    shards_and_replicas_do_not_meet,
+    shards_and_replicas_are_isolated,
     a_snapshot_replaces_a_log_that_does_not_reach_it,
     a_snapshot_that_the_log_holds_leaves_what_follows,
     an_installation_is_pending_until_it_ends,

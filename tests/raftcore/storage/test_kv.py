@@ -265,8 +265,8 @@ def test_open_reports_that_another_process_holds_the_store(tmp_path: Path) -> No
     program = "import sys; from raftcore.storage.kv import Store; Store.open(sys.argv[1], wal=True)"
     with closing(Store.open(tmp_path / "store", wal=True)):
         words = [sys.executable, "-c", program, str(tmp_path / "store")]
-        refused = subprocess.run(words, capture_output=True, text=True, timeout=60, check=False)
-    assert "store: another process has it open" in refused.stderr
+        rejected = subprocess.run(words, capture_output=True, text=True, timeout=60, check=False)
+    assert "store: another process has it open" in rejected.stderr
 
 
 @pytest.mark.parametrize("gone", ["*.sst", "CURRENT", "MANIFEST-*"])

@@ -105,7 +105,7 @@ def test_data_of_another_version_raises_other_format(tmp_path: Path) -> None:
         "unknown membership format version 9": (b"C", lambda _: summed(b"\x09" + membership[1:])),
         "unknown kind 77": (b"L", lambda entry: summed(entry[4:24] + b"\x4d" + entry[25:])),
     }
-    for number, (said, (prefix, changed)) in enumerate(cases.items()):
+    for number, (sent, (prefix, changed)) in enumerate(cases.items()):
         path = tmp_path / str(number)
         filled(path).close()
         raw = Store.open(path, wal=True)
@@ -115,7 +115,7 @@ def test_data_of_another_version_raises_other_format(tmp_path: Path) -> None:
         raw.write(batch)
         raw.close()
         store = RocksLogStore(path)
-        with pytest.raises(UnsupportedFormat, match=said):
+        with pytest.raises(UnsupportedFormat, match=sent):
             store.recover(SHARD, NODE, Index(0), 1 << 20)
         store.close()
 
@@ -226,15 +226,15 @@ def test_store_keeps_all_writes_and_resumes_after_a_full_disk(tmp_path: Path) ->
         last = 1
         with pytest.raises(DiskFull):
             while last < 10_000:
-                refused = [(SHARD, NODE, write_of(entries_in(last + 1, last + 11, 1, size=100_000)))]
-                store.write(refused)
+                rejected = [(SHARD, NODE, write_of(entries_in(last + 1, last + 11, 1, size=100_000)))]
+                store.write(rejected)
                 last += 10
         # A failed compaction frees its partial output, so fill the disk again.
         disk.fill()
         with pytest.raises(DiskFull):
             store.resume_writes()
         with pytest.raises(DiskFull):
-            store.write(refused)
+            store.write(rejected)
         assert store.entries(SHARD, NODE, Index(last), Index(last + 1), 1) == entries_in(
             last, last + 1, 1, size=100_000
         )
@@ -244,7 +244,7 @@ def test_store_keeps_all_writes_and_resumes_after_a_full_disk(tmp_path: Path) ->
         crashed = RocksLogStore(tmp_path / "crashed")
         assert crashed.recover(SHARD, NODE, Index(0), 1 << 20).last_index == last
         crashed.close()
-        store.write(refused)
+        store.write(rejected)
         store.sync()
         assert store.recover(SHARD, NODE, Index(0), 1 << 20).last_index == last + 10
         store.close()
@@ -320,7 +320,7 @@ def test_store_recovers_after_reopening_fails_on_a_full_disk(
     """The store is reopened after a write fails on a full disk, and the disk may be full again by then."""
     store = filled(tmp_path / "log")
     kept = store.entries(SHARD, NODE, Index(2), Index(20), 1 << 20)
-    refused = [(SHARD, NODE, write_of(entries_in(20, 22, 2)))]
+    rejected = [(SHARD, NODE, write_of(entries_in(20, 22, 2)))]
 
     def open_store(*_: object, **__: object) -> Store:
         raise DiskFull("No space left on device")
@@ -328,18 +328,18 @@ def test_store_recovers_after_reopening_fails_on_a_full_disk(
     with monkeypatch.context() as full:
         full.setattr(Store, "write", open_store)
         with pytest.raises(DiskFull):
-            store.write(refused)
+            store.write(rejected)
     with monkeypatch.context() as full:
         full.setattr(Store, "open", open_store)
         for use in (
             store.resume_writes,
             store.sync,
-            lambda: store.write(refused),
+            lambda: store.write(rejected),
             lambda: store.entries(SHARD, NODE, Index(2), Index(20), 1 << 20),
         ):
             with pytest.raises(DiskFull):
                 use()
     store.resume_writes()
     assert store.entries(SHARD, NODE, Index(2), Index(20), 1 << 20) == kept
-    store.write(refused)
+    store.write(rejected)
     store.close()

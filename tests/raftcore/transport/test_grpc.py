@@ -20,7 +20,7 @@ from raftcore.transport.grpc_transport import SERVICE, GrpcTransport, GrpcTransp
 from z4sql.testing.ports import free_address
 
 
-class Station:
+class Endpoint:
     """A transport receiver that records every callback."""
 
     def __init__(self, cluster_id: str, name: str) -> None:
@@ -65,7 +65,7 @@ class Station:
 @asynccontextmanager
 async def station(cluster_id: str, name: str, address: str | None = None, **settings):
     address = address or free_address()
-    receiver = Station(cluster_id, name)
+    receiver = Endpoint(cluster_id, name)
     transport = GrpcTransport(GrpcTransportConfig(name=name, address=address, listen=address, **settings))
     await transport.start(receiver)
     try:
@@ -146,7 +146,7 @@ async def test_heartbeats_overtake_appends() -> None:
 
 @pytest.mark.parametrize("refused", [False, True])
 async def test_lost_peer_is_logged_once_then_periodically_and_when_it_returns(
-    monkeypatch: pytest.MonkeyPatch, refused: bool
+    monkeypatch: pytest.MonkeyPatch, rejected: bool
 ) -> None:
     """This also applies to a peer that is reachable but rejects every stream."""
     settings = {"initial_backoff_s": 0.005, "max_backoff_s": 0.005}
@@ -166,7 +166,7 @@ async def test_lost_peer_is_logged_once_then_periodically_and_when_it_returns(
 
         async with station("ours", "peer1", **settings) as (one, here, _):
             address = free_address()
-            async with station("theirs", "stranger", address) if refused else nullcontext():
+            async with station("theirs", "stranger", address) if rejected else nullcontext():
                 await fail(40)
                 assert told() == ["peer_unreachable"]
                 monkeypatch.setattr(grpc_transport, "_LOG_INTERVAL_S", 0.0)
@@ -243,10 +243,10 @@ async def test_unreachable_address_is_reported_within_the_timeout() -> None:
 
 
 @pytest.mark.parametrize("said", ["", "x", "host:port", "127.0.0.1:99999999", f"{'a' * 300}:1", "\0:1"])
-async def test_malformed_address_raises_unreachable(said: str) -> None:
+async def test_malformed_address_raises_unreachable(sent: str) -> None:
     async with station("c", "peer1") as (one, _, _):
         with pytest.raises(Unreachable):
-            await one.hello(said, 0.3)
+            await one.hello(sent, 0.3)
 
 
 async def test_non_peer_server_is_distinguished_from_an_unreachable_address() -> None:

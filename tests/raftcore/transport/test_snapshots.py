@@ -17,7 +17,7 @@ CONTENT = bytes(range(256)) * 8_000
 NODE = NodeId(7)
 
 
-class Offered:
+class FakeSnapshotSource:
     """A source of snapshot "a" with one file, "f". Clearing ``gate`` pauses its chunks."""
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class Offered:
 
 async def test_file_can_be_pulled_from_any_offset() -> None:
     async with station("c", "a") as (source, _, address), station("c", "b") as (puller, _, _):
-        offered = Offered()
+        offered = FakeSnapshotSource()
         source.serve_snapshots(offered)
         async with puller.pull(address) as pull:
             assert await pull.manifest("a", NODE) == b"what it is"
@@ -57,7 +57,7 @@ async def test_file_can_be_pulled_from_any_offset() -> None:
 
 async def test_pull_is_rejected_for_unknown_files_and_other_clusters() -> None:
     async with station("c", "a") as (source, _, address), station("other", "b") as (stranger, _, _):
-        source.serve_snapshots(Offered())
+        source.serve_snapshots(FakeSnapshotSource())
         async with stranger.pull(address) as pull:
             with pytest.raises(PeerRejected, match="cluster"):
                 await pull.manifest("a", NODE)
@@ -75,7 +75,7 @@ async def test_pull_is_rejected_for_unknown_files_and_other_clusters() -> None:
 async def test_pull_fails_when_the_source_stalls_or_stops() -> None:
     async with station("c", "b", stall_timeout_s=0.3) as (puller, _, _):
         async with station("c", "a") as (source, _, address):
-            offered = Offered()
+            offered = FakeSnapshotSource()
             source.serve_snapshots(offered)
             offered.gate.clear()
             async with puller.pull(address) as pull:
@@ -91,7 +91,7 @@ async def test_corrupt_chunk_fails_the_pull(monkeypatch: pytest.MonkeyPatch) -> 
     encode = snapshot_stream.encode_chunk
     monkeypatch.setattr(snapshot_stream, "encode_chunk", lambda data: encode(data)[:-1] + b"?")
     async with station("c", "a") as (source, _, address), station("c", "b") as (puller, _, _):
-        source.serve_snapshots(Offered())
+        source.serve_snapshots(FakeSnapshotSource())
         async with puller.pull(address) as pull:
             with pytest.raises(BadFrame):
                 async for _ in pull.chunks("a", NODE, "f", 0):
@@ -100,7 +100,7 @@ async def test_corrupt_chunk_fails_the_pull(monkeypatch: pytest.MonkeyPatch) -> 
 
 async def test_unread_snapshot_stream_does_not_block_raft_messages() -> None:
     async with station("c", "a") as (source, _, address), station("c", "b") as (puller, receiver, back):
-        source.serve_snapshots(Offered())
+        source.serve_snapshots(FakeSnapshotSource())
         async with puller.pull(address) as pull:
             chunks = pull.chunks("a", NODE, "f", 0)
             await anext(chunks)

@@ -37,10 +37,10 @@ async def test_large_request_from_outside_the_cluster_is_not_buffered(method: st
         if method == "Hello":
             assert json.loads(await call).items() >= {"name": "peer1", "cluster_id": "c"}.items()
         else:
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
+            with pytest.raises(grpc.aio.AioRpcError) as rejected:
                 await call
             codes = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.RESOURCE_EXHAUSTED)
-            assert refused.value.code() in (*codes, grpc.StatusCode.INVALID_ARGUMENT)
+            assert rejected.value.code() in (*codes, grpc.StatusCode.INVALID_ARGUMENT)
         # The client runs in this process too, and makes one copy of the request.
         assert most_memory_bytes() - before_bytes < 1.5 * LARGE
         assert not here.invitations
@@ -51,9 +51,9 @@ async def test_invitation_is_limited_in_size_and_time(monkeypatch) -> None:
     async with station("", "peer1") as (_, here, address), dialled(address) as channel:
         join = channel.unary_unary(f"/{SERVICE}/Join")
         fields = {"cluster_id": "c", "shard": 1, "node": 7, "name": "peer1"}
-        with pytest.raises(grpc.aio.AioRpcError, match="the limit of 65536") as refused:
+        with pytest.raises(grpc.aio.AioRpcError, match="the limit of 65536") as rejected:
             await join(json.dumps({**fields, "more": "x" * 70_000}).encode(), timeout=60)
-        assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+        assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
         slow = channel.stream_unary(f"/{SERVICE}/Join")(timeout=60)
         await slow.wait_for_connection()
         await join(json.dumps(fields).encode(), timeout=60)

@@ -41,15 +41,15 @@ class Nemesis:
             self.done.append(await troubles.pop()())
             await asyncio.sleep(0.3 + self._dice.random())
 
-    def _anybody(self) -> NodeProcess:
+    def _random_node(self) -> NodeProcess:
         return self._dice.choice(self._cluster.nodes)
 
     async def _leader(self) -> NodeProcess:
-        anybody = self._anybody()
+        anybody = self._random_node()
         return await self._cluster.leader() or anybody
 
     async def kill_one(self) -> str:
-        return await self._kill(self._anybody())
+        return await self._kill(self._random_node())
 
     async def kill_leader(self) -> str:
         return await self._kill(await self._leader())
@@ -73,12 +73,12 @@ class Nemesis:
         return f"paused {node.name}"
 
     async def transfer(self) -> str:
-        node = self._anybody()
+        node = self._random_node()
         await self._cluster.transfer(node.name)
         return f"moved leadership to {node.name}"
 
     async def remove_and_add(self) -> str:
-        node = self._anybody()
+        node = self._random_node()
         await self._cluster.remove(node.name)
         await asyncio.sleep(self._dice.random())
         added = await self._cluster.add(node, 5)
@@ -87,7 +87,7 @@ class Nemesis:
     # -- partitions
 
     async def isolate(self) -> str:
-        return await self._part([self._number(self._anybody())], "isolated")
+        return await self._part([self._number(self._random_node())], "isolated")
 
     async def isolate_leader(self) -> str:
         return await self._part([self._number(await self._leader())], "isolated the leader,")

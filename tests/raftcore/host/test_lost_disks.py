@@ -20,7 +20,7 @@ async def wiped(peer: Peer) -> None:
     shutil.rmtree(peer.directory)
 
 
-async def sent(peer: Peer, words: str, timeout_s: float = 60.0) -> None:
+async def wait_for_log(peer: Peer, words: str, timeout_s: float = 60.0) -> None:
     async with asyncio.timeout(timeout_s):
         while words not in peer.log_text():
             await asyncio.sleep(0.05)
@@ -48,7 +48,7 @@ async def test_wiped_member_forms_no_cluster_and_rejoins_after_remove_and_add(
     await leader.call("barrier", 10)
     await propose(leader, 300, 500)
     await victim.start(bootstrap=bootstrap, **LISTENING)
-    await sent(victim, "name_claimed")
+    await wait_for_log(victim, "name_claimed")
     assert "remove" in victim.log_text() and victim.name in victim.log_text()
     assert await victim.call("status") is None
     assert await victim.call("propose", [["add", "key1", 1]]) == ["NotLeader"]

@@ -144,7 +144,7 @@ async def test_heartbeats_overtake_appends() -> None:
         assert kinds.index(Heartbeat) < 30
 
 
-@pytest.mark.parametrize("refused", [False, True])
+@pytest.mark.parametrize("rejected", [False, True])
 async def test_lost_peer_is_logged_once_then_periodically_and_when_it_returns(
     monkeypatch: pytest.MonkeyPatch, rejected: bool
 ) -> None:
@@ -242,11 +242,11 @@ async def test_unreachable_address_is_reported_within_the_timeout() -> None:
         assert one.counts.messages_dropped == 1
 
 
-@pytest.mark.parametrize("said", ["", "x", "host:port", "127.0.0.1:99999999", f"{'a' * 300}:1", "\0:1"])
-async def test_malformed_address_raises_unreachable(sent: str) -> None:
+@pytest.mark.parametrize("address", ["", "x", "host:port", "127.0.0.1:99999999", f"{'a' * 300}:1", "\0:1"])
+async def test_malformed_address_raises_unreachable(address: str) -> None:
     async with station("c", "peer1") as (one, _, _):
         with pytest.raises(Unreachable):
-            await one.hello(sent, 0.3)
+            await one.hello(address, 0.3)
 
 
 async def test_non_peer_server_is_distinguished_from_an_unreachable_address() -> None:

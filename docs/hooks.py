@@ -59,7 +59,10 @@ def _rewrite_links(text: str, origin: str, uri: str, sources: set[str]) -> str:
             sources.add(target)
         return posixpath.relpath(_find_site_path(target), posixpath.dirname(uri) or ".")
 
-    return _RELATIVE_LINK.sub(rewrite, text)
+    # The odd parts are code blocks, whose content is not a link.
+    parts = re.split(r"(```.*?```)", text, flags=re.DOTALL)
+    parts[::2] = [_RELATIVE_LINK.sub(rewrite, part) for part in parts[::2]]
+    return "".join(parts)
 
 
 def _find_site_path(path: str) -> str:

@@ -13,6 +13,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -114,8 +115,9 @@ def _render_command(
     yield _escape(parser.description or f"{_capitalize(summary)}.")
     yield f"```\n{' '.join([name, '[OPTIONS]', *positionals])}\n```"
     yield _render_arguments(actions)
-    if parser.epilog:
-        yield f"```\n{parser.epilog.strip()}\n```"
+    for section in filter(None, (parser.epilog or "").strip().split("\n\n")):
+        title, _, body = section.partition(":\n")
+        yield f"{_capitalize(title)}:\n\n```\n{textwrap.dedent(body)}\n```" if body else _escape(section)
     for group in groups:
         summaries = {action.dest: action.help or "" for action in group._choices_actions}
         # An alias maps to the same parser as its command, and comes after it.

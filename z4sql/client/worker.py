@@ -62,14 +62,14 @@ class _Registration:
 class Worker:
     """Runs handler functions for due tasks until it is stopped.
 
-    ::
+    ```python
+    worker = Worker("127.0.0.1:6355")
 
-        worker = Worker("127.0.0.1:6355")
+    @worker.handler("welcome_emails", concurrency=10)
+    async def send(task: Task) -> None: ...
 
-        @worker.handler("welcome_emails", concurrency=10)
-        async def send(task: Task) -> None: ...
-
-        worker.run()
+    worker.run()
+    ```
 
     Delivery is at least once: if a lease is lost, the task runs again.
     """

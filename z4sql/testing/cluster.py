@@ -34,13 +34,13 @@ class ClusterFailed(Exception):
 class TestCluster:
     """A new, empty cluster of one real peer that runs in a child process.
 
-    ::
-
-        with TestCluster() as cluster:
-            cluster.client.create("emails", delay=timedelta(hours=3))
-            cluster.clock.advance(hours=3)
-            with cluster.client.consume("emails") as tasks:
-                next(iter(tasks)).ack()
+    ```python
+    with TestCluster() as cluster:
+        cluster.client.create("emails", delay=timedelta(hours=3))
+        cluster.clock.advance(hours=3)
+        with cluster.client.consume("emails") as tasks:
+            next(iter(tasks)).ack()
+    ```
     """
 
     __test__ = False

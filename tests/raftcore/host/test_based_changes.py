@@ -70,5 +70,5 @@ async def test_only_one_of_two_changes_based_on_the_same_index_succeeds(hosts: l
         leader.add_learner("peer3", third.config.address, 20, decided_on),
         return_exceptions=True,
     )
-    assert sorted(type(outcome).__name__ for outcome in outcomes) == ["StaleMembership", "Member"]
+    assert sorted(type(outcome).__name__ for outcome in outcomes) == ["Member", "StaleMembership"]
     assert len(leader.status().membership.members) == 2

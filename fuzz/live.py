@@ -14,7 +14,7 @@ from typing import Final
 import structlog
 
 from tests.sql.planner_tables import NOW_US, us
-from tests.sql.service import service_over
+from tests.sql.service import create_service
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import ResourceLimits
@@ -62,7 +62,7 @@ class LiveFront:
                     for at in range(48)
                 ],
             )
-        self.service, _ = service_over(machine, QuerySettings(max_concurrency=2))
+        self.service, _ = create_service(machine, QuerySettings(max_concurrency=2))
         limits = ResourceLimits(execution_time_ms=_TIME_MS, result_bytes_max=64 << 20)
         self._front = Front(self.service, Z4Catalog(), ConnectionRegistry(), lambda: NOW_US, limits=limits)
 

@@ -15,11 +15,11 @@ import atheris
 with atheris.instrument_imports(include=["z4sql.sql.wire"]):
     from fuzz.choices import Choices
     from tests.sql.wire.peer import serving
-    from tests.sql.wire.raw import DEPRECATE_EOF, PLAIN, QUERY_ATTRIBUTES, Raw, login, native_answer
+    from tests.sql.wire.raw import DEPRECATE_EOF, PLAIN, QUERY_ATTRIBUTES, Raw, login, native_response
     from z4sql.sql.errors import SqlError
     from z4sql.sql.statements.prepared import Prepared
     from z4sql.sql.wire.commands import read_query
-    from z4sql.sql.wire.login import OFFERED, is_ssl_request, read_change_user, read_login
+    from z4sql.sql.wire.login import SERVER_CAPABILITIES, is_ssl_request, read_change_user, read_login
     from z4sql.sql.wire.packets import Capabilities, Commands, PacketReader
     from z4sql.sql.wire.prepared import OpenStatement, read_execution
 
@@ -44,7 +44,7 @@ def one_input(data: bytes) -> None:
     if not data:
         return
     choice, packet = data[0], data[1:]
-    capabilities = OFFERED if choice & 0x80 else _PLAIN
+    capabilities = SERVER_CAPABILITIES if choice & 0x80 else _PLAIN
     try:
         match choice & 7:
             case 0 | 4:
@@ -117,7 +117,7 @@ async def _conversation(sent: bytes, choice: int) -> None:
     try:
         if choice & 32:
             greeting = await client.greeting()
-            answer = native_answer(b"", greeting.nonce)
+            answer = native_response(b"", greeting.nonce)
             client.send(login(answer=answer, capabilities=PLAIN | extra), 1)
         else:
             await client.log_in(capabilities=PLAIN | extra)

@@ -13,7 +13,7 @@ from h2rpc.grpc_app import GrpcApp
 from h2rpc.listener import Listener, ListenerConfig
 from tests.access.access_files import create_book
 from tests.sql.wire.peer import serving
-from tests.sql.wire.raw import error_code, login, raw, sha2_answer
+from tests.sql.wire.raw import error_code, login, raw, sha2_response
 from z4sql.rpc import methods as methods_module
 from z4sql.rpc.auth import Guard
 from z4sql.rpc.errors import CallError
@@ -27,7 +27,7 @@ WATCH = "/z4.KeyValue/WatchKeys"
 async def log_in_sql(stack: AsyncExitStack, port: int, user: bytes, password: bytes) -> int:
     """Return the error code of a login, or 0 if it succeeds. The connection stays open in `stack`."""
     client = await stack.enter_async_context(raw(port))
-    client.send(login(user, answer=sha2_answer(password, (await client.greeting()).nonce)), 1)
+    client.send(login(user, answer=sha2_response(password, (await client.greeting()).nonce)), 1)
     payload = await client.payload()
     if payload == b"\x01\x03":
         payload = await client.payload()

@@ -12,7 +12,7 @@ import pytest
 
 from tests.access.access_files import create_book
 from tests.sql.wire.peer import serving
-from tests.sql.wire.raw import error_code, login, native_answer, raw, sha2_answer
+from tests.sql.wire.raw import error_code, login, native_response, raw, sha2_response
 from z4sql.access import throttle
 from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.rpc.auth import Guard
@@ -97,7 +97,7 @@ async def test_console_rejects_the_right_password_while_throttled(
 async def log_in_sql(stack: AsyncExitStack, port: int, user: bytes, password: bytes) -> int:
     """Return the error code of a login, or 0 if it succeeds. The connection stays open in `stack`."""
     client = await stack.enter_async_context(raw(port))
-    client.send(login(user, answer=sha2_answer(password, (await client.greeting()).nonce)), 1)
+    client.send(login(user, answer=sha2_response(password, (await client.greeting()).nonce)), 1)
     payload = await client.payload()
     if payload == b"\x01\x03":
         payload = await client.payload()
@@ -110,10 +110,10 @@ async def test_change_user_shares_the_throttle_of_logins(tmp_path: Path) -> None
 
         async def change_to_ann(password: bytes) -> int:
             client = await stack.enter_async_context(raw(port))
-            client.send(login(b"bob", answer=sha2_answer(b"bob", (await client.greeting()).nonce)), 1)
+            client.send(login(b"bob", answer=sha2_response(b"bob", (await client.greeting()).nonce)), 1)
             assert await client.payload() == b"\x01\x03" and (await client.payload())[0] == 0
             switch = await client.ask(b"\x11ann\0\0\0\xff\0mysql_native_password\0")
-            client.send(native_answer(password, switch[-21:-1]), 2)
+            client.send(native_response(password, switch[-21:-1]), 2)
             return error_code(await client.payload())
 
         assert await change_to_ann(b"guess") == 1045
@@ -131,7 +131,7 @@ async def test_throttled_login_frees_its_connection_when_the_client_disconnects(
             assert await log_in_sql(stack, port, b"ann", b"guess") == 1045
         for _ in range(20):
             async with raw(port) as client:
-                client.send(login(b"ann", answer=sha2_answer(b"ann", (await client.greeting()).nonce)), 1)
+                client.send(login(b"ann", answer=sha2_response(b"ann", (await client.greeting()).nonce)), 1)
         async with asyncio.timeout(60):
             while len(front.connections):
                 await asyncio.sleep(0.01)

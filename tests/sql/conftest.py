@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.reference.compared_answers import Ours, Theirs
+from tests.sql.reference.comparison import MySqlRunner, Z4Runner
 from tests.sql.reference.reference_server import ReferenceServer, initialized_data, server_program
-from tests.sql.service import service_over
+from tests.sql.service import create_service
 from tests.tasks.stores import open_machine
 from z4sql.sql.executor.executor import QueryService
 
@@ -19,7 +19,7 @@ from z4sql.sql.executor.executor import QueryService
 def service(tmp_path: Path) -> Iterator[QueryService]:
     """Provide a query service over an empty store."""
     machine = open_machine(tmp_path / "state")
-    made, _ = service_over(machine)
+    made, _ = create_service(machine)
     yield made
     made.close()
     machine.close()
@@ -40,16 +40,16 @@ def reference_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Refer
 
 
 @pytest.fixture(scope="module")
-def ours(request: pytest.FixtureRequest) -> Iterator[Ours]:
+def ours(request: pytest.FixtureRequest) -> Iterator[Z4Runner]:
     """Provide z4's lowering and engine over the ``ROWS`` of the test module."""
-    made = Ours(request.module.ROWS)
+    made = Z4Runner(request.module.ROWS)
     yield made
     made.close()
 
 
 @pytest.fixture(scope="module")
-def theirs(request: pytest.FixtureRequest, reference_server: ReferenceServer) -> Iterator[Theirs]:
+def theirs(request: pytest.FixtureRequest, reference_server: ReferenceServer) -> Iterator[MySqlRunner]:
     """Provide a MySQL connection with a table that holds the ``ROWS`` of the test module."""
-    made = Theirs(reference_server, request.module.ROWS)
+    made = MySqlRunner(reference_server, request.module.ROWS)
     yield made
     made.close()

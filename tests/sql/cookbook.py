@@ -10,7 +10,7 @@ from pathlib import Path
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from tests.sql.front_driver import FixedConnections
-from tests.sql.service import service_over
+from tests.sql.service import create_service
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import FixedPosition
 from z4sql.sql.executor.result import ResultSet
@@ -48,7 +48,7 @@ def recipes() -> list[Recipe]:
     ]
 
 
-class Kitchen:
+class CookbookRunner:
     """A sample store of email, billing and report tasks, some of them done, late or dead."""
 
     def __init__(self, directory: Path) -> None:
@@ -58,7 +58,7 @@ class Kitchen:
         self._builder = CommandBuilder(lambda: self.now_us, lambda: 0, lambda: NEWEST)
         self._life = LifecycleCommands(self._builder)
         self._fill()
-        service, self._copy = service_over(self.machine)
+        service, self._copy = create_service(self.machine)
         self._service = service
         self._copy.told |= {
             "members": [
@@ -115,7 +115,7 @@ class Kitchen:
             rows += list(zip(*columns, strict=True))
         return _table([column.name for column in result.columns], rows)
 
-    def _carry_out(self, command: bytes) -> bytes:
+    def _apply(self, command: bytes) -> bytes:
         index = Index(self.machine.applied_index + 1)
         entry = Entry(Term(1), index, EntryKind.COMMANDS, encode_group([command]))
         ((result,),) = self.machine.apply([entry])
@@ -124,13 +124,13 @@ class Kitchen:
     def _create(self, *tasks: NewTask) -> None:
         command = self._builder.create_tasks(tasks)
         assert command.data is not None
-        self._carry_out(command.data)
+        self._apply(command.data)
 
-    def _take(self, namespace: str, owner: str, at_us: int, count: int) -> list[tuple[bytes, int]]:
+    def _lease(self, namespace: str, owner: str, at_us: int, count: int) -> list[tuple[bytes, int]]:
         self.now_us = at_us
         part = namespace.encode()
         due = DueReader(self.machine.store).due(part, after=None, until_us=at_us, limit=count)
-        tokens = lease_outcome(self._carry_out(self._life.lease(owner, at_us + 300 * _SECOND_US, due)))
+        tokens = lease_outcome(self._apply(self._life.lease(owner, at_us + 300 * _SECOND_US, due)))
         assert all(tokens)
         return [(one.task_key, token) for one, token in zip(due, tokens, strict=True)]
 
@@ -139,7 +139,7 @@ class Kitchen:
     ) -> None:
         self.now_us = stamp_us
         items = [Settlement(place, token, kind, **said) for place, token in taken]  # type: ignore[arg-type]
-        self._carry_out(self._life.settle(items))
+        self._apply(self._life.settle(items))
 
     def _fill(self) -> None:
         self._create(
@@ -161,17 +161,17 @@ class Kitchen:
                 request_id="daily-2022-04-14",
             ),
         )
-        taken = self._take("welcome_emails", "mailer-1", NOON_US + 65 * _SECOND_US, 2)
+        taken = self._lease("welcome_emails", "mailer-1", NOON_US + 65 * _SECOND_US, 2)
         self._settle(NOON_US + 66 * _SECOND_US, SettleKind.ACK, taken)
-        taken = self._take("welcome_emails", "mailer-1", NOON_US + 130 * _SECOND_US, 1)
+        taken = self._lease("welcome_emails", "mailer-1", NOON_US + 130 * _SECOND_US, 1)
         error = "connection to smtp.example.com refused"
         self._settle(
             NOON_US + 131 * _SECOND_US, SettleKind.NACK, taken, at_us=NOW_US + 60 * _SECOND_US, error=error
         )
-        taken = self._take("welcome_emails", "mailer-2", NOON_US + 200 * _SECOND_US, 1)
+        taken = self._lease("welcome_emails", "mailer-2", NOON_US + 200 * _SECOND_US, 1)
         self._settle(NOON_US + 260 * _SECOND_US, SettleKind.DEAD, taken, error="no such mailbox")
-        self._take("welcome_emails", "mailer-1", NOW_US - 60 * _SECOND_US, 1)
-        self._carry_out(self._builder.set_namespace("bills", SettingsChange(paused=True)))
+        self._lease("welcome_emails", "mailer-1", NOW_US - 60 * _SECOND_US, 1)
+        self._apply(self._builder.set_namespace("bills", SettingsChange(paused=True)))
 
 
 def _table(names: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

@@ -98,9 +98,9 @@ class Corpus:
         """Run every query against a temporary server and return the verdicts."""
         now_us = int(datetime.fromisoformat(self._meta["now"]).replace(tzinfo=UTC).timestamp()) * 1_000_000
         with tempfile.TemporaryDirectory() as directory, recorded_tasks(Path(directory), self._rows) as store:
-            return asyncio.run(_serve(store, now_us, self._ask))
+            return asyncio.run(_serve(store, now_us, self._query))
 
-    def _ask(self, port: int) -> list[Verdict]:
+    def _query(self, port: int) -> list[Verdict]:
         # Disable the driver's value conversion, so that cells remain strings or bytes.
         client = pymysql.connect(
             host="127.0.0.1", port=port, user="root", database="z4", conv=dict[Any, Any](encoders)
@@ -113,20 +113,20 @@ class Corpus:
         sql = case["sql"]
         for name, value in self._meta["bindings"].items():
             sql = sql.replace(f"<<{name}>>", value)
-        first = _judged(case, sql, cursor)
-        second = _judged(case, sql, cursor)
+        first = _judge_result(case, sql, cursor)
+        second = _judge_result(case, sql, cursor)
         if first.outcome == "right" != second.outcome:
             second.got = f"{second.got}, the second time"
         return second if first.outcome == "right" else first
 
 
-def _judged(case: dict[str, Any], sql: str, cursor: pymysql.cursors.Cursor) -> Verdict:
+def _judge_result(case: dict[str, Any], sql: str, cursor: pymysql.cursors.Cursor) -> Verdict:
     expected = case["bin"]
     shown = (
         f"errno {expected['errno']}" if "errno" in expected else f"{expected['n']} rows {expected['head']}"
     )
     try:
-        names, rows = _answer(cursor, sql)
+        names, rows = _run_query(cursor, sql)
     except pymysql.err.MySQLError as error:
         code, message = error.args
         outcome = "right" if code == expected.get("errno") else "error"
@@ -143,7 +143,7 @@ def _judged(case: dict[str, Any], sql: str, cursor: pymysql.cursors.Cursor) -> V
     return Verdict(case["id"], sql, "right" if right else "wrong", shown, got)
 
 
-def _answer(cursor: pymysql.cursors.Cursor, sql: str) -> Answer:
+def _run_query(cursor: pymysql.cursors.Cursor, sql: str) -> Answer:
     cursor.execute(sql)
     rows = [
         tuple(cell.encode() if isinstance(cell, str) else cell for cell in row) for row in cursor.fetchall()

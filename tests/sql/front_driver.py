@@ -17,8 +17,8 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import CopyUnavailable, SqlError, mysql_error
 from z4sql.sql.executor.executor import QueryService, SystemRows
-from z4sql.sql.executor.result import BriefResult, Ok, Result, ResultSet
-from z4sql.sql.executor.statement_cache import KnownText
+from z4sql.sql.executor.result import Ok, Result, ResultSet, SmallResult
+from z4sql.sql.executor.statement_cache import CachedShape
 from z4sql.sql.scan.column_cache import CopyView, Dependencies
 from z4sql.sql.statements.prepared import Parameter
 from z4sql.sql.statements.process_list import ConnectionInfo
@@ -96,13 +96,13 @@ class RecordingRunner:
         self._record(query, text, context)
         return ResultSet((COLUMN,), _batches())
 
-    def known(self, text: str, modes: Set[str]) -> KnownText | None:
+    def known(self, text: str, modes: Set[str]) -> CachedShape | None:
         return None
 
-    def run_at_once(self, known: KnownText, context: StatementContext) -> BriefResult | None:
+    def run_at_once(self, known: CachedShape, context: StatementContext) -> SmallResult | None:
         return None
 
-    async def run_again(self, known: KnownText, context: StatementContext) -> ResultSet | None:
+    async def run_again(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
         return None
 
     async def is_current(self, dependencies: Dependencies, context: StatementContext) -> bool:

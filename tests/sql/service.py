@@ -59,14 +59,14 @@ def _engine() -> Engine:
     return Engine()
 
 
-def service_over(
+def create_service(
     machine: TaskMachine, settings: QuerySettings | None = None
 ) -> tuple[QueryService, DirectCopy]:
     copy = DirectCopy(machine)
     return QueryService(copy, _engine(), Z4Catalog(), settings), copy
 
 
-async def answer(
+async def run_query(
     service: QueryService, sql: str, context: StatementContext | None = None
 ) -> list[tuple[object, ...]]:
     """Run ``sql`` and return all of its rows."""

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.cookbook import PAGE, Kitchen, recipes
+from tests.sql.cookbook import PAGE, CookbookRunner, recipes
 
 pytestmark = pytest.mark.fast
 
@@ -20,7 +20,7 @@ async def test_every_recipe_returns_its_documented_result(tmp_path: Path) -> Non
     found = recipes()
     assert len(found) >= 15
     assert len(found) == PAGE.read_text().count("```sql"), "each statement is followed by its answer"
-    kitchen = Kitchen(tmp_path / "state")
+    kitchen = CookbookRunner(tmp_path / "state")
     try:
         answers = [await kitchen.answer(recipe.sql) for recipe in found]
     finally:

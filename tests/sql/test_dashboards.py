@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import REGISTRY
 
-from tests.sql.cookbook import Kitchen
+from tests.sql.cookbook import CookbookRunner
 from z4sql.runtime.metrics import Metrics
 
 pytestmark = pytest.mark.fast
@@ -41,7 +41,7 @@ def _texts(name: str, key: str) -> Iterator[str]:
 async def test_every_query_of_the_tasks_dashboard_succeeds(tmp_path: Path) -> None:
     queries = [*_texts("tasks-mysql.json", "rawSql"), "SELECT name FROM namespaces ORDER BY name"]
     assert len(queries) >= 8
-    kitchen = Kitchen(tmp_path / "state")
+    kitchen = CookbookRunner(tmp_path / "state")
     try:
         for query in queries:
             for macro, text in _MACROS:

@@ -84,23 +84,23 @@ def one(connection: Connection, sql: str) -> object:
     return rows[0][0] if rows else None
 
 
-def still_runs(watcher: Connection, connection_id: object) -> bool:
+def is_running(watcher: Connection, connection_id: object) -> bool:
     sql = (
         f"SELECT COUNT(*) FROM information_schema.processlist WHERE id = {connection_id} AND info IS NOT NULL"
     )
     return bool(one(watcher, sql))
 
 
-def until_gone(watcher: Connection, connection_id: object) -> float:
+def wait_until_gone(watcher: Connection, connection_id: object) -> float:
     """Wait until the query on connection ``connection_id`` stops, and return the seconds elapsed."""
     left_s = time.monotonic()
-    while still_runs(watcher, connection_id):
+    while is_running(watcher, connection_id):
         assert time.monotonic() - left_s < WITHIN_S + BUSY_S
         time.sleep(0.01)
     return time.monotonic() - left_s
 
 
-def ends_soon(attempt: Callable[[], float]) -> None:
+def assert_stops_soon(attempt: Callable[[], float]) -> None:
     """Assert that one of `ATTEMPTS` attempts finishes within `WITHIN_S`, allowing for machine load."""
     tries = []
     for _ in range(ATTEMPTS):
@@ -114,7 +114,7 @@ def ends_soon(attempt: Callable[[], float]) -> None:
 
 
 @dataclass
-class Sent:
+class PendingQuery:
     """A statement that is running in a thread. ``code`` is the error code that it failed with, or 0."""
 
     connection: Connection
@@ -125,10 +125,10 @@ class Sent:
 
 
 @contextmanager
-def sent(port: int, sql: str) -> Iterator[Sent]:
+def sent(port: int, sql: str) -> Iterator[PendingQuery]:
     """Send ``sql`` from a thread, and yield once the server has started to run it."""
     with connected(port) as connection, connected(port) as watcher:
-        running = Sent(connection, one(connection, "SELECT CONNECTION_ID()"), threading.Event())
+        running = PendingQuery(connection, one(connection, "SELECT CONNECTION_ID()"), threading.Event())
 
         def run() -> None:
             try:
@@ -143,7 +143,7 @@ def sent(port: int, sql: str) -> Iterator[Sent]:
 
         thread = threading.Thread(target=run)
         thread.start()
-        while not still_runs(watcher, running.connection_id):
+        while not is_running(watcher, running.connection_id):
             assert not running.ended.is_set()
             time.sleep(0.002)
         try:
@@ -176,7 +176,7 @@ def test_kill_query_interrupts_a_large_result_and_connection_stays_usable(port: 
             assert one(connection, "SELECT 1") == 1
         return took_s
 
-    ends_soon(attempt)
+    assert_stops_soon(attempt)
 
 
 @pytest.mark.parametrize("stage", ["planning", "aggregating"])
@@ -194,7 +194,7 @@ def test_kill_interrupts_a_query_before_its_first_row(port: int, stage: str, kil
                 assert one(running.connection, "SELECT 1") == 1
         return took_s
 
-    ends_soon(attempt)
+    assert_stops_soon(attempt)
 
 
 @pytest.mark.parametrize("stage", ["planning", "aggregating"])
@@ -205,9 +205,9 @@ def test_disconnect_cancels_a_query_before_its_first_row(port: int, stage: str) 
         def attempt() -> float:
             with sent(port, SLOW[stage]) as running:
                 running.connection._sock.shutdown(socket.SHUT_RDWR)  # type: ignore[attr-defined]
-                return until_gone(watcher, running.connection_id)
+                return wait_until_gone(watcher, running.connection_id)
 
-        ends_soon(attempt)
+        assert_stops_soon(attempt)
         assert one(watcher, "SELECT 1") == 1
 
 
@@ -220,13 +220,13 @@ def test_disconnect_cancels_a_query_during_a_large_result(port: int) -> None:
                 cursor = connection.cursor()
                 cursor.execute(MILLION)
                 assert cursor.fetchone() is not None
-                assert still_runs(watcher, connection_id)
+                assert is_running(watcher, connection_id)
                 # The driver has no public way to disconnect without reading the remaining rows.
                 connection._force_close()  # type: ignore[attr-defined]
                 cursor._result.unbuffered_active = False  # type: ignore[attr-defined]
-            return until_gone(watcher, connection_id)
+            return wait_until_gone(watcher, connection_id)
 
-        ends_soon(attempt)
+        assert_stops_soon(attempt)
 
 
 def test_abandoned_queries_release_their_slots(port: int) -> None:
@@ -257,7 +257,7 @@ def test_query_times_out_and_connection_stays_usable(port: int, stage: str) -> N
             assert one(connection, "SELECT 1") == 1
         return took_s - 0.1
 
-    ends_soon(attempt)
+    assert_stops_soon(attempt)
 
 
 _IDS = ", ".join(f"'{number:026}'" for number in range(20_000))

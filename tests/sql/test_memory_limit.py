@@ -13,7 +13,7 @@ import pymysql
 import pytest
 
 from tests.sql.feeding_peer import sql_process
-from tests.sql.reference.compared_answers import Ours, Theirs
+from tests.sql.reference.comparison import MySqlRunner, Z4Runner
 from z4sql.sql.values.signatures import SIGNATURES, Signature
 from z4sql.tasks.model import NewTask
 
@@ -274,7 +274,9 @@ async def test_query_may_stream_more_than_memory_limit(tmp_path: Path) -> None:
         "JSON_ARRAY(REPEAT('a', 34000000), REPEAT('b', 34000000))",
     ],
 )
-def test_result_beyond_max_allowed_packet_matches_mysql(ours: Ours, theirs: Theirs, expression: str) -> None:
+def test_result_beyond_max_allowed_packet_matches_mysql(
+    ours: Z4Runner, theirs: MySqlRunner, expression: str
+) -> None:
     sql = f"SELECT LENGTH({expression})"
     found = ours.answer(sql)
     expected = theirs.answer(sql)

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.sql.front_driver import NOW_US, rows_of
-from tests.sql.service import DirectCopy, service_over
+from tests.sql.service import DirectCopy, create_service
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.access.users import Grant, User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
@@ -85,8 +85,8 @@ class Server:
         tasks = [NewTask(hidden, {"hidden": hidden}, hidden.encode(), DAY_US + at) for at in range(count)]
         add_tasks(self.machine, tasks)
         add_tasks(self.machine, [NewTask("mail", {"hidden": hidden}, b"", DAY_US) for _ in range(count)])
-        self.service, self.copy = service_over(self.machine)
-        _tell(self.copy, hidden, count)
+        self.service, self.copy = create_service(self.machine)
+        _set_live_rows(self.copy, hidden, count)
         self._front = Front(
             self.service,
             Z4Catalog(),
@@ -116,7 +116,7 @@ class Server:
         self.machine.close()
 
 
-def _tell(copy: DirectCopy, hidden: str, count: int) -> None:
+def _set_live_rows(copy: DirectCopy, hidden: str, count: int) -> None:
     def about(namespace: str, number: int) -> dict[str, object]:
         labels = json.dumps({"namespace": namespace})
         return {
@@ -208,7 +208,7 @@ def _statements() -> list[str]:
     ]
 
 
-async def _told_alike(servers: tuple[Server, Server], statements: list[str]) -> None:
+async def _assert_same_results(servers: tuple[Server, Server], statements: list[str]) -> None:
     one, other = servers
     wrong = []
     for sql in ("SET timestamp = 1700000000", *statements):
@@ -219,12 +219,12 @@ async def _told_alike(servers: tuple[Server, Server], statements: list[str]) -> 
 
 
 async def test_hidden_data_does_not_affect_results(servers: tuple[Server, Server]) -> None:
-    await _told_alike(servers, _statements())
+    await _assert_same_results(servers, _statements())
 
 
 @pytest.mark.long
 async def test_hidden_data_does_not_affect_tool_statements(servers: tuple[Server, Server]) -> None:
-    await _told_alike(servers, OF_TOOLS)
+    await _assert_same_results(servers, OF_TOOLS)
 
 
 async def test_servers_differ_for_root_and_user_sees_granted_data(servers: tuple[Server, Server]) -> None:

@@ -29,7 +29,7 @@ QUESTION = (
 )
 
 
-async def ask(port: int, *statements: str) -> list[tuple[object, ...]]:
+async def run_sql(port: int, *statements: str) -> list[tuple[object, ...]]:
     """Run ``statements`` with PyMySQL and return the rows of the last one."""
 
     def run() -> list[tuple[object, ...]]:
@@ -66,7 +66,7 @@ async def test_bounded_query_succeeds_and_unbounded_queries_are_rejected(tmp_pat
     async with sql_process(tmp_path) as (peer, supervisor):
         task_id = fill(peer)
         linearizable = "SET SESSION z4_consistency = 'linearizable'"
-        (row,) = await ask(supervisor.port, linearizable, QUESTION)
+        (row,) = await run_sql(supervisor.port, linearizable, QUESTION)
         assert row[:5] == (
             "welcome_emails",
             task_id,
@@ -79,7 +79,7 @@ async def test_bounded_query_succeeds_and_unbounded_queries_are_rejected(tmp_pat
             ("SELECT * FROM tasks WHERE deliver_at BETWEEN '2022-04-16' AND '2022-04-17'", "namespace"),
         ):
             with pytest.raises(pymysql.MySQLError) as caught:
-                await ask(supervisor.port, "SET SQL_BIG_SELECTS = 1", sql)
+                await run_sql(supervisor.port, "SET SQL_BIG_SELECTS = 1", sql)
             code, message = caught.value.args
             assert code == 1104
             assert message.startswith(f"Query on 'tasks' requires a filter on {missing}. For example, add ")
@@ -92,13 +92,13 @@ async def test_the_copy_follows_what_the_peer_applies(tmp_path: Path) -> None:
         count = "SELECT COUNT(*) FROM tasks WHERE namespace = 'n' AND deliver_at >= '2022-01-01'"
         for expected in (1, 2, 3):
             peer.add([NewTask("n", deliver_at_us=DAY)])
-            found = await ask(supervisor.port, "SET z4_consistency = 'linearizable'", count)
+            found = await run_sql(supervisor.port, "SET z4_consistency = 'linearizable'", count)
             assert found == [(expected,)]
 
 
 async def test_information_schema_lists_the_z4_tables(tmp_path: Path) -> None:
     async with sql_process(tmp_path) as (_, supervisor):
-        found = await ask(
+        found = await run_sql(
             supervisor.port,
             "SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = 'z4' ORDER BY TABLE_NAME",
         )
@@ -110,7 +110,7 @@ async def test_killed_process_is_restarted_without_affecting_the_peer(
 ) -> None:
     async with sql_process(tmp_path) as (peer, supervisor):
         fill(peer)
-        assert len(await ask(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
+        assert len(await run_sql(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
         # The first copy may have started from an empty state, and then a kill leaves nothing to reuse.
         for restarts in (1, 2):
             former = supervisor.process_id
@@ -118,7 +118,7 @@ async def test_killed_process_is_restarted_without_affecting_the_peer(
             os.kill(former, signal.SIGKILL)
             await until(lambda restarts=restarts: supervisor.restarts == restarts and supervisor.running)
             assert supervisor.process_id != former
-            assert len(await ask(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
+            assert len(await run_sql(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
         assert '"sql_replica_reused"' in capfd.readouterr().err
 
 

@@ -58,7 +58,7 @@ def mysql_error(code: int, *told: object) -> SqlError:
     return SqlError(text.format(*told), code=code, state=state)
 
 
-class SyntaxProblem(SqlError):
+class SqlSyntaxError(SqlError):
     """The statement has a syntax error."""
 
     code, state = 1064, "42000"
@@ -126,7 +126,7 @@ class LimitExceeded(SqlError):
     code, state = 1104, "42000"
 
 
-class BadTemporal(SqlError):
+class InvalidTemporal(SqlError):
     """A literal is not a valid date or time."""
 
     code, state = 1525, "HY000"
@@ -167,11 +167,11 @@ def access_denied(privileges: str) -> SqlError:
 _MARK = "refused by z4: "
 
 
-class Rejected(SqlError):
+class UdfError(SqlError):
     """An SQL error raised by a Python function that DuckDB calls.
 
     DuckDB preserves only the text of an exception, so ``str()`` encodes the code, state and message.
-    `refusal` decodes them.
+    `decode_udf_error` decodes them.
     """
 
     def __init__(self, code: int, message: str, state: str = "HY000") -> None:
@@ -181,17 +181,17 @@ class Rejected(SqlError):
         return _MARK + json.dumps([self.code, self.state, self.message])
 
 
-def refused(code: int, *told: object) -> Rejected:
-    """Create the MySQL error ``code`` as a `Rejected`, for Python functions that DuckDB calls.
+def udf_error(code: int, *told: object) -> UdfError:
+    """Create the MySQL error ``code`` as a `UdfError`, for Python functions that DuckDB calls.
 
     The arguments ``told`` fill the placeholders of the message template.
     """
     state, text = _MESSAGES[code]
-    return Rejected(code, text.format(*told), state)
+    return UdfError(code, text.format(*told), state)
 
 
-def refusal(text: str) -> SqlError | None:
-    """Decode the `Rejected` error embedded in a DuckDB error message, or return None if there is none."""
+def decode_udf_error(text: str) -> SqlError | None:
+    """Decode the `UdfError` error embedded in a DuckDB error message, or return None if there is none."""
     _, mark, told = text.partition(_MARK)
     if not mark:
         return None

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import lru_cache, wraps
 from typing import Final, TypeVar
 
-from z4sql.sql.errors import Rejected, SqlError, refused
+from z4sql.sql.errors import SqlError, UdfError, udf_error
 
 PACKET_BYTES: Final = 67_108_864
 """MySQL's default ``max_allowed_packet``, which limits the results of string functions."""
@@ -60,7 +60,7 @@ _running = _Running()
 
 
 @contextmanager
-def stopping(stopped: Callable[[], SqlError | None]) -> Iterator[None]:
+def cancellation_scope(stopped: Callable[[], SqlError | None]) -> Iterator[None]:
     """Run a query in this thread. Its functions fail as soon as ``stopped`` returns an error."""
     before, _running.stopped = _running.stopped, stopped
     try:
@@ -74,9 +74,9 @@ def start_budget(limit_mb: int, start_bytes: int) -> None:
     _running.budget = _Budget(limit_mb, start_bytes)
 
 
-def out_of_memory(limit_mb: int) -> Rejected:
+def out_of_memory(limit_mb: int) -> UdfError:
     """Return the error (1104) for a query that exceeds the memory limit."""
-    return refused(1104, limit_mb)
+    return udf_error(1104, limit_mb)
 
 
 def require_running() -> None:

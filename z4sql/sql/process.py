@@ -50,7 +50,7 @@ _OOM_SCORE: Final = 300
 
 The peer then restarts the process. See proc(5).
 """
-_OOM_SCORE_MAX: Final = 1000
+_MAX_OOM_SCORE: Final = 1000
 _OVERHEAD_BYTES: Final = 768 << 20
 """Allowance for everything but queries: the copy's write buffers, caches, connections and thread stacks."""
 _SHUTDOWN_GRACE_S: Final = 2.0
@@ -215,7 +215,7 @@ def _lower_priority() -> None:
         os.nice(_NICENESS)
     score = Path("/proc/self/oom_score_adj")
     with contextlib.suppress(OSError, ValueError):
-        score.write_text(str(min(int(score.read_text()) + _OOM_SCORE, _OOM_SCORE_MAX)))
+        score.write_text(str(min(int(score.read_text()) + _OOM_SCORE, _MAX_OOM_SCORE)))
 
 
 def _limit_memory(query_limit_mb: int) -> None:

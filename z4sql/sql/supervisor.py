@@ -13,11 +13,11 @@ from typing import Any, Final
 
 import structlog
 
-_PAUSE_FIRST_S: Final = 0.2
-_PAUSE_MAX_S: Final = 10.0
+_INITIAL_BACKOFF_S: Final = 0.2
+_MAX_BACKOFF_S: Final = 10.0
 _STABLE_S: Final = 30.0
 _STOP_TIMEOUT_S: Final = 5.0
-GIVING_BACK: Final = {"DUCKDB_JE_MALLOC_CONF": "retain:false,dirty_decay_ms:1000,muzzy_decay_ms:0"}
+ALLOCATOR_ENVIRONMENT: Final = {"DUCKDB_JE_MALLOC_CONF": "retain:false,dirty_decay_ms:1000,muzzy_decay_ms:0"}
 """Environment variables that configure DuckDB's allocator to return freed memory to the kernel.
 
 By default it retains all memory that any query has used, so the process would stay at its memory limit
@@ -113,7 +113,7 @@ class SqlSupervisor:
             await process.wait()
 
     async def _run(self) -> None:
-        pause_s = _PAUSE_FIRST_S
+        pause_s = _INITIAL_BACKOFF_S
         loop = asyncio.get_running_loop()
         while True:
             started_s = loop.time()
@@ -125,10 +125,10 @@ class SqlSupervisor:
             if self._on_counts is not None:
                 self._on_counts({"connections": 0})
             if loop.time() - started_s > _STABLE_S:
-                pause_s = _PAUSE_FIRST_S
+                pause_s = _INITIAL_BACKOFF_S
             _log.warning("sql_process_exited", code=code, restart_in_s=pause_s)
             await asyncio.sleep(pause_s)
-            pause_s = min(pause_s * 2, _PAUSE_MAX_S)
+            pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
             self.restarts += 1
 
     async def _run_once(self) -> int:
@@ -137,14 +137,14 @@ class SqlSupervisor:
             *self._command,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            env=os.environ | GIVING_BACK,
+            env=os.environ | ALLOCATOR_ENVIRONMENT,
         )
         assert process.stdout is not None
         while line := await process.stdout.readline():
-            self._note(line)
+            self._on_output(line)
         return await process.wait()
 
-    def _note(self, line: bytes) -> None:
+    def _on_output(self, line: bytes) -> None:
         try:
             said = json.loads(line)
             event, port = said["event"], int(said["port"])

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import answer, service_over
+from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.context import FixedPosition, StatementContext
 from z4sql.sql.errors import SqlError, Unbounded
@@ -32,28 +32,30 @@ def machine(tmp_path: Path) -> Iterator[TaskMachine]:
 
 
 async def test_every_task_has_a_created_event(machine: TaskMachine) -> None:
-    service, _ = service_over(machine)
-    rows = await answer(service, f"SELECT task_id, kind, attempt FROM task_events WHERE {BOUNDS} ORDER BY 1")
-    ids = await answer(service, f"SELECT id FROM tasks WHERE {BOUNDS} ORDER BY 1")
+    service, _ = create_service(machine)
+    rows = await run_query(
+        service, f"SELECT task_id, kind, attempt FROM task_events WHERE {BOUNDS} ORDER BY 1"
+    )
+    ids = await run_query(service, f"SELECT id FROM tasks WHERE {BOUNDS} ORDER BY 1")
     assert [(task_id, kind) for task_id, kind, _ in rows] == [(task_id, "created") for (task_id,) in ids]
-    assert await answer(service, f"SELECT COUNT(*) FROM task_events WHERE {BOUNDS} AND kind = 'leased'") == [
-        (0,)
-    ]
+    assert await run_query(
+        service, f"SELECT COUNT(*) FROM task_events WHERE {BOUNDS} AND kind = 'leased'"
+    ) == [(0,)]
     joined = (
         "SELECT COUNT(*) FROM tasks t JOIN task_events e ON e.namespace = t.namespace "
         "AND e.deliver_at = t.deliver_at AND e.task_id = t.id "
         "WHERE t.namespace = 'a' AND t.deliver_at >= '2020-01-01'"
     )
-    assert await answer(service, joined) == [(3,)]
+    assert await run_query(service, joined) == [(3,)]
     service.close()
 
 
 async def test_unbounded_event_query_is_rejected(machine: TaskMachine) -> None:
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     with pytest.raises(Unbounded):
-        await answer(service, "SELECT * FROM task_events WHERE task_id = 'x'")
+        await run_query(service, "SELECT * FROM task_events WHERE task_id = 'x'")
     with pytest.raises(Unbounded, match="requires a filter on deliver_at"):
-        await answer(service, "SELECT * FROM task_events WHERE namespace = 'a' AND task_id > 'x'")
+        await run_query(service, "SELECT * FROM task_events WHERE namespace = 'a' AND task_id > 'x'")
     service.close()
 
 
@@ -91,16 +93,16 @@ async def test_unbounded_event_query_is_rejected(machine: TaskMachine) -> None:
     ],
 )
 async def test_task_id_bounds_an_event_query(machine: TaskMachine, sql: str, found: list[int]) -> None:
-    service, _ = service_over(machine)
-    rows = await answer(service, f"SELECT id FROM tasks WHERE {BOUNDS} ORDER BY 1")
+    service, _ = create_service(machine)
+    rows = await run_query(service, f"SELECT id FROM tasks WHERE {BOUNDS} ORDER BY 1")
     ids = [str(task_id) for (task_id,) in rows]
-    assert await answer(service, sql.format(*ids)) == [(ids[one],) for one in found]
+    assert await run_query(service, sql.format(*ids)) == [(ids[one],) for one in found]
     service.close()
 
 
 async def test_event_lookup_by_task_id_scans_one_row(machine: TaskMachine) -> None:
-    service, _ = service_over(machine)
-    ((task_id,),) = await answer(service, f"SELECT MIN(id) FROM tasks WHERE {BOUNDS}")
+    service, _ = create_service(machine)
+    ((task_id,),) = await run_query(service, f"SELECT MIN(id) FROM tasks WHERE {BOUNDS}")
     sql = f"SELECT kind FROM task_events WHERE namespace = 'a' AND task_id = '{task_id}'"
     query = parse(sql)
     steps = await service.explain(query, sql, StatementContext(NOW_US), analyze=True)
@@ -109,8 +111,8 @@ async def test_event_lookup_by_task_id_scans_one_row(machine: TaskMachine) -> No
 
 
 async def test_namespaces_table_reports_task_counts(machine: TaskMachine) -> None:
-    service, _ = service_over(machine)
-    found = await answer(
+    service, _ = create_service(machine)
+    found = await run_query(
         service, "SELECT name, tasks_scheduled, tasks_dead, paused_until FROM namespaces ORDER BY 1"
     )
     assert found == [("a", 3, 0, None), ("b", 1, 0, None)]
@@ -118,21 +120,21 @@ async def test_namespaces_table_reports_task_counts(machine: TaskMachine) -> Non
 
 
 async def test_peer_tables_are_fetched_for_each_query(machine: TaskMachine) -> None:
-    service, copy = service_over(machine)
+    service, copy = create_service(machine)
     copy.told["consumers"] = [{"name": "w1", "namespace": "a", "credit": 5, "leases": 2, "draining": False}]
-    assert await answer(service, "SELECT name, leases, draining FROM consumers WHERE leases > 1") == [
+    assert await run_query(service, "SELECT name, leases, draining FROM consumers WHERE leases > 1") == [
         ("w1", 2, 0)
     ]
-    assert await answer(service, "SELECT COUNT(*) FROM members") == [(0,)]
+    assert await run_query(service, "SELECT COUNT(*) FROM members") == [(0,)]
     copy.told["members"] = [{"id": "peer1", "role": "leader", "term": 7}]
-    assert await answer(service, "SELECT id, term, match_index FROM members") == [("peer1", 7, None)]
+    assert await run_query(service, "SELECT id, term, match_index FROM members") == [("peer1", 7, None)]
     service.close()
 
 
 async def test_position_functions_return_applied_index_and_lag(machine: TaskMachine) -> None:
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     context = StatementContext(NOW_US, position=FixedPosition(41, 250))
-    assert await answer(service, "SELECT z4_applied_index(), z4_lag_ms()", context) == [(41, 250)]
+    assert await run_query(service, "SELECT z4_applied_index(), z4_lag_ms()", context) == [(41, 250)]
     with pytest.raises(SqlError):
-        await answer(service, "SELECT z4_applied_index(1)", context)
+        await run_query(service, "SELECT z4_applied_index(1)", context)
     service.close()

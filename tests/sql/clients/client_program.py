@@ -16,7 +16,7 @@ def address(peer: MatrixPeer) -> list[str]:
     return [*where, f"-u{peer.user}", f"-p{peer.password}"]
 
 
-def said_by(command: Sequence[str], *, text: str = "", code: int = 0) -> str:
+def parse_output(command: Sequence[str], *, text: str = "", code: int = 0) -> str:
     """Run ``command`` with ``text`` as input and return its combined stdout and stderr.
 
     Asserts that the exit code is ``code``.

@@ -16,7 +16,7 @@ from functools import cache
 
 import pytest
 
-from tests.sql.clients.client_program import address, said_by
+from tests.sql.clients.client_program import address, parse_output
 from tests.sql.clients.client_terminal import Terminal
 from tests.sql.clients.matrix_peer import EVERY_BYTE, MANY, USERS, MatrixPeer, matrix_peer
 
@@ -50,7 +50,7 @@ def _command(name: str, peer: MatrixPeer, *arguments: str) -> list[str]:
 
 
 def _run(name: str, peer: MatrixPeer, *arguments: str, text: str = "", code: int = 0) -> str:
-    return said_by(_command(name, peer, *arguments), text=text, code=code)
+    return parse_output(_command(name, peer, *arguments), text=text, code=code)
 
 
 @pytest.mark.parametrize(

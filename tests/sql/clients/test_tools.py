@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.clients.client_program import address, said_by
+from tests.sql.clients.client_program import address, parse_output
 from tests.sql.clients.client_terminal import Terminal
 from tests.sql.clients.matrix_peer import EVERY_BYTE, MANY, USERS, MatrixPeer, matrix_peer
 
@@ -44,7 +44,7 @@ def _address(peer: MatrixPeer, *, tls: bool = True) -> list[str]:
 
 
 def _run(program: str, *arguments: str, text: str = "", code: int = 0) -> str:
-    return said_by([program, *arguments], text=text, code=code)
+    return parse_output([program, *arguments], text=text, code=code)
 
 
 @pytest.mark.parametrize("plugin", PLUGINS)

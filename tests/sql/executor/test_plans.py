@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import answer, service_over
+from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks
 from z4sql.access.users import Grant
 from z4sql.sql.binder.bind import bind
@@ -17,9 +17,9 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.compiled_query import CompiledQuery, TrackedContext
-from z4sql.sql.lowering.rewriting import cheaper, with_member_columns
+from z4sql.sql.lowering.rewriting import remove_redundant_folding, with_member_columns
 from z4sql.sql.lowering.statement import lower
-from z4sql.sql.lowering.tree import Column, Constant, Node, call, clause, listed
+from z4sql.sql.lowering.tree import Column, Constant, Node, call, clause, comma_list
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.plan import Planner
 from z4sql.sql.planner.requests import MINUTE, QUARTER_HOUR, ROWS
@@ -80,32 +80,32 @@ def test_plan_is_cacheable_only_when_it_depends_on_nothing_but_its_key(sql: str,
 
 
 async def test_cached_plan_does_not_bypass_permissions(machine: TaskMachine) -> None:
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     only_b = StatementContext(NOW_US, user="eve", grant=Grant(("b",)))
     for select in ("SELECT id", "SELECT COUNT(*)", "SELECT state, COUNT(*)", "SELECT *"):
         for rest in ("", " AND JSON_EXTRACT(metadata, '$.k') = '1'"):
             sql = f"{select} FROM tasks WHERE {RANGE}{rest}"
             sql += " GROUP BY state" if "state" in select else ""
             for _ in range(2):
-                assert await answer(service, sql)
+                assert await run_query(service, sql)
             with pytest.raises(SqlError) as refused:
-                await answer(service, sql, only_b)
+                await run_query(service, sql, only_b)
             assert refused.value.code == 1142
-            assert await answer(service, sql.replace("'a'", "'b'"), only_b)
+            assert await run_query(service, sql.replace("'a'", "'b'"), only_b)
     service.close()
 
 
 async def test_cached_plan_respects_time_zone_and_current_time(machine: TaskMachine) -> None:
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     hours = f"SELECT DATE_FORMAT(deliver_at, '%H:%i') FROM tasks WHERE {RANGE} ORDER BY deliver_at"
     past = "SELECT COUNT(*) FROM tasks WHERE namespace = 'a' AND deliver_at <= NOW(6)"
     for _ in range(2):
-        utc = await answer(service, hours)
-        east = await answer(service, hours, StatementContext(NOW_US, timezone(timedelta(minutes=90))))
+        utc = await run_query(service, hours)
+        east = await run_query(service, hours, StatementContext(NOW_US, timezone(timedelta(minutes=90))))
         assert [row[0] for row in utc] != [row[0] for row in east]
         for passed in (0, 3):
             context = StatementContext(NOW_US + passed * HOUR_US)
-            assert await answer(service, past, context) == [(passed + 1,)]
+            assert await run_query(service, past, context) == [(passed + 1,)]
     service.close()
 
 
@@ -116,10 +116,10 @@ async def test_order_by_id_stays_correct_when_a_task_is_rescheduled(machine: Tas
     from z4sql.tasks.lifecycle import ChangeKind, TaskChange
     from z4sql.tasks.model import id_key
 
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     sql = f"SELECT id, deliver_at FROM tasks WHERE {RANGE} ORDER BY deliver_at, id LIMIT 20"
-    before = await answer(service, sql)
-    assert before == await answer(service, sql)
+    before = await run_query(service, sql)
+    assert before == await run_query(service, sql)
     log = TaskLog()
     log.entries = [None] * machine.applied_index  # type: ignore[list-item]  # applied by others
     where = id_key("a", str(before[0][0]))
@@ -127,7 +127,7 @@ async def test_order_by_id_stays_correct_when_a_task_is_rescheduled(machine: Tas
     change = TaskChange(where, ChangeKind.RESCHEDULE, deliver_at_us=NOW_US + 5 * HOUR_US)
     log.carry_out(machine, life.change_task(change))
     for _ in range(2):
-        after = await answer(service, sql)
+        after = await run_query(service, sql)
         assert [row[1] for row in after] == sorted(row[1] for row in after)  # type: ignore[type-var]
         assert after == sorted(after, key=lambda row: (row[1], row[0]))
         assert {row[0] for row in after} == {row[0] for row in before}
@@ -143,7 +143,7 @@ def test_metadata_members_become_columns() -> None:
     shown = call("json_extract_string", call("json_extract", document, Constant("/c")), Constant("$"))
     compared = call("rtrim", call("json_extract_string", document, Constant("/d")), Constant(" "))
     text = Constant('json_extract("t"."metadata",\'/e\')')
-    query = clause("select {} group by {}", listed([*extracted, shown, text]), compared)
+    query = clause("select {} group by {}", comma_list([*extracted, shown, text]), compared)
     changed, columns, metadata = with_member_columns(query)
     assert str(changed) == (
         """select "t"."metadata/a", to_json("t"."metadata/b"), "t"."metadata/c", """
@@ -155,7 +155,7 @@ def test_metadata_members_become_columns() -> None:
 
 def test_members_that_differ_only_in_case_are_not_extracted() -> None:
     members = [call("json_extract", Column("t", "metadata"), Constant(leg)) for leg in ("/userId", "/userID")]
-    query = listed(members)
+    query = comma_list(members)
     assert with_member_columns(query) == (query, (), True)
 
 
@@ -188,7 +188,11 @@ def test_dashboard_queries_are_lowered_to_optimized_forms() -> None:
         query = compiled.runnable(compiled.first.plan, context)
         assert query is not None
         assert [scan.columns for scan in query.scans.values()] == [(unit, ROWS)]
-    sql = str(cheaper(lowered(f"SELECT state, COUNT(*) FROM tasks WHERE {RANGE} GROUP BY state", context)))
+    sql = str(
+        remove_redundant_folding(
+            lowered(f"SELECT state, COUNT(*) FROM tasks WHERE {RANGE} GROUP BY state", context)
+        )
+    )
     assert sql.endswith('group by "tasks"."state"')
     for key in ("JSON_UNQUOTE(JSON_EXTRACT(metadata, '$.k'))", "metadata->>'$.k'"):
         query = lowered(f"SELECT {key} AS k, COUNT(*) FROM tasks WHERE {RANGE} GROUP BY k", context)

@@ -21,7 +21,7 @@ from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.executor.result import ResultSet
-from z4sql.sql.executor.statement_cache import KnownText
+from z4sql.sql.executor.statement_cache import CachedShape
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
@@ -112,7 +112,7 @@ SETTINGS = [
 class CountingService(QueryService):
     again = 0
 
-    async def run_again(self, known: KnownText, context: StatementContext) -> ResultSet | None:
+    async def run_again(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
         result = await super().run_again(known, context)
         self.again += result is not None
         return result

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tests.sql.planner_tables import NOW_US, us
-from tests.sql.service import DirectCopy, answer, service_over
+from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.context import Consistency, ResourceLimits, StatementContext
 from z4sql.sql.errors import LimitExceeded, SqlError, TimedOut, Unbounded
@@ -32,7 +32,7 @@ class Setting:
         self.machine, self.service, self.copy = machine, service, copy
 
     async def rows(self, sql: str, **context: object) -> list[tuple[object, ...]]:
-        return await answer(self.service, sql, StatementContext(NOW_US, **context))  # type: ignore[arg-type]
+        return await run_query(self.service, sql, StatementContext(NOW_US, **context))  # type: ignore[arg-type]
 
     async def start(self, sql: str, **context: object) -> ResultSet:
         query = parse(sql)
@@ -51,7 +51,7 @@ async def small(tmp_path: Path) -> AsyncIterator[Setting]:
             ],
         )
     add_tasks(machine, [NewTask("welcome_emails", {"user_id": "newuser@example.com"}, b"hi", DAY + HOUR)])
-    service, copy = service_over(machine, QuerySettings(max_concurrency=2, waiting_max=1))
+    service, copy = create_service(machine, QuerySettings(max_concurrency=2, waiting_max=1))
     yield Setting(machine, service, copy)
     assert copy.readers == 0, "every query has let go of the store"
     service.close()
@@ -64,7 +64,7 @@ async def large(tmp_path: Path) -> AsyncIterator[Setting]:
     for start in range(0, MANY, 20_000):
         tasks = [NewTask("a", {"n": str(at)}, b"x" * 100, DAY + at) for at in range(start, start + 20_000)]
         add_tasks(machine, tasks)
-    service, copy = service_over(machine, QuerySettings(max_concurrency=2, waiting_max=1))
+    service, copy = create_service(machine, QuerySettings(max_concurrency=2, waiting_max=1))
     yield Setting(machine, service, copy)
     assert copy.readers == 0
     service.close()
@@ -251,7 +251,7 @@ async def test_queries_wait_for_a_slot_and_are_rejected_when_the_queue_is_full(l
     sql = f"SELECT payload FROM tasks WHERE {ALL}"
     running = [await large.start(sql) for _ in range(2)]
     waiting = asyncio.create_task(large.start(sql))
-    while not large.service._turns._waiting:
+    while not large.service._admission._waiting:
         await asyncio.sleep(0.001)
     with pytest.raises(SqlError, match="Too many queries") as caught:
         await large.start(sql)

@@ -15,14 +15,14 @@ from typing import ParamSpec, TypeVar
 import pytest
 
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import DirectCopy, answer, service_over
+from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import open_machine
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.engine.engine import RunningQuery
 from z4sql.sql.errors import SqlError, TimedOut
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.executor import QueryService, QuerySettings
-from z4sql.sql.supervisor import GIVING_BACK
+from z4sql.sql.supervisor import ALLOCATOR_ENVIRONMENT
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -52,7 +52,7 @@ class Stage:
 @pytest.fixture
 def served(tmp_path: Path) -> Iterator[tuple[QueryService, DirectCopy]]:
     machine = open_machine(tmp_path / "state")
-    service, copy = service_over(machine)
+    service, copy = create_service(machine)
     yield service, copy
     service.close()
     machine.close()
@@ -80,7 +80,7 @@ async def _reached(stage: Stage) -> None:
 async def _usable_again(served: tuple[QueryService, DirectCopy], stage: Stage) -> None:
     service, copy = served
     stage.let_go.set()
-    assert await answer(service, "SELECT 2") == [(2,)]
+    assert await run_query(service, "SELECT 2") == [(2,)]
     async with asyncio.timeout(60):
         while copy.readers:
             await asyncio.sleep(0.001)
@@ -89,7 +89,7 @@ async def _usable_again(served: tuple[QueryService, DirectCopy], stage: Stage) -
 async def test_killed_statement_returns_promptly(
     served: tuple[QueryService, DirectCopy], stage: Stage
 ) -> None:
-    waiting = asyncio.create_task(answer(served[0], LONG))
+    waiting = asyncio.create_task(run_query(served[0], LONG))
     await _reached(stage)
     started = time.perf_counter()
     waiting.cancel()
@@ -105,7 +105,7 @@ async def test_timed_out_statement_returns_promptly(
     context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=200))
     started = time.perf_counter()
     with pytest.raises(SqlError) as refused:
-        await answer(served[0], LONG, context)
+        await run_query(served[0], LONG, context)
     assert refused.value.code == 3024
     assert time.perf_counter() - started < 0.2 + WITHIN_S
     await _usable_again(served, stage)
@@ -121,7 +121,9 @@ async def test_slow_constant_evaluation_stops_when_the_query_times_out(
     count = f"{numbers} SELECT SUM(a.n * b.n + c.n) FROM r a, r b, r c, r d"
     sql = f"SELECT id FROM tasks WHERE namespace = 'n' AND deliver_at > NOW() - INTERVAL ({count}) SECOND"
     with pytest.raises(TimedOut):
-        await answer(served[0], sql, StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=500)))
+        await run_query(
+            served[0], sql, StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=500))
+        )
     assert await asyncio.to_thread(ended.wait, 10)
 
 
@@ -144,7 +146,7 @@ async def test_nested_functions_do_not_grow_exponentially(
     expression = "name"
     for _ in range(30):
         expression = nested.format(expression)
-    assert await answer(served[0], f"SELECT {expression} FROM namespaces") == []
+    assert await run_query(served[0], f"SELECT {expression} FROM namespaces") == []
 
 
 async def test_query_releases_its_slot_when_no_thread_can_start(
@@ -156,7 +158,7 @@ async def test_query_releases_its_slot_when_no_thread_can_start(
     for _ in range(QuerySettings().max_concurrency + 1):
         async with asyncio.timeout(60):
             with pytest.raises(SqlError) as refused:
-                await answer(service, f"SELECT COUNT(*) FROM tasks a, tasks b WHERE {BOTH}")
+                await run_query(service, f"SELECT COUNT(*) FROM tasks a, tasks b WHERE {BOTH}")
         assert refused.value.code == 1135
     assert copy.readers == 0
 
@@ -181,5 +183,5 @@ for _ in range(3):
 print(taken_mb() - before_mb)
 """
     command = [sys.executable, "-c", program]
-    ran = subprocess.run(command, env=os.environ | GIVING_BACK, capture_output=True, timeout=60)
+    ran = subprocess.run(command, env=os.environ | ALLOCATOR_ENVIRONMENT, capture_output=True, timeout=60)
     assert int(ran.stdout) < 700, ran.stderr.decode()

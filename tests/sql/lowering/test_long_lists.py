@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from tests.sql.tool_answers import drained, filled_machine, front_over
+from tests.sql.tool_results import create_front, drain, filled_machine
 from z4sql.sql.errors import SqlError
 from z4sql.sql.statements.server import Front
 
@@ -21,12 +21,12 @@ CHAIN = 9
 @pytest.fixture
 async def front(tmp_path: Path) -> AsyncIterator[Front]:
     with filled_machine(tmp_path) as machine:
-        async with front_over(machine) as opened:
+        async with create_front(machine) as opened:
             yield opened
 
 
 async def rows(front: Front, sql: str) -> list[list[str | int | None]]:
-    found = await drained(await front.execute(front.open_session(1, "root", "localhost", "z4", {}), sql))
+    found = await drain(await front.execute(front.open_session(1, "root", "localhost", "z4", {}), sql))
     assert found is not None
     return found[1]
 

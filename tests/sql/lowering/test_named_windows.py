@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import answer
+from tests.sql.service import run_query
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
@@ -33,7 +33,7 @@ FOUR = "FROM (SELECT 1 AS g, 1 AS n UNION ALL SELECT 1, 2 UNION ALL SELECT 2, 3 
 async def test_window_inherits_clauses_from_a_named_window(
     service: QueryService, over: str, windows: str, sums: list[int]
 ) -> None:
-    rows = await answer(service, f"SELECT n, SUM(n) {over} {FOUR} WINDOW {windows} ORDER BY n")
+    rows = await run_query(service, f"SELECT n, SUM(n) {over} {FOUR} WINDOW {windows} ORDER BY n")
     assert [int(str(total)) for _, total in rows] == sums
 
 
@@ -55,13 +55,13 @@ async def test_invalid_window_definition_is_rejected(
     service: QueryService, over: str, windows: str, code: int
 ) -> None:
     with pytest.raises(SqlError) as refused:
-        await answer(service, f"SELECT SUM(n) {over} {FOUR} WINDOW {windows}")
+        await run_query(service, f"SELECT SUM(n) {over} {FOUR} WINDOW {windows}")
     assert refused.value.code == code
 
 
 async def test_window_name_is_scoped_to_its_select(service: QueryService) -> None:
     with pytest.raises(SqlError) as refused:
-        await answer(service, f"SELECT (SELECT SUM(1) OVER w) {FOUR} WINDOW w AS (PARTITION BY g)")
+        await run_query(service, f"SELECT (SELECT SUM(1) OVER w) {FOUR} WINDOW w AS (PARTITION BY g)")
     assert refused.value.code == 3579
 
 
@@ -97,7 +97,7 @@ async def test_invalid_use_of_a_window_function_is_rejected(
     service: QueryService, sql: str, code: int
 ) -> None:
     with pytest.raises(SqlError) as refused:
-        await answer(service, sql)
+        await run_query(service, sql)
     assert refused.value.code == code
 
 
@@ -117,18 +117,18 @@ async def test_invalid_use_of_a_window_function_is_rejected(
 )
 async def test_an_aggregate_runs_over_a_window(service: QueryService, function: str, last: str) -> None:
     group = " GROUP BY n" if "SUM" in function else ""
-    rows = await answer(service, f"SELECT n, {function} OVER (ORDER BY n) {FOUR}{group} ORDER BY n")
+    rows = await run_query(service, f"SELECT n, {function} OVER (ORDER BY n) {FOUR}{group} ORDER BY n")
     assert str(rows[-1][1]) == last
 
 
 async def test_window_over_timestamps_runs_in_a_session_time_zone(service: QueryService) -> None:
     bound = "namespace = 'a' AND deliver_at >= '2022-04-16'"
     sql = f"SELECT MIN(deliver_at) OVER () FROM tasks WHERE {bound} LIMIT 1"
-    assert await answer(service, sql, StatementContext(NOW_US, ZoneInfo("Europe/Berlin"))) == []
+    assert await run_query(service, sql, StatementContext(NOW_US, ZoneInfo("Europe/Berlin"))) == []
 
 
 @pytest.mark.parametrize(
     "sql", ["SELECT SUM((SELECT RANK() OVER ())) AS a", "SELECT LAG((SELECT RANK() OVER ())) OVER ()"]
 )
 async def test_a_subquery_may_have_windows_anywhere(service: QueryService, sql: str) -> None:
-    assert len(await answer(service, sql)) == 1
+    assert len(await run_query(service, sql)) == 1

@@ -9,7 +9,7 @@ from z4sql.sql.binder.bind import bind
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError
-from z4sql.sql.lowering.functions.registry import every_function
+from z4sql.sql.lowering.functions.registry import all_functions
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.values.signatures import SIGNATURES
@@ -17,7 +17,7 @@ from z4sql.sql.values.signatures import SIGNATURES
 CALLS = [
     f"{each.name}({', '.join(['1'] * at + ['{}'] + ['1'] * (least - at - 1))})"
     for each in SIGNATURES.values()
-    if each.kind == "row" and every_function()[each.name].lower is not None
+    if each.kind == "row" and all_functions()[each.name].lower is not None
     for least in {max(each.least, 1), min(each.most, 3)}
     for at in range(least)
 ]

@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from tests.sql.reference.compared_answers import Answer, Ours, Theirs, rows_of_corpus, same
+from tests.sql.reference.comparison import Answer, MySqlRunner, Z4Runner, rows_of_corpus, same
 from z4sql.sql.values.types import Kind
 
 LINES = (Path(__file__).resolve().parents[2] / "corpus" / "queries.jsonl").read_text().splitlines()
@@ -33,7 +33,7 @@ def agree(sql: str, one: Answer, other: Answer, kinds: tuple[Kind, ...]) -> bool
     )
 
 
-def test_queries_match_recorded_results(ours: Ours) -> None:
+def test_queries_match_recorded_results(ours: Z4Runner) -> None:
     wrong = []
     for case in map(json.loads, LINES):
         found = ours.answer(case["sql"])
@@ -46,7 +46,7 @@ def test_queries_match_recorded_results(ours: Ours) -> None:
     assert wrong == []
 
 
-def test_recorded_results_match_mysql(ours: Ours, theirs: Theirs) -> None:
+def test_recorded_results_match_mysql(ours: Z4Runner, theirs: MySqlRunner) -> None:
     wrong = []
     for case in map(json.loads, LINES):
         if "only_here" in case:

@@ -16,7 +16,7 @@ import pytest
 from pymysql.converters import encoders
 
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import service_over
+from tests.sql.service import create_service
 from tests.tasks.stores import open_machine
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.statements.server import Front
@@ -26,7 +26,7 @@ from z4sql.sql.wire.server import WireServer
 CORPUS = Path(__file__).resolve().parents[2] / "corpus"
 
 
-def told(port: int, statements: list[str]) -> list[dict[str, Any]]:
+def reference_outcome(port: int, statements: list[str]) -> list[dict[str, Any]]:
     """Run ``statements`` on the server at ``port`` and return the results in the corpus format."""
     answers: list[dict[str, Any]] = []
     with (
@@ -51,16 +51,18 @@ def _text(cell: str | bytes | None) -> str | None:
     return cell.decode("latin-1") if isinstance(cell, bytes) else cell
 
 
-async def told_by_ours(directory: Path, statements: list[str]) -> list[dict[str, Any]]:
-    """Run ``statements`` on a temporary z4 server without tasks, and return the results like `told`."""
+async def z4_outcome(directory: Path, statements: list[str]) -> list[dict[str, Any]]:
+    """Run ``statements`` on a temporary z4 server without tasks, and return the results like
+    `reference_outcome`.
+    """
     machine = open_machine(directory)
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     connections = ConnectionRegistry()
     front = Front(service, Z4Catalog(), connections, lambda: NOW_US)
     server = WireServer(front, None, connections=connections)
     port = await server.start("127.0.0.1", 0)
     try:
-        return await asyncio.to_thread(told, port, statements)
+        return await asyncio.to_thread(reference_outcome, port, statements)
     finally:
         await server.stop(1)
         service.close()
@@ -71,7 +73,7 @@ async def told_by_ours(directory: Path, statements: list[str]) -> list[dict[str,
 @pytest.mark.long
 async def test_statements_match_recorded_results(tmp_path: Path, file: str) -> None:
     cases = [json.loads(line) for line in (CORPUS / file).read_text().splitlines()]
-    answers = await told_by_ours(tmp_path / "state", [case["sql"] for case in cases])
+    answers = await z4_outcome(tmp_path / "state", [case["sql"] for case in cases])
     wrong = [one for one, case in zip(answers, cases, strict=True) if _sorted(one) != _sorted(case)]
     assert wrong == []
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.sql.planner_tables import ranges
-from tests.sql.reference.compared_answers import Ours, Theirs, rows_of_corpus
-from tests.sql.service import answer, service_over
+from tests.sql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corpus
+from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.executor.executor import QueryService
@@ -27,14 +27,14 @@ def tasks(tmp_path: Path) -> Iterator[QueryService]:
     machine = open_machine(tmp_path / "state")
     # Create three tasks at each of four timestamps, so that a page ends between tasks with equal times.
     add_tasks(machine, [NewTask("mail", deliver_at_us=FIRST_US + at // 3 * 1_000_000) for at in range(12)])
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     yield service
     service.close()
     machine.close()
 
 
 @pytest.mark.parametrize("operator", ["=", "<>", "<", "<=", ">", ">=", "<=>"])
-def test_row_comparisons_match_mysql(ours: Ours, theirs: Theirs, operator: str) -> None:
+def test_row_comparisons_match_mysql(ours: Z4Runner, theirs: MySqlRunner, operator: str) -> None:
     pairs = [f"({one}, {other})" for one, other in product(CELLS, CELLS)]
     for left in pairs:
         plain = ", ".join(f"{left} {operator} {right}" for right in pairs)
@@ -46,17 +46,17 @@ def test_row_comparisons_match_mysql(ours: Ours, theirs: Theirs, operator: str) 
 
 async def test_keyset_pagination_returns_every_task_once(tasks: QueryService) -> None:
     order = "ORDER BY deliver_at, id LIMIT 5"
-    whole = await answer(
+    whole = await run_query(
         tasks, f"SELECT deliver_at, id FROM tasks WHERE {NAME} AND deliver_at > '2000-01-01'"
     )
-    page = await answer(
+    page = await run_query(
         tasks, f"SELECT deliver_at, id FROM tasks WHERE {NAME} AND deliver_at > '2000-01-01' {order}"
     )
     seen = list(page)
     while page:
         last, id_ = page[-1]
         after = f"(deliver_at, id) > ('{last}', '{id_}')"
-        page = await answer(tasks, f"SELECT deliver_at, id FROM tasks WHERE {NAME} AND {after} {order}")
+        page = await run_query(tasks, f"SELECT deliver_at, id FROM tasks WHERE {NAME} AND {after} {order}")
         seen += page
     assert seen == sorted(whole, key=str)
     assert len(seen) == 12
@@ -98,6 +98,8 @@ def test_row_comparison_is_unbounded_when_first_column_gives_no_bound(rows: str)
 )
 async def test_mismatched_row_operands_are_rejected(tasks: QueryService, compared: str, code: int) -> None:
     with pytest.raises(SqlError) as raised:
-        await answer(tasks, f"SELECT {compared}")
+        await run_query(tasks, f"SELECT {compared}")
     assert raised.value.code == code
-    assert await answer(tasks, "SELECT (1, 2) = (SELECT 1, 2 FROM (SELECT 1) one WHERE FALSE)") == [(None,)]
+    assert await run_query(tasks, "SELECT (1, 2) = (SELECT 1, 2 FROM (SELECT 1) one WHERE FALSE)") == [
+        (None,)
+    ]

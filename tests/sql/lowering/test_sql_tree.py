@@ -8,7 +8,7 @@ from decimal import Decimal
 import duckdb
 import pytest
 
-from z4sql.sql.lowering.tree import Column, Node, call, clause, constant, joined, listed, sql
+from z4sql.sql.lowering.tree import Column, Node, call, clause, comma_list, constant, join_operands, sql
 
 pytestmark = pytest.mark.fast
 
@@ -27,9 +27,9 @@ A, B = Column("t", "a"), Column("t", 'b"c')
             '("t"."a" is null)::bigint::varchar || \'x\'',
         ),
         (sql("case when {0} then {0} end + {0}", A), 'case when "t"."a" then "t"."a" end + "t"."a"'),
-        (joined(" and ", [sql("{} = {}", A, B), A]), '("t"."a" = "t"."b""c") and "t"."a"'),
+        (join_operands(" and ", [sql("{} = {}", A, B), A]), '("t"."a" = "t"."b""c") and "t"."a"'),
         (
-            clause("select {} where {}", listed([A, B]), joined(" or ", [A, A])),
+            clause("select {} where {}", comma_list([A, B]), join_operands(" or ", [A, A])),
             'select "t"."a", "t"."b""c" where "t"."a" or "t"."a"',
         ),
     ],
@@ -43,7 +43,7 @@ def test_constants_reach_the_engine_with_their_value_and_type() -> None:
         *(None, True, "it's {}", "", 7, -7, 2**63, -(2**63), 2**64, 1.5e300, -0.25, b"\x00\xff"),
         *(Decimal("1.50"), Decimal("-0.0000001"), datetime(2026, 3, 2, 1, 2, 3, 400)),
     ]
-    (row,) = duckdb.sql(str(clause("select {}", listed(map(constant, values))))).fetchall()
+    (row,) = duckdb.sql(str(clause("select {}", comma_list(map(constant, values))))).fetchall()
     assert [(type(each), each) for each in row] == [
         (Decimal, Decimal(each)) if each == 2**64 else (type(each), each) for each in values
     ]

@@ -6,7 +6,7 @@ import pytest
 
 from tests.sql.front_driver import FrontDriver
 from tests.sql.planner_tables import ranges
-from tests.sql.reference.compared_answers import Ours, rows_of_corpus
+from tests.sql.reference.comparison import Z4Runner, rows_of_corpus
 from z4sql.sql.errors import SqlError
 
 pytestmark = pytest.mark.fast
@@ -28,7 +28,7 @@ REFUSED = [("_ascii'é'", 1300), ("_utf8mb4 0xff", 1300), ("_latin1'é'", 1235),
 
 @pytest.mark.parametrize(("written", "text"), TEXTS)
 async def test_introducer_literal_has_same_value_in_planner_engine_and_set(
-    ours: Ours, written: str, text: str
+    ours: Z4Runner, written: str, text: str
 ) -> None:
     where = "deliver_at >= '2022-01-01' AND deliver_at < '2022-01-02'"
     for condition in (f"namespace = {written}", f"{written} = namespace", f"namespace IN ({written})"):
@@ -43,14 +43,16 @@ async def test_introducer_literal_has_same_value_in_planner_engine_and_set(
     assert driver.session.user_variables["a"] == text
 
 
-def test_binary_introducer_returns_bytes(ours: Ours) -> None:
+def test_binary_introducer_returns_bytes(ours: Z4Runner) -> None:
     assert ours.answer("SELECT _binary'é', HEX(_binary 0xff), _binary'a' = 'A'") == [
         ("é".encode(), b"FF", b"0")
     ]
 
 
 @pytest.mark.parametrize(("written", "code"), REFUSED)
-def test_invalid_or_unsupported_introducer_literal_is_rejected(ours: Ours, written: str, code: int) -> None:
+def test_invalid_or_unsupported_introducer_literal_is_rejected(
+    ours: Z4Runner, written: str, code: int
+) -> None:
     assert ours.answer(f"SELECT {written}") == "error"
     assert ours.error is not None
     assert ours.error.code == code

@@ -12,8 +12,8 @@ import pytest
 from tests.sql.front_driver import FrontDriver
 from tests.sql.statements.test_client_statements import STATEMENTS
 from z4sql.sql.errors import SqlError
-from z4sql.sql.parser.grammar import NESTING_MAX, parse
-from z4sql.sql.parser.tokens import TEXT_BYTES_MAX
+from z4sql.sql.parser.grammar import MAX_NESTING, parse
+from z4sql.sql.parser.tokens import MAX_TEXT_BYTES
 
 
 async def test_double_minus_is_a_comment_only_before_whitespace() -> None:
@@ -82,7 +82,7 @@ async def test_many_sibling_type_keywords_are_accepted() -> None:
 
 
 async def test_nesting_below_the_limit_is_accepted() -> None:
-    depth = NESTING_MAX - 1
+    depth = MAX_NESTING - 1
     driver = FrontDriver()
     assert await driver.outcome("SELECT " + "(" * depth + "id" + ")" * depth + " FROM tasks") == "runner"
 
@@ -159,7 +159,7 @@ async def test_statement_with_too_many_elements_is_rejected(sql: str, code: int)
 
 
 async def test_oversized_statement_is_rejected() -> None:
-    assert (await FrontDriver().error("SELECT '" + "x" * TEXT_BYTES_MAX + "'")).code == 1153
+    assert (await FrontDriver().error("SELECT '" + "x" * MAX_TEXT_BYTES + "'")).code == 1153
 
 
 async def test_mutated_statements_raise_only_sql_errors() -> None:

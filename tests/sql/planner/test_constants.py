@@ -17,13 +17,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.samples import examples
-from tests.sql.planner.test_answers import NAMES, World
+from tests.sql.planner.test_results import NAMES, World
 from tests.sql.planner.time_functions import times
 from tests.sql.planner_tables import us
 from z4sql.sql.context import StatementContext
-from z4sql.sql.errors import BadTemporal, SqlError, Unbounded
+from z4sql.sql.errors import InvalidTemporal, SqlError, Unbounded
 from z4sql.sql.parser.tokens import read_statement
-from z4sql.sql.statements.prepared import bind, counting, placeholders
+from z4sql.sql.statements.prepared import bind, find_limit_placeholders, placeholders
 
 NIGHT = "2022-10-30 00:00:00"
 NOW_US = us("2022-10-30 03:30:00")
@@ -210,7 +210,7 @@ def test_bound_parameters_behave_like_literals(  # noqa: PLR0917 - what a statem
         f"SELECT id FROM tasks WHERE deliver_at > '2022-10-01' AND namespace = ? AND deliver_at {condition}"
     )
     source = read_statement(text)
-    bound = bind(source.text, placeholders(source), (name, one, other), counting(source))
+    bound = bind(source.text, placeholders(source), (name, one, other), find_limit_placeholders(source))
     written = text.replace("?", f"'{name}'", 1).replace("?", f"'{one}'", 1).replace("?", f"'{other}'", 1)
     context = StatementContext(NOW_US, zone)
     found = sorted(world.rows(bound, planned=True, context=context))
@@ -231,5 +231,5 @@ def test_invalid_timestamp_constant_is_an_error_not_an_empty_result(
     world: World, bad: str, form: str
 ) -> None:
     where = f"namespace = 'a' AND deliver_at > '2022-10-01' AND {form.format(bad)}"
-    with pytest.raises(BadTemporal):
+    with pytest.raises(InvalidTemporal):
         world.rows(f"SELECT id FROM tasks WHERE {where}", planned=True)

@@ -9,7 +9,7 @@ import pytest
 from sqlglot import exp
 
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import answer
+from tests.sql.service import run_query
 from z4sql.sql.context import StatementContext
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.parser.grammar import parse
@@ -71,7 +71,7 @@ async def test_folded_constants_match_the_engine(service: QueryService, zone: tz
         assert folded is not None and not isinstance(folded, Null), expression
         moment = isinstance(folded, (DateTime, Text))
         shown = f"CAST({expression} AS DATETIME(6))" if moment else expression
-        ((computed,),) = await answer(service, f"SELECT {shown}", context)
+        ((computed,),) = await run_query(service, f"SELECT {shown}", context)
         if moment:
             assert isinstance(computed, datetime), expression
             value = folder.naive(folded)

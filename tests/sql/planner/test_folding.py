@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.sql.planner_tables import ranges, us
-from z4sql.sql.errors import BadTemporal, Unbounded
+from z4sql.sql.errors import InvalidTemporal, Unbounded
 from z4sql.sql.values.temporal import try_temporal
 
 pytestmark = pytest.mark.fast
@@ -107,7 +107,7 @@ def test_null_namespace_yields_no_ranges() -> None:
 )
 def test_invalid_binary_or_numeric_timestamp_is_rejected(bad: str) -> None:
     for condition in (f"deliver_at > {bad}", f"{bad} <= deliver_at AND {DAY}"):
-        with pytest.raises(BadTemporal):
+        with pytest.raises(InvalidTemporal):
             ranges(f"SELECT id FROM tasks WHERE namespace = 'a' AND {condition}")
 
 

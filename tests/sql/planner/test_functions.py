@@ -26,7 +26,7 @@ from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.values.temporal import transitions
-from z4sql.sql.values.warnings import Warnings, collecting
+from z4sql.sql.values.warnings import Warnings, collect_warnings
 
 SESSION_ZONES = (
     UTC,
@@ -67,7 +67,7 @@ def _engine() -> Engine:
     return Engine()
 
 
-def asked(select: str, at: list[int], zone: tzinfo) -> list[object]:
+def evaluate_condition(select: str, at: list[int], zone: tzinfo) -> list[object]:
     """Run ``select`` over tasks with the delivery times ``at``, and return the first column.
 
     Each task's ``id`` is its index in ``at``.
@@ -80,7 +80,7 @@ def asked(select: str, at: list[int], zone: tzinfo) -> list[object]:
             "deliver_at": pa.array(at, pa.timestamp("us")),
         }
     )
-    with collecting(Warnings()):
+    with collect_warnings(Warnings()):
         running = _engine().run(lowered.sql, dict.fromkeys(lowered.sources, table))
         try:
             return [value for batch in running.batches() for value in batch.column(0).to_pylist()]
@@ -106,7 +106,7 @@ def conditions(draw: st.DrawFn, zone: tzinfo) -> str:
     function = draw(kind("deliver_at", MOMENTS))
     some = [draw(st.sampled_from(instants())) for _ in range(2)]
     try:
-        values = asked(f"SELECT CAST({function} AS CHAR) FROM tasks", some, zone)
+        values = evaluate_condition(f"SELECT CAST({function} AS CHAR) FROM tasks", some, zone)
     except SqlError:
         values = []
     assume(values and None not in values)
@@ -135,7 +135,7 @@ def test_ranges_contain_every_timestamp_that_matches_the_condition(zone: tzinfo,
     where = f"{condition} {other}"
     at = instants()[data.draw(st.integers(0, 5)) :: 6]
     try:
-        holds = asked(f"SELECT id FROM tasks WHERE {where}", at, zone)
+        holds = evaluate_condition(f"SELECT id FROM tasks WHERE {where}", at, zone)
         made, _ = planned(f"SELECT id FROM tasks WHERE namespace = 'a' AND {where}", zone=zone)
     except Unbounded:
         return

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import answer, service_over
+from tests.sql.service import create_service, run_query
 from tests.tasks.stores import open_machine
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError
@@ -60,11 +60,11 @@ def machine(tmp_path: Path) -> Iterator[TaskMachine]:
 async def test_mistyped_name_is_reported_before_missing_bounds(
     machine: TaskMachine, sql: str, code: int, message: str
 ) -> None:
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     # Long statements are planned on a different code path.
     for text in (sql, sql.replace("SELECT ", "SELECT '" + "x" * 3000 + "', ") if "*" not in sql else sql):
         with pytest.raises(SqlError) as caught:
-            await answer(service, text)
+            await run_query(service, text)
         assert (caught.value.code, caught.value.message) == (code, message)
         query = parse(text)
         with pytest.raises(SqlError) as caught:
@@ -83,8 +83,8 @@ async def test_mistyped_name_is_reported_before_missing_bounds(
     ],
 )
 async def test_query_with_valid_names_reports_missing_bounds(machine: TaskMachine, sql: str) -> None:
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     with pytest.raises(SqlError, match="requires a filter") as caught:
-        await answer(service, sql)
+        await run_query(service, sql)
     assert caught.value.code == 1104
     service.close()

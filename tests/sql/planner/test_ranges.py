@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tests.sql.planner_tables import NOW_US, every_range, only, ranges, us
-from z4sql.sql.errors import BadTemporal, Unbounded
+from z4sql.sql.errors import InvalidTemporal, Unbounded
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US
 
 pytestmark = pytest.mark.fast
@@ -198,7 +198,7 @@ def test_range_covers_both_occurrences_of_a_repeated_dst_hour() -> None:
 
 @pytest.mark.parametrize("literal", ["'garbage'", "'2026-02-30'", "''", "5", "'2022-04-16 24:00:00'", "-1"])
 def test_invalid_timestamp_literal_is_error_1525(literal: str) -> None:
-    with pytest.raises(BadTemporal) as caught:
+    with pytest.raises(InvalidTemporal) as caught:
         ranges(SELECT + f"deliver_at > {literal}")
     assert caught.value.code == 1525
 

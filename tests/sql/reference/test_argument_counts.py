@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sql.reference.compared_answers import Ours, Theirs, rows_of_corpus
+from tests.sql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corpus
 from z4sql.sql.values.signatures import SIGNATURES
 
 ROWS = rows_of_corpus(5)
@@ -23,7 +23,7 @@ DIFFERENT = frozenset({"MD5(1)", "SHA(1)", "SHA1(1)"})
         if row.kind != "absent" and name not in NOT_ASKED and not name.startswith("Z4_")
     ),
 )
-def test_accepted_argument_counts_match_mysql(ours: Ours, theirs: Theirs, name: str) -> None:
+def test_accepted_argument_counts_match_mysql(ours: Z4Runner, theirs: MySqlRunner, name: str) -> None:
     for count in range(7):
         call = f"{name}({','.join(['1'] * count)})"
         ours.answer(f"SELECT {call}")
@@ -46,7 +46,7 @@ def test_accepted_argument_counts_match_mysql(ours: Ours, theirs: Theirs, name: 
         ("SELECT 1 WHERE ISNULL(1, (SELECT 2, 3))", 1582),
     ],
 )
-def test_wrong_argument_count_is_rejected(ours: Ours, sql: str, code: int) -> None:
+def test_wrong_argument_count_is_rejected(ours: Z4Runner, sql: str, code: int) -> None:
     ours.answer(sql)
     assert ours.error is not None
     assert ours.error.code == code
@@ -65,5 +65,5 @@ def test_wrong_argument_count_is_rejected(ours: Ours, sql: str, code: int) -> No
         "SELECT RANK() OVER (ORDER BY id), LAG(id, 1, 'x') OVER w FROM tasks WINDOW w AS (ORDER BY id)",
     ],
 )
-def test_commas_in_other_syntax_are_not_counted_as_arguments(ours: Ours, sql: str) -> None:
+def test_commas_in_other_syntax_are_not_counted_as_arguments(ours: Z4Runner, sql: str) -> None:
     assert ours.answer(sql) != "error", ours.error

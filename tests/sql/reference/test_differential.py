@@ -8,14 +8,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 
 from tests.samples import examples
-from tests.sql.reference.compared_answers import Answer, Ours, Theirs, rows_of_corpus, same
+from tests.sql.reference.comparison import Answer, MySqlRunner, Z4Runner, rows_of_corpus, same
 from tests.sql.reference.expressions import queries
 
 ROWS = rows_of_corpus(200)
 CHECKS = [HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much]
 
 
-def difference(ours: Ours, theirs: Theirs, sql: str) -> str | None:
+def difference(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> str | None:
     """Describe how the results of ``sql`` differ, or return None if they match or both are errors."""
     found, expected = ours.answer(sql), theirs.answer(sql)
     if isinstance(found, str) or isinstance(expected, str):
@@ -26,7 +26,7 @@ def difference(ours: Ours, theirs: Theirs, sql: str) -> str | None:
     return _rows_difference(ours, sql, found, expected)
 
 
-def _rows_difference(ours: Ours, sql: str, found: Answer, expected: Answer) -> str | None:
+def _rows_difference(ours: Z4Runner, sql: str, found: Answer, expected: Answer) -> str | None:
     assert isinstance(found, list)
     assert isinstance(expected, list)
     if "ORDER BY deliver_at" not in sql or "OVER (" in sql:
@@ -41,17 +41,17 @@ def _rows_difference(ours: Ours, sql: str, found: Answer, expected: Answer) -> s
 
 @examples(100, *CHECKS)
 @given(queries())
-def test_generated_queries_match_mysql(ours: Ours, theirs: Theirs, sql: str) -> None:
+def test_generated_queries_match_mysql(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> None:
     assert difference(ours, theirs, sql) is None, sql
 
 
 @pytest.mark.long
 @settings(max_examples=5_000, suppress_health_check=CHECKS)
 @given(queries())
-def test_many_generated_queries_match_mysql(ours: Ours, theirs: Theirs, sql: str) -> None:
+def test_many_generated_queries_match_mysql(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> None:
     assert difference(ours, theirs, sql) is None, sql
 
 
 @pytest.mark.skipif("Z4_SQL" not in os.environ, reason="Z4_SQL names no query to replay")
-def test_replayed_query_matches_mysql(ours: Ours, theirs: Theirs) -> None:
+def test_replayed_query_matches_mysql(ours: Z4Runner, theirs: MySqlRunner) -> None:
     assert difference(ours, theirs, os.environ["Z4_SQL"]) is None

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.reference.compared_answers import Ours, Theirs, rows_of_corpus
+from tests.sql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corpus
 from z4sql.sql.wire.packets import ColumnType
 from z4sql.sql.wire.resultset import wire_type
 
@@ -39,7 +39,7 @@ def read_as(type_: int) -> int:
 
 @pytest.mark.parametrize("part", range(4))
 @pytest.mark.long_after(1)
-def test_column_types_and_nullability_match_mysql(ours: Ours, theirs: Theirs, part: int) -> None:
+def test_column_types_and_nullability_match_mysql(ours: Z4Runner, theirs: MySqlRunner, part: int) -> None:
     wrong, compared = [], 0
     for sql in QUERIES[part::4]:
         if ours.answer(sql) == "error":

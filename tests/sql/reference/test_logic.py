@@ -10,7 +10,7 @@ from decimal import Decimal
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.sql.reference.compared_answers import Ours, rows_of_corpus
+from tests.sql.reference.comparison import Z4Runner, rows_of_corpus
 
 Written = tuple[str, Decimal | None]
 """A SQL expression and its expected value."""
@@ -67,7 +67,7 @@ conditions = st.recursive(
 
 @settings(max_examples=150)
 @given(st.one_of(sums, conditions))
-def test_logic_and_exact_arithmetic_match_python(ours: Ours, written: Written) -> None:
+def test_logic_and_exact_arithmetic_match_python(ours: Z4Runner, written: Written) -> None:
     sql, expected = written
     found = ours.answer(f"SELECT {sql} FROM tasks LIMIT 1")
     assert isinstance(found, list), (sql, ours.error)

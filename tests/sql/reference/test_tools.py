@@ -18,7 +18,7 @@ import pymysql
 import pytest
 
 from tests.sql.reference.reference_server import ReferenceServer
-from tests.sql.tool_answers import TOOLS, Statement, drained, filled_machine, front_over, statements
+from tests.sql.tool_results import TOOLS, Statement, create_front, drain, filled_machine, statements
 from z4sql.sql.catalog.catalog import SYSTEM_TABLES
 from z4sql.sql.statements.server import Front
 
@@ -57,7 +57,7 @@ OURS = re.compile(r"(?i)\b(from|table|oj)\s+(`?z4`?\.)?`?(tasks|namespaces)\b")
 
 
 @dataclass
-class Answer:
+class QueryOutcome:
     """A statement's result in MySQL. ``outcome`` is ``rows``, ``ok`` or an error code."""
 
     outcome: str | int
@@ -80,22 +80,22 @@ class Reference:
     async def fill(self, front: Front) -> None:
         session = front.open_session(1, "root", "localhost", "z4", {})
         self.run("DROP DATABASE IF EXISTS z4")
-        listed = await drained(await front.execute(session, "SHOW FULL TABLES"))
+        listed = await drain(await front.execute(session, "SHOW FULL TABLES"))
         assert listed is not None
         # Create views last, because they depend on a table.
         for table, _ in sorted(listed[1], key=itemgetter(1)):
-            shown = await drained(await front.execute(session, f"SHOW CREATE TABLE z4.{table}"))
+            shown = await drain(await front.execute(session, f"SHOW CREATE TABLE z4.{table}"))
             assert shown is not None
             definition = str(shown[1][0][1])
             self.run(definition)
         for table, query in FILLED.items():
-            found = await drained(await front.execute(session, query))
+            found = await drain(await front.execute(session, query))
             assert found is not None and found[1]
             places = ", ".join(["%s"] * len(found[0]))
             with self._server.connect() as connection, connection.cursor() as cursor:
                 cursor.executemany(f"INSERT INTO z4.{table} VALUES ({places})", found[1])  # noqa: S608
 
-    def answer(self, statement: Statement) -> Answer:
+    def answer(self, statement: Statement) -> QueryOutcome:
         with self._server.connect() as connection, connection.cursor() as cursor:
             cursor.execute("USE z4")
             for sql in statement.before:
@@ -104,11 +104,11 @@ class Reference:
             try:
                 cursor.execute(statement.sql)
             except pymysql.err.MySQLError as error:
-                return Answer(int(error.args[0]))
+                return QueryOutcome(int(error.args[0]))
             if cursor.description is None:
-                return Answer("ok")
+                return QueryOutcome("ok")
             names = [column[0] for column in cursor.description]
-            return Answer("rows", names, [[_text(cell) for cell in row] for row in cursor.fetchall()])
+            return QueryOutcome("rows", names, [[_text(cell) for cell in row] for row in cursor.fetchall()])
 
 
 def _text(cell: object) -> str | None:
@@ -126,14 +126,14 @@ def reference(
 
     async def fill(directory: Path) -> None:
         with filled_machine(directory) as machine:
-            async with front_over(machine) as front:
+            async with create_front(machine) as front:
                 await filled.fill(front)
 
     asyncio.run(fill(tmp_path_factory.mktemp("tools")))
     yield filled
 
 
-def difference(statement: Statement, theirs: Answer) -> str | None:
+def difference(statement: Statement, theirs: QueryOutcome) -> str | None:
     if statement.outcome != theirs.outcome:
         return f"{statement.outcome} instead of {theirs.outcome}"
     if statement.columns is None:

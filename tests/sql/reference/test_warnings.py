@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.sql.reference.compared_answers import Ours, Theirs, rows_of_corpus
+from tests.sql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corpus
 
 ROWS = rows_of_corpus(200)[:30]
 VALUES = (
@@ -52,13 +52,13 @@ DEPRECATED = frozenset({4095, 4096})
 
 
 @pytest.fixture(scope="module")
-def ours(ours: Ours) -> Ours:
+def ours(ours: Z4Runner) -> Z4Runner:
     mode = frozenset({"ONLY_FULL_GROUP_BY", "ERROR_FOR_DIVISION_BY_ZERO"})
     ours.context = replace(ours.context, sql_mode=mode)
     return ours
 
 
-def difference(ours: Ours, theirs: Theirs, sql: str) -> str | None:
+def difference(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> str | None:
     """Describe how the warnings of ``sql`` differ, or return None if they match or either side fails."""
     found = ours.answer(sql)
     expected = theirs.answer(sql)
@@ -75,7 +75,7 @@ def difference(ours: Ours, theirs: Theirs, sql: str) -> str | None:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_invalid_constant_warnings_match_mysql(ours: Ours, theirs: Theirs, form: str) -> None:
+def test_invalid_constant_warnings_match_mysql(ours: Z4Runner, theirs: MySqlRunner, form: str) -> None:
     if form in OF_ITS_OWN:
         pytest.skip("MySQL divides texts as decimals here, or works a constant out in silence")
     differences = [difference(ours, theirs, "SELECT " + form.format(value)) for value in VALUES]
@@ -83,7 +83,7 @@ def test_invalid_constant_warnings_match_mysql(ours: Ours, theirs: Theirs, form:
 
 
 @pytest.mark.parametrize("sql", OVER_ROWS)
-def test_per_row_warnings_match_mysql(ours: Ours, theirs: Theirs, sql: str) -> None:
+def test_per_row_warnings_match_mysql(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> None:
     assert difference(ours, theirs, sql) is None
 
 
@@ -136,7 +136,7 @@ def test_per_row_warnings_match_mysql(ours: Ours, theirs: Theirs, sql: str) -> N
     ],
 )
 def test_mysql_specific_warnings_are_reported(
-    ours: Ours, sql: str, conditions: list[tuple[int, str]]
+    ours: Z4Runner, sql: str, conditions: list[tuple[int, str]]
 ) -> None:
     ours.answer(sql)
     assert [one[:2] for one in ours.warnings.conditions] == conditions
@@ -151,7 +151,7 @@ def test_mysql_specific_warnings_are_reported(
         "ORDER BY metadata->>'$.user_id' + 0",
     ],
 )
-def test_window_key_may_be_an_expression_that_warns(ours: Ours, window: str) -> None:
+def test_window_key_may_be_an_expression_that_warns(ours: Z4Runner, window: str) -> None:
     answer = ours.answer(f"SELECT ROW_NUMBER() OVER ({window}) FROM tasks WHERE 'my_num(' <> ''")
     assert ours.error is None
     assert len(answer) == len(ROWS)
@@ -165,7 +165,7 @@ def test_window_key_may_be_an_expression_that_warns(ours: Ours, window: str) -> 
         ("SELECT SUM({0}) OVER (ORDER BY {0} + 0) FROM tasks", 2),
     ],
 )
-def test_window_warns_for_both_argument_and_keys(ours: Ours, sql: str, times: int) -> None:
+def test_window_warns_for_both_argument_and_keys(ours: Z4Runner, sql: str, times: int) -> None:
     ours.answer("SELECT {} + 0 FROM tasks".format("metadata->>'$.user_id'"))
     expected = ours.warnings.count
     assert expected
@@ -173,7 +173,7 @@ def test_window_warns_for_both_argument_and_keys(ours: Ours, sql: str, times: in
     assert ours.warnings.count == expected * times
 
 
-def test_window_keys_do_not_warn_when_all_rows_are_valid(ours: Ours) -> None:
+def test_window_keys_do_not_warn_when_all_rows_are_valid(ours: Z4Runner) -> None:
     assert ours.answer("SELECT RANK() OVER (ORDER BY 5 % CHAR_LENGTH(namespace)) FROM tasks") != "error"
     assert ours.warnings.conditions == []
 
@@ -182,7 +182,7 @@ def test_window_keys_do_not_warn_when_all_rows_are_valid(ours: Ours) -> None:
     "ordered", ["", "ORDER BY id", "ORDER BY id DESC ROWS 1 PRECEDING", "ORDER BY 1 - {0}"]
 )
 @pytest.mark.parametrize("function", ["COUNT(*)", "RANK()", "SUM(CHAR_LENGTH(id))", "MAX(id)"])
-def test_window_partitions_correctly_when_its_key_warns(ours: Ours, function: str, ordered: str) -> None:
+def test_window_partitions_correctly_when_its_key_warns(ours: Z4Runner, function: str, ordered: str) -> None:
     form = f"SELECT id, {function} OVER (PARTITION BY {{0}} {ordered}) FROM {{1}} ORDER BY id"
     found = ours.answer(form.format("metadata->>'$.user_id' + 0", "tasks"))
     assert found != "error"

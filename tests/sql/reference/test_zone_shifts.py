@@ -21,8 +21,8 @@ from pymysql.cursors import Cursor
 
 from tests.samples import sampled
 from tests.sql.corpus import TASKS
-from tests.sql.planner.test_answers import HOUR, World
-from tests.sql.reference.compared_answers import CorpusCatalog, Ours, rows_of_corpus
+from tests.sql.planner.test_results import HOUR, World
+from tests.sql.reference.comparison import CorpusCatalog, Z4Runner, rows_of_corpus
 from tests.sql.reference.reference_server import ReferenceServer
 from z4sql.sql.context import StatementContext
 from z4sql.sql.values.temporal import EPOCH, naive_text, to_utc_us, transitions
@@ -81,7 +81,7 @@ def test_planner_and_engine_convert_local_times_identically(name: str) -> None:
 
 
 def engine_us(zone: ZoneInfo, calls: Sequence[str]) -> list[int]:
-    ours = Ours(rows_of_corpus(1), zone)
+    ours = Z4Runner(rows_of_corpus(1), zone)
     try:
         answer = ours.answer("SELECT " + ", ".join(calls))
         assert isinstance(answer, list), ours.error
@@ -172,7 +172,7 @@ class InstantCatalog(CorpusCatalog):
 
 
 @pytest.fixture(scope="module")
-def around_back(cursor: Cursor) -> Iterator[Ours]:
+def around_back(cursor: Cursor) -> Iterator[Z4Runner]:
     """Load tasks from around the end of daylight saving time in Berlin into z4 and MySQL."""
     rows = rows_of_corpus(24)
     cursor.execute("DROP DATABASE IF EXISTS instants")
@@ -187,7 +187,7 @@ def around_back(cursor: Cursor) -> Iterator[Ours]:
         moments = naive_text(row["deliver_at"]), naive_text(row["created_at"])
         cursor.execute("INSERT INTO tasks VALUES (%s, %s, %s)", (row["id"], *moments))
     cursor.execute("SET time_zone = 'Europe/Berlin'")
-    ours = Ours(rows, ZoneInfo("Europe/Berlin"))
+    ours = Z4Runner(rows, ZoneInfo("Europe/Berlin"))
     ours.catalog = InstantCatalog()
     yield ours
     ours.close()
@@ -195,7 +195,9 @@ def around_back(cursor: Cursor) -> Iterator[Ours]:
 
 
 @pytest.mark.parametrize("sql", GROUPS)
-def test_timestamp_grouping_matches_mysql_when_dst_ends(cursor: Cursor, around_back: Ours, sql: str) -> None:
+def test_timestamp_grouping_matches_mysql_when_dst_ends(
+    cursor: Cursor, around_back: Z4Runner, sql: str
+) -> None:
     """Rows are grouped by timestamp and not by local time, which repeats when clocks are set back."""
     if sql in BY_THE_CLOCK:
         pytest.skip("MySQL takes two tasks that are an hour apart for tasks of one time")

@@ -24,7 +24,7 @@ import pytest
 
 from raftcore.storage.kv import Batch
 from tests.samples import sampled
-from tests.sql.service import DirectCopy, answer, service_over
+from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.life_history import NAMESPACES, SECOND_US, History
 from tests.tasks.stores import add_tasks
 from tests.tasks.task_log import START_US, TaskLog, opened
@@ -368,12 +368,12 @@ async def test_query_results_are_identical_with_and_without_the_cache(tmp_path: 
         )
 
     add_tasks(machine, [made() for _ in range(400)])
-    cached, _ = service_over(machine)
+    cached, _ = create_service(machine)
     for _ in range(3):
         for sql in choose.sample(QUERIES, len(QUERIES)):
-            found = [await answer(cached, sql), await answer(cached, sql)]
+            found = [await run_query(cached, sql), await run_query(cached, sql)]
             machine.observer = None
-            expected = await answer(cached, sql)
+            expected = await run_query(cached, sql)
             machine.observer = cache
             if "ORDER BY" not in sql:
                 found, expected = [sorted(rows, key=repr) for rows in found], sorted(expected, key=repr)

@@ -223,7 +223,7 @@ class TestAbandonedCheckpoints:
         assert len(list((tmp_path / "sql").iterdir())) == 1
 
 
-class TestRudeCopies:
+class TestMisbehavingCopies:
     """The feed continues to serve other clients after it receives malformed input."""
 
     @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 
 from tests.samples import some
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import answer, service_over
+from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks
 from z4sql.sql.context import StatementContext
 from z4sql.sql.executor.executor import QueryService
@@ -74,7 +74,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[TaskMachin
             kept = {name: value for name, value in keys.items() if choose.random() < 0.9}
             tasks.append(NewTask("a", kept, b"", start_us + choose.randrange(9 * HOUR_US)))
         add_tasks(machine, tasks)
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     yield machine, service
     service.close()
     machine.close()
@@ -95,7 +95,7 @@ async def test_aggregates_over_counted_rows_match_uncached_results(
             )
             asked = sql.format(range=f"namespace = 'a' AND {times}")
             cache, machine.observer = machine.observer, None
-            expected = sorted(await answer(service, asked, context), key=repr)
+            expected = sorted(await run_query(service, asked, context), key=repr)
             machine.observer = cache
             for _ in range(2):
-                assert sorted(await answer(service, asked, context), key=repr) == expected, asked
+                assert sorted(await run_query(service, asked, context), key=repr) == expected, asked

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import answer, service_over
+from tests.sql.service import create_service, run_query
 from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks
 from tests.tasks.task_log import opened
@@ -29,7 +29,7 @@ def world(tmp_path: Path) -> Iterator[tuple[TaskMachine, QueryService]]:
     settings = SegmentSettings(max_rows=64, small_rows=16, min_cached_rows=8, max_selected_rows=64)
     machine = TaskMachine(tmp_path / "state", with_due_index=False, observer=SegmentCache(settings))
     machine.open()
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     yield machine, service
     service.close()
     machine.close()
@@ -64,9 +64,9 @@ async def test_top_n_by_metadata_matches_a_full_sort(
         select = f"SELECT metadata->>'$.k' AS k, deliver_at FROM tasks WHERE {WHOLE} ORDER BY"
         for order in ("metadata->>'$.k'", "k", "JSON_UNQUOTE(JSON_EXTRACT(metadata, '$.k'))"):
             for _ in range(2):
-                found = await answer(service, f"{select} {order} {direction} {limit}")
+                found = await run_query(service, f"{select} {order} {direction} {limit}")
                 assert [rank(row[0]) for row in found] == [rank(key) for key, _ in wanted], order  # type: ignore[arg-type]
-        found = await answer(service, f"{select} k {direction}, deliver_at {limit}")
+        found = await run_query(service, f"{select} k {direction}, deliver_at {limit}")
         assert [row[1] for row in found] == [EPOCH + timedelta(microseconds=at) for _, at in wanted]
 
 
@@ -76,12 +76,12 @@ async def test_top_n_by_number_or_time_matches_a_full_sort(world: tuple[TaskMach
     for column in ("attempts", "created_at", "next_attempt_at", "last_attempt_at", "expire_at"):
         for direction in ("", " DESC"):
             sql = f"SELECT {column} FROM tasks WHERE {WHOLE} ORDER BY {column}{direction} LIMIT 7"
-            every = await answer(service, f"SELECT {column} FROM tasks WHERE {WHOLE}")
+            every = await run_query(service, f"SELECT {column} FROM tasks WHERE {WHOLE}")
             ordered = sorted(
                 every, key=lambda row: (row[0] is not None, row[0] or 0), reverse=bool(direction)
             )  # type: ignore[arg-type,return-value]
             for _ in range(3):
-                assert await answer(service, sql) == ordered[:7]
+                assert await run_query(service, sql) == ordered[:7]
 
 
 async def test_top_n_of_whole_rows_uses_the_cached_sort_column(
@@ -90,11 +90,11 @@ async def test_top_n_of_whole_rows_uses_the_cached_sort_column(
     machine, service = world
     add_tasks(machine, [NewTask("a", {"k": f"u{n:03}"}, b"payload", NOW_US + n) for n in range(300)])
     sql = f"SELECT * FROM tasks WHERE {WHOLE} ORDER BY metadata->>'$.k' DESC LIMIT 3"
-    first = await answer(service, sql)
+    first = await run_query(service, sql)
     cache = machine.observer
     assert isinstance(cache, SegmentCache)
     found = cache.rows_found
-    assert await answer(service, sql) == first
+    assert await run_query(service, sql) == first
     assert cache.rows_found == found + 300
 
 
@@ -119,6 +119,6 @@ async def test_top_n_by_time_across_namespaces_matches_a_full_sort(
         order = f"ORDER BY deliver_at {direction}, id {direction}"
         count, skipped = choose.choice((1, 7, 60)), choose.choice((0, 3))
         query = f"SELECT namespace, id, deliver_at, state FROM tasks WHERE {within} {order}"
-        every = await answer(service, query)
-        found = await answer(service, f"{query} LIMIT {count} OFFSET {skipped}")
+        every = await run_query(service, query)
+        found = await run_query(service, f"{query} LIMIT {count} OFFSET {skipped}")
         assert found == every[skipped : skipped + count], (direction, count, skipped)

@@ -48,7 +48,7 @@ def engine() -> Iterator[Engine]:
     made.close()
 
 
-def begun(directory: Path, settings: SegmentSettings = SMALL) -> tuple[TaskMachine, SegmentCache]:
+def start_process(directory: Path, settings: SegmentSettings = SMALL) -> tuple[TaskMachine, SegmentCache]:
     """Open the store in ``directory`` and restore its saved columns, as a starting process does."""
     cache = SegmentCache(settings)
     machine = observed(directory, cache)
@@ -56,7 +56,7 @@ def begun(directory: Path, settings: SegmentSettings = SMALL) -> tuple[TaskMachi
     return machine, cache
 
 
-def left_by_a_kill(machine: TaskMachine, directory: Path) -> None:
+def copy_after_crash(machine: TaskMachine, directory: Path) -> None:
     """Copy the store's files to ``directory`` without unflushed data, as after a crash."""
     for _ in range(10):
         try:
@@ -72,7 +72,7 @@ def left_by_a_kill(machine: TaskMachine, directory: Path) -> None:
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.long_after(1)
 def test_restored_columns_are_never_stale(tmp_path: Path, engine: Engine, seed: int) -> None:
-    check_lives(tmp_path, engine, seed, steps=80)
+    check_restarts(tmp_path, engine, seed, steps=80)
 
 
 @pytest.mark.long
@@ -80,14 +80,14 @@ def test_restored_columns_are_never_stale(tmp_path: Path, engine: Engine, seed: 
 def test_restored_columns_are_never_stale_in_many_long_histories(
     tmp_path: Path, engine: Engine, seed: int
 ) -> None:
-    check_lives(tmp_path, engine, seed, steps=400)
+    check_restarts(tmp_path, engine, seed, steps=400)
 
 
-def check_lives(directory: Path, engine: Engine, seed: int, steps: int) -> None:
+def check_restarts(directory: Path, engine: Engine, seed: int, steps: int) -> None:
     choose = random.Random(seed)
     witness = opened(directory / "witness")
     history = History(seed, witness)
-    machine, cache = begun(directory / "0")
+    machine, cache = start_process(directory / "0")
     lives, restored, spared = 1, 0, 0
     for _ in range(steps):
         history.grow(choose.choice((0, 0, 1, 3)))
@@ -116,9 +116,9 @@ def check_lives(directory: Path, engine: Engine, seed: int, steps: int) -> None:
                 machine.close()
                 (directory / str(lives - 1)).rename(following)
             else:
-                left_by_a_kill(machine, following)
+                copy_after_crash(machine, following)
                 machine.close()
-            machine, cache = begun(following)
+            machine, cache = start_process(following)
             lives, restored = lives + 1, restored + len(cache)
     assert restored > 0 and spared > 0, "columns outlived a process, and were of use"
     machine.close()
@@ -126,7 +126,7 @@ def check_lives(directory: Path, engine: Engine, seed: int, steps: int) -> None:
 
 
 def filled(directory: Path, rows: int) -> tuple[TaskMachine, SegmentCache]:
-    machine, cache = begun(directory, SegmentSettings())
+    machine, cache = start_process(directory, SegmentSettings())
     add_tasks(machine, [NewTask("n", {"k": str(n % 3)}, b"", START_US + n) for n in range(rows)])
     return machine, cache
 
@@ -145,11 +145,11 @@ def test_first_query_after_restart_uses_saved_columns(tmp_path: Path, engine: En
     assert cache.save(0, 1_000_000) == 40_000
     assert cache.save(0, 1_000_000) == 0
     machine.close()
-    machine, cache = begun(tmp_path, SegmentSettings())
+    machine, cache = start_process(tmp_path, SegmentSettings())
     assert scanned(machine, cache, engine) == 40_000
     add_tasks(machine, [NewTask("n", {"k": "4"}, b"", START_US)])
     machine.close()
-    machine, cache = begun(tmp_path, SegmentSettings())
+    machine, cache = start_process(tmp_path, SegmentSettings())
     assert 0 < scanned(machine, cache, engine) < 40_000, "only where a task came are they read again"
     machine.close()
 
@@ -173,7 +173,7 @@ def test_write_fails_until_its_saved_columns_can_be_deleted(
         add_tasks(machine, [NewTask("n", {}, b"", START_US)])
     add_tasks(machine, [NewTask("n", {}, b"", START_US)])
     machine.close()
-    machine, cache = begun(tmp_path, SegmentSettings())
+    machine, cache = start_process(tmp_path, SegmentSettings())
     assert len(cache) == 0
     machine.close()
 
@@ -184,11 +184,11 @@ def test_saved_columns_are_trimmed_to_the_memory_limit(tmp_path: Path, engine: E
     cache.save(0, 1_000_000)
     machine.close()
     few = SegmentSettings(max_bytes=500_000)
-    machine, cache = begun(tmp_path, few)
+    machine, cache = start_process(tmp_path, few)
     assert len(cache) > 0 and cache.size_bytes <= 500_000
     left = len(cache)
     add_tasks(machine, [NewTask("other")])
     machine.close()
-    machine, cache = begun(tmp_path, SegmentSettings())
+    machine, cache = start_process(tmp_path, SegmentSettings())
     assert len(cache) == left, "the others are deleted"
     machine.close()

@@ -37,7 +37,7 @@ def found(index: StateIndex, view: str, *spaces: bytes) -> list[int]:
 def test_full_index_retains_the_newest_and_all_running_tasks(
     monkeypatch: pytest.MonkeyPatch, state: State, view: str
 ) -> None:
-    monkeypatch.setattr(state_index, "_HEADERS_MAX", 40)
+    monkeypatch.setattr(state_index, "_MAX_HEADERS", 40)
     index = StateIndex()
     index.changed({MAIL + encode_suffix(START_US, 999): record(State.LEASED, START_US)})
     for number in range(100):

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import answer, service_over
+from tests.sql.service import create_service, run_query
 from tests.tasks.life_history import SECOND_US, History
 from tests.tasks.task_log import START_US, opened
 from z4sql.sql.context import StatementContext
@@ -69,7 +69,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[TaskMachin
     machine = TaskMachine(directory / "copy", with_due_index=False, observer=SegmentCache())
     machine.open()
     machine.apply(history.log.entries)
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     yield machine, service
     service.close()
     machine.close()
@@ -87,9 +87,9 @@ def ranges(choose: random.Random) -> Iterator[Range]:
 async def both(world: tuple[TaskMachine, QueryService], sql: str) -> tuple[list[object], list[object]]:
     machine, service = world
     context = StatementContext(NOW_US)
-    found = await answer(service, sql, context)
+    found = await run_query(service, sql, context)
     cache, machine.observer = machine.observer, None
-    expected = await answer(service, sql, context)
+    expected = await run_query(service, sql, context)
     machine.observer = cache
     return sorted(found, key=repr), sorted(expected, key=repr)
 

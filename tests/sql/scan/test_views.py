@@ -11,7 +11,7 @@ import pytest
 from raftcore.storage.kv import Item, StoreCursor
 from tests.samples import sampled
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import answer, service_over
+from tests.sql.service import create_service, run_query
 from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks
 from tests.tasks.task_log import TaskLog, opened
@@ -61,20 +61,20 @@ async def test_view_matches_its_query_over_all_namespaces(
     segments = SegmentCache()
     machine = TaskMachine(tmp_path / "copy", with_due_index=False, observer=segments if observed else None)
     machine.open()
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     for _ in range(15):
         history.grow(10)
         machine.apply(history.log.entries[machine.applied_index :])
         segments.states.read(machine.store)
         # Each query caches information that the next one uses.
-        await answer(service, "SELECT * FROM due_next", StatementContext(witness.clock_us))
+        await run_query(service, "SELECT * FROM due_next", StatementContext(witness.clock_us))
     context = StatementContext(witness.clock_us)
     shown = 0
     for (name, view), (naming, bounds) in product(VIEWS.items(), NAMING.items()):
         columns = "v.*" if " n " in naming else "*"
-        found = await answer(service, f"SELECT {columns} FROM {name} {naming}", context)
+        found = await run_query(service, f"SELECT {columns} FROM {name} {naming}", context)
         bounded = view.select.replace("where", f"where {bounds}")
-        expected = await answer(service, bounded, context)
+        expected = await run_query(service, bounded, context)
         at = [column.name for column in z4_tables.TASKS.columns].index(view.time)
         now = context.now_us
 
@@ -82,7 +82,7 @@ async def test_view_matches_its_query_over_all_namespaces(
             return abs(row[at].timestamp() * 1e6 - now)  # type: ignore[attr-defined]
 
         assert sorted(map(distance, found)) == [distance(row) for row in expected], (name, naming, seed)
-        everything = await answer(service, bounded.partition(" limit ")[0], context)
+        everything = await run_query(service, bounded.partition(" limit ")[0], context)
         assert set(map(repr, found)) <= set(map(repr, everything)), (name, seed)
         shown += len(found)
     assert shown > 10, "the history says something"
@@ -101,11 +101,13 @@ async def test_view_is_correct_before_the_state_index_is_built(
     machine = TaskMachine(tmp_path / "copy", with_due_index=False)
     machine.open()
     machine.apply(history.log.entries)
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     context = StatementContext(witness.clock_us)
     for name, view in VIEWS.items():
         bounded = view.select.replace("where", f"where {BOUNDS}")
-        found, expected = [await answer(service, sql, context) for sql in (f"SELECT * FROM {name}", bounded)]
+        found, expected = [
+            await run_query(service, sql, context) for sql in (f"SELECT * FROM {name}", bounded)
+        ]
         assert sorted(map(repr, found)) == sorted(map(repr, expected)), name
     service.close()
     machine.close()
@@ -134,8 +136,8 @@ async def test_due_next_reads_only_tasks_near_the_current_time(
     machine = TaskMachine(tmp_path / "state", with_due_index=False, observer=segments)
     machine.open()
     add_tasks(machine, [NewTask("a", {"n": str(n)}, b"", NOW_US + n * 1_000_000) for n in range(-999, 999)])
-    service, _ = service_over(machine)
-    found = await answer(service, "SELECT metadata->>'$.n' FROM due_next", StatementContext(NOW_US + 1))
+    service, _ = create_service(machine)
+    found = await run_query(service, "SELECT metadata->>'$.n' FROM due_next", StatementContext(NOW_US + 1))
     assert {row[0] for row in found} == {"-1", "0", "1"}
     assert len(looked) < 10
     service.close()
@@ -150,11 +152,13 @@ async def test_due_next_skips_distant_namespaces_until_they_change(
     machine.open()
     minute_us = 60_000_000
     add_tasks(machine, [NewTask(f"n{n:03}", {}, b"", NOW_US + n * minute_us) for n in range(1, 200)])
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
 
     async def due_next(after_us: int) -> list[str]:
         looked.clear()
-        found = await answer(service, "SELECT namespace FROM due_next", StatementContext(NOW_US + after_us))
+        found = await run_query(
+            service, "SELECT namespace FROM due_next", StatementContext(NOW_US + after_us)
+        )
         return sorted(str(name) for (name,) in found)
 
     assert await due_next(0) == ["n001", "n002", "n003"]
@@ -179,10 +183,10 @@ async def test_retried_tasks_do_not_hide_tasks_that_are_due_earlier(
     log.now_us = NOW_US
     soon = log.create(machine, [NewTask("failing", {}, b"", NOW_US + n) for n in range(1, 4)])
     log.create(machine, [NewTask("later", {}, b"", NOW_US + 5 * minute_us)])
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
 
     async def due_next() -> list[str]:
-        found = await answer(service, "SELECT namespace FROM due_next", StatementContext(log.now_us))
+        found = await run_query(service, "SELECT namespace FROM due_next", StatementContext(log.now_us))
         return sorted(str(name) for (name,) in found)
 
     assert await due_next() == ["failing"] * 3
@@ -205,14 +209,14 @@ async def test_a_view_shows_nothing_of_namespaces_that_are_not_granted(tmp_path:
     add_tasks(
         machine, [NewTask(name, {}, b"", NOW_US + 1) for name in ("mail_a", "mail_b", "mail_c", "other")]
     )
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     context = StatementContext(NOW_US, grant=Grant(("mail_a", "mail_c*")))
-    assert await answer(service, "SELECT namespace FROM due_next ORDER BY 1", context) == [
+    assert await run_query(service, "SELECT namespace FROM due_next ORDER BY 1", context) == [
         ("mail_a",),
         ("mail_c",),
     ]
     context = StatementContext(NOW_US, grant=Grant(("nobody",)))
-    assert await answer(service, "SELECT COUNT(*) FROM due_next", context) == [(0,)]
+    assert await run_query(service, "SELECT COUNT(*) FROM due_next", context) == [(0,)]
     service.close()
     machine.close()
 
@@ -240,10 +244,10 @@ user double-clicks a table.
 async def test_gui_browse_query_works_on_views_and_suggests_them_for_tasks(tmp_path: Path, sql: str) -> None:
     machine = opened(tmp_path / "state")
     add_tasks(machine, [NewTask("a", {"k": "v"}, b"x", NOW_US + 1)])
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     for name in VIEWS:
-        assert len(await answer(service, sql.format(name))) == (name == "due_next" or "COUNT(*)" in sql)
+        assert len(await run_query(service, sql.format(name))) == (name == "due_next" or "COUNT(*)" in sql)
     with pytest.raises(Unbounded, match="require no filter: due_next, running, failing, dead, finished_last"):
-        await answer(service, sql.format("tasks"))
+        await run_query(service, sql.format("tasks"))
     service.close()
     machine.close()

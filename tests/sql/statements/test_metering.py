@@ -15,7 +15,7 @@ from z4sql.sql.statements.metering import Meter
 pytestmark = pytest.mark.fast
 
 
-class Answers:
+class FixedResults:
     """A fake executor whose result is selected by the last word of the statement."""
 
     async def execute(self, sql: str) -> Result:
@@ -35,10 +35,10 @@ class Answers:
         yield pa.record_batch({"n": [4]})
 
 
-async def taken(meter: Meter, texts: list[str], *, stop_early: bool = False) -> dict[str, object]:
+async def collect_metrics(meter: Meter, texts: list[str], *, stop_early: bool = False) -> dict[str, object]:
     for text in texts:
         try:
-            result = await meter.counted(text, Answers().execute(text))
+            result = await meter.counted(text, FixedResults().execute(text))
             if isinstance(result, ResultSet):
                 async for _ in result.batches:
                     if stop_early:
@@ -68,7 +68,7 @@ async def taken(meter: Meter, texts: list[str], *, stop_early: bool = False) -> 
     ],
 )
 async def test_each_statement_is_counted_once(text: str, verb: str, outcome: str, rows: int) -> None:
-    found = await taken(Meter(), [text, text])
+    found = await collect_metrics(Meter(), [text, text])
     assert found["statements"] == [[verb, outcome, 2]]
     assert found["rows"] == 2 * rows
     assert found["scanned_rows"] == (18 if rows else 0)
@@ -76,5 +76,5 @@ async def test_each_statement_is_counted_once(text: str, verb: str, outcome: str
 
 
 async def test_statement_counts_as_killed_when_the_client_stops_reading() -> None:
-    found = await taken(Meter(), ["SELECT all"], stop_early=True)
+    found = await collect_metrics(Meter(), ["SELECT all"], stop_early=True)
     assert found["statements"] == [["select", "killed", 1]] and found["rows"] == 3

@@ -7,8 +7,8 @@ from sqlglot import exp
 
 from tests.sql.front_driver import COLUMN, FrontDriver
 from z4sql.sql.errors import SqlError
-from z4sql.sql.statements.prepared import TEXTS_MAX
-from z4sql.sql.statements.session import STATEMENTS_MAX
+from z4sql.sql.statements.prepared import MAX_TOTAL_TEXT_BYTES
+from z4sql.sql.statements.session import MAX_STATEMENTS
 
 pytestmark = pytest.mark.fast
 
@@ -155,7 +155,7 @@ async def test_session_reset_drops_named_statements() -> None:
 
 async def test_number_of_named_statements_is_limited() -> None:
     driver = FrontDriver()
-    for at in range(STATEMENTS_MAX):
+    for at in range(MAX_STATEMENTS):
         await driver.run(f"PREPARE s{at} FROM 'SELECT 1'")
     error = await driver.error("PREPARE another FROM 'SELECT 1'")
     assert (error.code, error.state) == (1461, "42000")
@@ -168,7 +168,7 @@ async def test_total_length_of_named_statements_is_limited() -> None:
     driver = FrontDriver()
     driver.session.user_variables["text"] = f"SELECT '{'x' * 999_000}'"
     driver.runner.error = None
-    for at in range(TEXTS_MAX // 999_000):
+    for at in range(MAX_TOTAL_TEXT_BYTES // 999_000):
         await driver.run(f"PREPARE s{at} FROM @text")
     assert (await driver.error("PREPARE another FROM @text")).code == 3170
     await driver.run("PREPARE s0 FROM @text")

@@ -39,7 +39,7 @@ def connect(port: int, user: str = "root") -> pymysql.Connection[Any]:
     return pymysql.connect(host="127.0.0.1", port=port, user=user, database="z4")
 
 
-def every_answer(*statements: str) -> Callable[[int], list[tuple[tuple[Any, ...], ...]]]:
+def fetch_each(*statements: str) -> Callable[[int], list[tuple[tuple[Any, ...], ...]]]:
     def use(port: int) -> list[tuple[tuple[Any, ...], ...]]:
         found = []
         with connect(port) as connection, connection.cursor() as cursor:
@@ -53,7 +53,7 @@ def every_answer(*statements: str) -> Callable[[int], list[tuple[tuple[Any, ...]
 
 async def test_driver_reads_variables_and_show_output_with_correct_types() -> None:
     probes, limit, tables, status, described, processes, query = await served(
-        every_answer(
+        fetch_each(
             "SELECT DATABASE(), @@autocommit, @@version, NULL, 1.5, -1, @@secure_file_priv",
             "SELECT @@sql_select_limit",
             "SHOW FULL TABLES",

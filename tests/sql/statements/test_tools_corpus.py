@@ -1,6 +1,6 @@
 """Tests the statements that clients and tools send automatically, with a real store and engine.
 
-`tests/corpus/tools` has one file per tool. `tests.sql.tool_answers` describes the format.
+`tests/corpus/tools` has one file per tool. `tests.sql.tool_results` describes the format.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from tests.sql.tool_answers import (
+from tests.sql.tool_results import (
     TOOLS,
     Statement,
-    answered,
-    drained,
+    create_front,
+    drain,
     filled_machine,
-    front_over,
+    record_result,
     session_for,
     statements,
 )
@@ -34,13 +34,13 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TaskMachine]:
 
 @pytest.fixture
 async def front(machine: TaskMachine) -> AsyncIterator[Front]:
-    async with front_over(machine) as opened:
+    async with create_front(machine) as opened:
         yield opened
 
 
 async def difference(front: Front, statement: Statement) -> str | None:
     """Run ``statement`` and describe how its result differs from the recorded one, or return None."""
-    told = await answered(front, statement)
+    told = await record_result(front, statement)
     if told.rows is not None and statement.count is not None:
         told.count, told.rows = len(told.rows), None
     return None if told == statement else f"{told.written()} instead of {statement.written()}"
@@ -60,7 +60,7 @@ async def test_prepared_statements_announce_the_columns_they_return(front: Front
             continue
         session = await session_for(front, one)
         prepared: Prepared = await front.prepare(session, one.sql)
-        given = await drained(await front.execute_prepared(session, prepared, ()))
+        given = await drain(await front.execute_prepared(session, prepared, ()))
         assert given is not None and prepared.columns == given[0], one.sql
 
 
@@ -70,8 +70,8 @@ async def test_rejected_statement_leaves_the_session_usable(front: Front) -> Non
         for one in statements(tool):
             if isinstance(one.outcome, int):
                 with pytest.raises(SqlError):
-                    await drained(await front.execute(session, one.sql))
-    found = await drained(await front.execute(session, "SELECT COUNT(*) FROM namespaces"))
+                    await drain(await front.execute(session, one.sql))
+    found = await drain(await front.execute(session, "SELECT COUNT(*) FROM namespaces"))
     assert found is not None and found[1] == [[2]]
 
 
@@ -85,7 +85,7 @@ async def test_columns_of_information_schema_are_shown_in_upper_case(front: Fron
         ("SELECT collation_name FROM information_schema.collations", ["collation_name"]),
         ("SELECT ID, Namespace FROM tasks WHERE namespace = 'a' AND deliver_at > NOW()", ["ID", "Namespace"]),
     ):
-        found = await drained(await front.execute(session, sql))
+        found = await drain(await front.execute(session, sql))
         assert found is not None
         assert [column.name for column in found[0]] == names
 

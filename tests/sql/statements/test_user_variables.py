@@ -9,13 +9,13 @@ import pytest
 
 from tests.sql.front_driver import FixedConnections, FrontDriver, rows_of
 from tests.sql.planner_tables import NOW_US, us
-from tests.sql.service import service_over
+from tests.sql.service import create_service
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.server import Front
-from z4sql.sql.statements.user_variables import BYTES_MAX
+from z4sql.sql.statements.user_variables import MAX_BYTES
 from z4sql.tasks.model import NewTask
 
 DAY = us("2022-04-16")
@@ -62,7 +62,7 @@ async def client(tmp_path: Path) -> AsyncIterator[Client]:
             for at, weight in enumerate(weights)
         ],
     )
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     yield Client(Front(service, Z4Catalog(), FixedConnections(), lambda: NOW_US))
     service.close()
     machine.close()
@@ -188,7 +188,7 @@ async def test_order_dependent_assignment_is_rejected_with_an_alternative(
 async def test_total_size_of_user_variables_is_limited() -> None:
     driver = FrontDriver()
     text = "x" * 500_000
-    for at in range(BYTES_MAX // 500_000):
+    for at in range(MAX_BYTES // 500_000):
         await driver.run(f"SET @v{at} = '{text}'")
     for sql in (f"SET @w = '{text}'", f"SET @v1 = '{chr(233) * 500_000}'"):
         error = await driver.error(sql)

@@ -13,7 +13,7 @@ import pymysql.cursors
 import pytest
 
 from tests.sql.front_driver import NOW_US
-from tests.sql.service import service_over
+from tests.sql.service import create_service
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
@@ -30,7 +30,7 @@ async def served(directory: Path) -> AsyncIterator[int]:
     """Run a server without tasks and yield its port."""
     machine = TaskMachine(directory)
     machine.open()
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     connections = ConnectionRegistry()
     server = WireServer(
         Front(service, Z4Catalog(), connections, lambda: NOW_US), None, connections=connections
@@ -65,7 +65,7 @@ def seen(tmp_path: Path) -> Seen:
     return in_thread
 
 
-def asked(cursor: Cursor, sql: str) -> tuple[int, list[tuple[Any, ...]]]:
+def run_statement(cursor: Cursor, sql: str) -> tuple[int, list[tuple[Any, ...]]]:
     """Run ``sql`` and return the warning count sent with its result and the rows of SHOW WARNINGS."""
     cursor.execute(sql)
     cursor.fetchall()
@@ -90,18 +90,18 @@ def asked(cursor: Cursor, sql: str) -> tuple[int, list[tuple[Any, ...]]]:
     ],
 )
 async def test_warnings_are_counted_and_listed(seen: Seen, sql: str, warnings: list[tuple[int, str]]) -> None:
-    counted, listed = await seen(lambda cursor: asked(cursor, sql))
+    counted, listed = await seen(lambda cursor: run_statement(cursor, sql))
     assert counted == len(warnings)
     assert sorted(listed) == sorted(("Warning", code, message) for code, message in warnings)
 
 
 async def test_the_next_statement_starts_without_warnings(seen: Seen) -> None:
     def use(cursor: Cursor) -> list[Any]:
-        found: list[Any] = [asked(cursor, "SELECT 1 / 0")[0]]
+        found: list[Any] = [run_statement(cursor, "SELECT 1 / 0")[0]]
         for sql in ("SHOW COUNT(*) WARNINGS", "SELECT @@warning_count, @@error_count"):
             cursor.execute(sql)
             found.append(cursor.fetchall()[0])
-        found.append(asked(cursor, "SELECT 2"))
+        found.append(run_statement(cursor, "SELECT 2"))
         return found
 
     assert await seen(use) == [1, (1,), (1, 0), (0, [])]
@@ -111,7 +111,7 @@ async def test_max_error_count_limits_listed_but_not_counted_warnings(seen: Seen
     def use(cursor: Cursor) -> Any:
         cursor.execute("SET max_error_count = 2")
         rows = " UNION ALL ".join(["SELECT '1x' AS w"] * 5)
-        return asked(cursor, f"SELECT w + 1 FROM ({rows}) AS d")
+        return run_statement(cursor, f"SELECT w + 1 FROM ({rows}) AS d")
 
     counted, listed = await seen(use)
     assert counted == 5
@@ -134,7 +134,7 @@ async def test_group_concat_is_truncated_at_the_session_limit(seen: Seen) -> Non
 async def test_division_by_zero_does_not_warn_with_empty_sql_mode(seen: Seen) -> None:
     def use(cursor: Cursor) -> Any:
         cursor.execute("SET sql_mode = ''")
-        return asked(cursor, "SELECT 1 / 0")
+        return run_statement(cursor, "SELECT 1 / 0")
 
     assert await seen(use) == (0, [])
 
@@ -173,7 +173,7 @@ async def test_error_is_listed_by_show_warnings_and_show_errors(seen: Seen) -> N
 async def test_explain_adds_a_note_with_the_normalized_statement(seen: Seen) -> None:
     def use(cursor: Cursor) -> Any:
         bound = "namespace = 'a' AND deliver_at > '2022-04-16'"
-        found = asked(cursor, f"EXPLAIN select id from tasks /* here */ where {bound}")
+        found = run_statement(cursor, f"EXPLAIN select id from tasks /* here */ where {bound}")
         cursor.execute("EXPLAIN FORMAT=TREE SELECT 1")
         return *found, cursor.warning_count
 

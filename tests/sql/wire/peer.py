@@ -20,8 +20,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from z4sql.access.users import User, UserRole, password_hashes
-from z4sql.sql.errors import SqlError, SyntaxProblem, TimedOut, UnknownDatabase, UnknownTable
-from z4sql.sql.executor.result import BriefResult, Ok, Result, ResultSet
+from z4sql.sql.errors import SqlError, SqlSyntaxError, TimedOut, UnknownDatabase, UnknownTable
+from z4sql.sql.executor.result import Ok, Result, ResultSet, SmallResult
 from z4sql.sql.statements.prepared import Parameter, Prepared
 from z4sql.sql.statements.session import SessionView
 from z4sql.sql.values.types import Kind, ResultColumn, SqlType
@@ -146,7 +146,7 @@ class FixedFront:
     def statistics(self, session: SessionView) -> str:
         return "Uptime: 1  Threads: 1  Questions: 1"
 
-    def execute_at_once(self, session: SessionView, sql: str) -> BriefResult | None:
+    def execute_at_once(self, session: SessionView, sql: str) -> SmallResult | None:
         return None
 
     async def execute(self, session: SessionView, sql: str) -> Result:
@@ -184,7 +184,7 @@ class FixedFront:
             case ["lost", "peer"]:
                 raise ConnectionResetError("the store's process is gone")
             case ["syntax"]:
-                raise SyntaxProblem("You have an error in your SQL syntax")
+                raise SqlSyntaxError("You have an error in your SQL syntax")
             case statement:
                 return self._describe_session(session, statement)
 
@@ -211,7 +211,7 @@ class FixedFront:
 
     async def prepare(self, session: SessionView, sql: str) -> Prepared:
         if sql.startswith("syntax"):
-            raise SyntaxProblem("You have an error in your SQL syntax")
+            raise SqlSyntaxError("You have an error in your SQL syntax")
         columns: tuple[ResultColumn, ...] = ()
         if sql.startswith("rows"):
             columns = NUMBERED

@@ -116,13 +116,13 @@ def login(
     return packet + tail
 
 
-def sha2_answer(password: bytes, nonce: bytes) -> bytes:
+def sha2_response(password: bytes, nonce: bytes) -> bytes:
     first = hashlib.sha256(password).digest()
     mask = hashlib.sha256(hashlib.sha256(first).digest() + nonce).digest()
     return bytes(a ^ b for a, b in zip(first, mask, strict=True))
 
 
-def native_answer(password: bytes, nonce: bytes) -> bytes:
+def native_response(password: bytes, nonce: bytes) -> bytes:
     first = hashlib.sha1(password).digest()
     mask = hashlib.sha1(nonce + hashlib.sha1(first).digest()).digest()
     return bytes(a ^ b for a, b in zip(first, mask, strict=True))

@@ -11,7 +11,7 @@ import pytest
 
 from tests.sql.front_driver import FrontDriver
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import answer, service_over
+from tests.sql.service import create_service, run_query
 from tests.sql.wire.peer import FixedFront, serving
 from tests.sql.wire.raw import Raw, error_code, login, raw
 from tests.tasks.stores import open_machine
@@ -157,7 +157,7 @@ async def test_a_long_list_of_ids_is_planned_in_linear_time(service: QueryServic
             f" AND id {negated} IN ({ids})"
         )
         started = time.process_time()
-        assert await answer(service, sql, StatementContext(NOW_US)) == [(0,)]
+        assert await run_query(service, sql, StatementContext(NOW_US)) == [(0,)]
         return time.process_time() - started
 
     for negated in ("", "NOT"):
@@ -178,7 +178,7 @@ BOMBS = {
 @pytest.mark.parametrize("sql", BOMBS.values(), ids=BOMBS)
 async def test_string_longer_than_max_allowed_packet_is_null(service: QueryService, sql: str) -> None:
     """MySQL manual: String Functions, on results longer than max_allowed_packet."""
-    assert await answer(service, sql) == [(None,)]
+    assert await run_query(service, sql) == [(None,)]
 
 
 @pytest.mark.parametrize(
@@ -190,16 +190,16 @@ async def test_string_longer_than_max_allowed_packet_is_null(service: QueryServi
 )
 async def test_long_strings_are_processed_in_linear_time(service: QueryService, sql: str) -> None:
     async with asyncio.timeout(60):
-        assert len(await answer(service, sql)) == 1
+        assert len(await run_query(service, sql)) == 1
 
 
 async def test_functions_are_not_called_after_the_query_times_out(tmp_path: Path) -> None:
     """The engine calls these functions while it binds, when it does not check for interruption."""
     machine = open_machine(tmp_path / "state")
-    service, copy = service_over(machine)
+    service, copy = create_service(machine)
     sql = "SELECT " + ", ".join(f"CRC32(SOUNDEX(REPEAT('abcdefg{at}', 60)))" for at in range(3_500))
     with pytest.raises(SqlError) as ended:
-        await answer(service, sql, StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=50)))
+        await run_query(service, sql, StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=50)))
     assert ended.value.code == 3024
     async with asyncio.timeout(20):
         while copy.readers:
@@ -215,7 +215,7 @@ async def test_replace_and_pad_work_within_the_size_limit(service: QueryService)
         " LPAD('a', 3, 'xy'), RPAD('a', 4, 'xy'), LPAD('abc', 2, 'x'),"
         " LPAD('a', -1, 'x'), LPAD('a', NULL, 'x')"
     )
-    assert await answer(service, sql) == [
+    assert await run_query(service, sql) == [
         ("axyzcaxyzc", "abc", None, 2_000_000, "xya", "axyx", "ab", None, None)
     ]
 
@@ -244,13 +244,13 @@ async def test_empty_select_list_or_in_list_is_a_syntax_error(sql: str) -> None:
 )
 async def test_patterns_do_not_backtrack_exponentially(service: QueryService, sql: str) -> None:
     async with asyncio.timeout(20):
-        assert await answer(service, sql) == [(0,)]
+        assert await run_query(service, sql) == [(0,)]
 
 
 async def test_a_pattern_that_backtracks_is_stopped_as_in_mysql(service: QueryService) -> None:
     async with asyncio.timeout(60):
         with pytest.raises(SqlError) as refused:
-            await answer(service, "SELECT REPEAT('a', 30000) REGEXP '(a|aa)+$b'")
+            await run_query(service, "SELECT REPEAT('a', 30000) REGEXP '(a|aa)+$b'")
     assert refused.value.code == 3699
 
 
@@ -273,5 +273,5 @@ async def test_endless_queries_stop_at_the_recursion_limit_or_timeout(
     context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=timeout_ms))
     async with asyncio.timeout(60):
         with pytest.raises(SqlError) as refused:
-            await answer(service, sql, context)
+            await run_query(service, sql, context)
     assert refused.value.code == code

@@ -24,7 +24,7 @@ from tests.sql.wire.raw import (
     raw,
 )
 from z4sql.sql.errors import SqlError
-from z4sql.sql.statements.prepared import TEXTS_MAX
+from z4sql.sql.statements.prepared import MAX_TOTAL_TEXT_BYTES
 from z4sql.sql.wire.server import WireServer
 from z4sql.sql.wire.stream import WireSettings
 
@@ -260,7 +260,7 @@ async def test_total_size_of_prepared_statements_is_limited() -> None:
     async with serving() as (port, _), raw(port) as client:
         await client.log_in()
         text = "do nothing " + " " * 999_000
-        ids = [(await prepare(client, text))[0] for _ in range(TEXTS_MAX // len(text))]
+        ids = [(await prepare(client, text))[0] for _ in range(MAX_TOTAL_TEXT_BYTES // len(text))]
         assert error_code(await client.ask(b"\x16" + text.encode())) == 3170
         client.send(b"\x19" + struct.pack("<I", ids[0]))
         await prepare(client, text)

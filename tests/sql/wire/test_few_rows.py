@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from z4sql.sql.values.text_encoding import few_texts, render_text
+from z4sql.sql.values.text_encoding import encode_short_column, render_text
 from z4sql.sql.values.types import Kind, SqlType
 
 pytestmark = pytest.mark.fast
@@ -58,10 +58,10 @@ COLUMNS = st.one_of(
 @given(COLUMNS)
 def test_per_cell_rendering_matches_column_rendering(column: tuple[pa.Array, SqlType]) -> None:
     array, kind = column
-    assert few_texts(array, kind) == render_text(array, kind).to_pylist()
+    assert encode_short_column(array, kind) == render_text(array, kind).to_pylist()
 
 
 @given(COLUMNS, st.integers(0, 4))
 def test_per_cell_rendering_handles_sliced_columns(column: tuple[pa.Array, SqlType], start: int) -> None:
     array, kind = column
-    assert few_texts(array.slice(start), kind) == render_text(array, kind).to_pylist()[start:]
+    assert encode_short_column(array.slice(start), kind) == render_text(array, kind).to_pylist()[start:]

@@ -22,9 +22,9 @@ from tests.sql.wire.raw import (
     Raw,
     error_code,
     login,
-    native_answer,
+    native_response,
     raw,
-    sha2_answer,
+    sha2_response,
 )
 from z4sql.access.users import User, UserRole
 from z4sql.sql.wire.stream import WireSettings
@@ -43,7 +43,7 @@ async def alive(port: int) -> None:
 async def test_command_after_a_rejected_login_is_not_executed(user: bytes) -> None:
     async with serving(users=USERS) as (port, front), raw(port) as client:
         greeting = await client.greeting()
-        client.send(login(user, answer=sha2_answer(b"wrong", greeting.nonce)), 1)
+        client.send(login(user, answer=sha2_response(b"wrong", greeting.nonce)), 1)
         client.send(b"\x03select 1")
         assert error_code(await client.payload()) == 1045
         assert await client.reader.read() == b""
@@ -58,7 +58,7 @@ async def test_command_after_a_rejected_login_is_not_executed(user: bytes) -> No
 async def test_user_without_read_role_or_password_is_rejected(user: User) -> None:
     async with serving(users=lambda _: user) as (port, _), raw(port) as client:
         greeting = await client.greeting()
-        client.send(login(b"ann", answer=sha2_answer(b"old", greeting.nonce)), 1)
+        client.send(login(b"ann", answer=sha2_response(b"old", greeting.nonce)), 1)
         assert error_code(await client.payload()) == 1045
 
 
@@ -68,7 +68,7 @@ async def test_unknown_user_and_wrong_password_get_identical_responses() -> None
         for user in (b"ann", b"bob"):
             async with raw(port) as client:
                 greeting = await client.greeting()
-                client.send(login(user, answer=sha2_answer(b"wrong", greeting.nonce)), 1)
+                client.send(login(user, answer=sha2_response(b"wrong", greeting.nonce)), 1)
                 answers.append((await client.reader.read()).replace(user, b"???"))
     assert answers[0] == answers[1]
 
@@ -78,7 +78,7 @@ async def test_any_password_of_an_account_is_accepted(password: bytes) -> None:
     async with serving(users=USERS) as (port, _), raw(port) as client:
         greeting = await client.greeting()
         assert greeting.plugin == "caching_sha2_password"
-        client.send(login(b"ann", answer=sha2_answer(password, greeting.nonce)), 1)
+        client.send(login(b"ann", answer=sha2_response(password, greeting.nonce)), 1)
         assert await client.packet() == (2, b"\x01\x03")
         assert (await client.payload())[0] == 0
 
@@ -90,11 +90,11 @@ async def test_authentication_plugin_is_negotiated() -> None:
             client.send(login(b"ann", plugin=b"mysql_native_password"), 1)
             sequence, switch = await client.packet()
             assert sequence == 2 and switch.startswith(b"\xfemysql_native_password\0")
-            client.send(native_answer(b"new", switch[-21:-1]), 3)
+            client.send(native_response(b"new", switch[-21:-1]), 3)
             assert (await client.packet())[1][0] == 0
         async with raw(port) as client:
             greeting = await client.greeting()
-            answer = native_answer(b"old", greeting.nonce)
+            answer = native_response(b"old", greeting.nonce)
             client.send(login(b"ann", capabilities=PROTOCOL_41 | SECURE, answer=answer), 1)
             assert (await client.packet())[1][0] == 0
         async with raw(port) as client:
@@ -102,7 +102,7 @@ async def test_authentication_plugin_is_negotiated() -> None:
             client.send(login(b"ann", plugin=b"dialog"), 1)
             switch = await client.payload()
             assert switch.startswith(b"\xfecaching_sha2_password\0")
-            client.send(sha2_answer(b"new", switch[-21:-1]), 3)
+            client.send(sha2_response(b"new", switch[-21:-1]), 3)
             assert await client.payload() == b"\x01\x03"
 
 
@@ -375,8 +375,8 @@ async def test_plaintext_login_is_rejected_when_tls_is_required(tls: ssl.SSLCont
 
 
 def test_capabilities_that_are_dangerous_are_not_offered() -> None:
-    from z4sql.sql.wire.login import OFFERED
+    from z4sql.sql.wire.login import SERVER_CAPABILITIES
 
     multi_statements, local_files, compress = 0x10000, 0x80, 0x20
-    assert not OFFERED & (multi_statements | local_files | compress)
-    assert OFFERED & PLUGIN_AUTH
+    assert not SERVER_CAPABILITIES & (multi_statements | local_files | compress)
+    assert SERVER_CAPABILITIES & PLUGIN_AUTH

@@ -28,15 +28,15 @@ from z4sql.sql.errors import (
 from z4sql.sql.parser.nodes import (
     aggregates,
     all_of,
-    bare,
     column_header,
     conjuncts,
     has_aggregate,
     is_within,
+    strip_parentheses,
 )
 from z4sql.sql.values.types import TableDefinition
 
-_MEANING: Final = "meaning"
+_BINDING_KEY: Final = "meaning"
 """Key in a node's ``meta`` for its binding: a column, select list item, query block or table."""
 
 
@@ -55,7 +55,7 @@ class QueryBlock(_Shared):
 
     select: exp.Select
     outer: QueryBlock | None
-    with_tables: Mapping[str, WithTable]
+    with_tables: Mapping[str, CommonTable]
     """The common table expressions (CTEs) that are in scope, keyed by name."""
     derived: TableReference | None = None
     """The derived table that is the only consumer of this block's rows, if filters on it commute."""
@@ -81,9 +81,9 @@ class QueryBlock(_Shared):
             raise mysql_error(1052, name, clause)
         return None if first < 0 else ListItem(self, first)
 
-    def with_table(self, node: exp.Table) -> WithTable | None:
+    def with_table(self, node: exp.Table) -> CommonTable | None:
         """Return the CTE that ``node`` refers to, or None if it does not refer to one."""
-        return None if node.db else _called(self.with_tables, node.name)
+        return None if node.db else _find_by_name(self.with_tables, node.name)
 
     @property
     def has_totals(self) -> bool:
@@ -119,7 +119,7 @@ class TableReference(_Shared):
     block: QueryBlock
     columns: tuple[str, ...]
     definition: TableDefinition | None = None
-    with_table: WithTable | None = None
+    with_table: CommonTable | None = None
     shown: Sequence[QueryBlock] = ()
     arms: Sequence[QueryBlock] = ()
     relation: str = ""
@@ -201,11 +201,11 @@ class Join:
 
 
 FromItem: TypeAlias = "TableReference | Join"
-_WithTables: TypeAlias = "Mapping[str, WithTable]"
+_WithTables: TypeAlias = "Mapping[str, CommonTable]"
 
 
 @dataclass(slots=True, eq=False)
-class WithTable(_Shared):
+class CommonTable(_Shared):
     """A common table expression (CTE). ``recursive`` is true if it references itself."""
 
     node: exp.CTE
@@ -260,13 +260,13 @@ def bind(query: exp.Expression, catalog: Catalog, database: str | None) -> Bound
 
 def list_item(node: exp.Expression) -> ListItem | None:
     """Return the select list item that a name, or a GROUP BY or ORDER BY position, refers to, if any."""
-    found = node.meta.get(_MEANING) if isinstance(node, (exp.Column, exp.Literal)) else None
+    found = node.meta.get(_BINDING_KEY) if isinstance(node, (exp.Column, exp.Literal)) else None
     return found if isinstance(found, ListItem) else None
 
 
 def column_of(node: exp.Expression) -> BoundColumn | None:
     """Return the column that ``node`` refers to, directly or through a select list item, or None."""
-    found = node.meta.get(_MEANING) if isinstance(node, (exp.Column, exp.Literal)) else None
+    found = node.meta.get(_BINDING_KEY) if isinstance(node, (exp.Column, exp.Literal)) else None
     if isinstance(found, ListItem):
         return column_of(found.node)
     return found if isinstance(found, BoundColumn) else None
@@ -274,7 +274,7 @@ def column_of(node: exp.Expression) -> BoundColumn | None:
 
 def block_of(select: exp.Expression) -> QueryBlock:
     """Return the query block of a bound SELECT node."""
-    found: QueryBlock = select.meta[_MEANING]
+    found: QueryBlock = select.meta[_BINDING_KEY]
     return found
 
 
@@ -283,20 +283,20 @@ def output_of(query: exp.Expression) -> TableReference:
 
     The query must have its own ORDER BY, whose names refer to this table's columns.
     """
-    found: TableReference = query.meta[_MEANING]
+    found: TableReference = query.meta[_BINDING_KEY]
     return found
 
 
-def with_table_of(node: exp.CTE) -> WithTable:
+def cte_binding(node: exp.CTE) -> CommonTable:
     """Return the binding of a CTE node."""
-    found: WithTable = node.meta[_MEANING]
+    found: CommonTable = node.meta[_BINDING_KEY]
     return found
 
 
 _Named = TypeVar("_Named")
 
 
-def _called(things: Mapping[str, _Named], name: str) -> _Named | None:
+def _find_by_name(things: Mapping[str, _Named], name: str) -> _Named | None:
     """Look up ``name`` in ``things``, falling back to a case-insensitive match, or return None."""
     if name in things:
         return things[name]
@@ -349,7 +349,7 @@ def unknown_column(name: str, table: str, clause: str = "field list") -> Unknown
     return UnknownColumn(f"Unknown column '{shown}' in '{clause}'")
 
 
-class _Items(Enum):
+class _ItemVisibility(Enum):
     """How select list items take part in name resolution.
 
     They are visible nowhere, only inside subqueries, with lower priority than columns, or with higher
@@ -363,14 +363,14 @@ class _Items(Enum):
 
 
 @dataclass(slots=True, frozen=True)
-class _Names:
+class _NameScope:
     """The names in scope at one position in ``block``. Names not found here are looked up in ``outer``."""
 
     block: QueryBlock
     tables: Sequence[TableReference]
     visible: Sequence[BoundColumn]
-    outer: _Names | None
-    items: _Items = _Items.HIDDEN
+    outer: _NameScope | None
+    items: _ItemVisibility = _ItemVisibility.HIDDEN
     clause: str = "field list"
     window: str | None = None
     """The name of the window whose specification is being bound, or None outside of one.
@@ -386,23 +386,27 @@ class _Names:
         """
         found = self._find(node)
         if isinstance(found, ListItem):
-            _require_nameable(found, node, self)
+            _check_item_reference(found, node, self)
             return found
         if len(found) > 1:
             raise mysql_error(1052, node.name, self.clause)
-        if not found or (self.items is _Items.BEFORE_COLUMNS and not self._is_grouped(found[0])):
+        if not found or (self.items is _ItemVisibility.BEFORE_COLUMNS and not self._is_grouped(found[0])):
             raise unknown_column(node.name, node.table, self.clause)
         return found[0]
 
     @property
-    def of_queries(self) -> _Names:
+    def of_queries(self) -> _NameScope:
         """The outer scope for a subquery at this position."""
-        return self if self.items is _Items.HIDDEN else replace(self, items=_Items.BEHIND_COLUMNS)
+        return (
+            self
+            if self.items is _ItemVisibility.HIDDEN
+            else replace(self, items=_ItemVisibility.BEHIND_COLUMNS)
+        )
 
     @property
-    def of_arguments(self) -> _Names:
+    def of_arguments(self) -> _NameScope:
         """The scope for arguments of aggregate and window functions, in which columns take priority."""
-        items = _Items.BEHIND_COLUMNS if self.items is _Items.BEFORE_COLUMNS else self.items
+        items = _ItemVisibility.BEHIND_COLUMNS if self.items is _ItemVisibility.BEFORE_COLUMNS else self.items
         return replace(self, items=items, window="")
 
     def columns(self, name: str) -> tuple[BoundColumn, ...]:
@@ -425,32 +429,32 @@ class _Names:
         """
         if not node.table:
             found = self.columns(node.name)
-            is_first = self.items is _Items.BEFORE_COLUMNS
-            if is_first or (self.items is _Items.BEHIND_COLUMNS and not found):
+            is_first = self.items is _ItemVisibility.BEFORE_COLUMNS
+            if is_first or (self.items is _ItemVisibility.BEHIND_COLUMNS and not found):
                 item = self.block.item(node.name, self.clause)
                 if item is not None:
                     return item
             return found if found or self.outer is None else self.outer._find(node)
-        for names in (self._called(node.table), self._called(node.table.lower(), str.lower)):
+        for names in (self._find_by_name(node.table), self._find_by_name(node.table.lower(), str.lower)):
             for table in names:
                 column = table.column(node.name)
                 if column is not None:
                     return (column,)
         return ()
 
-    def _called(self, alias: str, spelled: Callable[[str], str] = str) -> Iterator[TableReference]:
+    def _find_by_name(self, alias: str, spelled: Callable[[str], str] = str) -> Iterator[TableReference]:
         """Yield the tables whose alias, normalized with ``spelled``, is ``alias``, innermost first."""
         yield from (each for each in self.tables if spelled(each.alias) == alias)
         if self.outer is not None:
-            yield from self.outer._called(alias, spelled)
+            yield from self.outer._find_by_name(alias, spelled)
 
-    def beside(self, item: FromItem) -> _Names:
+    def beside(self, item: FromItem) -> _NameScope:
         """Return a scope that also includes the tables and columns of ``item``."""
         tables, visible = (*self.tables, *item.tables), (*self.visible, *item.visible)
-        return _Names(self.block, tables, visible, self.outer)
+        return _NameScope(self.block, tables, visible, self.outer)
 
 
-_APART: Final = (exp.Query, exp.AggFunc, exp.Window)
+_SEPARATE_SCOPES: Final = (exp.Query, exp.AggFunc, exp.Window)
 """Node types whose children are resolved in a different scope."""
 
 
@@ -462,7 +466,7 @@ class _Binder:
         self._database = database
         self.blocks: list[QueryBlock] = []
         self.tables: list[TableReference] = []
-        self.with_tables: list[WithTable] = []
+        self.with_tables: list[CommonTable] = []
         self._spelled: dict[str, list[str]] = {}
         """The spellings seen for each lowercase table name.
 
@@ -480,7 +484,7 @@ class _Binder:
         return f"{name}#{at}" if at else name
 
     def query(
-        self, node: exp.Expression, known: _WithTables, outer: _Names | None, shown: list[QueryBlock]
+        self, node: exp.Expression, known: _WithTables, outer: _NameScope | None, shown: list[QueryBlock]
     ) -> list[QueryBlock]:
         """Bind a SELECT, a set operation or a parenthesized query.
 
@@ -505,28 +509,28 @@ class _Binder:
             arms += self.query(node.expression, known, outer, shown)
         order = node.args.get("order")
         if order is not None:
-            if isinstance(node.parent, exp.CTE) and with_table_of(node.parent).readers:
+            if isinstance(node.parent, exp.CTE) and cte_binding(node.parent).readers:
                 raise unsupported("ORDER BY over UNION in recursive Common Table Expression", by="MySQL")
             # ORDER BY refers to the combined result, so use a separate block that has no operand's WHERE.
             block = QueryBlock(exp.Select(), None if outer is None else outer.block, known)
             columns = tuple(unique_names(shown[first].headers))
             output = TableReference("set_", node, block, columns, shown=shown[first:])
-            _require_of_result(order)
-            node.meta[_MEANING] = output
+            _check_set_operation_order(order)
+            node.meta[_BINDING_KEY] = output
             block.tables = output.tables
             for at, column in enumerate(output.visible):
-                block.items.append(_named(column))
+                block.items.append(_bound_column_node(column))
                 block.headers.append(column.name)
                 block.named[column.name.lower()] = [at]
-            self._order(order, _Names(block, output.tables, output.visible, outer))
+            self._order(order, _NameScope(block, output.tables, output.visible, outer))
         return [] if node.args.get("limit") or node.args.get("offset") else arms
 
-    def _with(self, clause: exp.Expression, known: _WithTables, outer: _Names | None) -> _WithTables:
+    def _with(self, clause: exp.Expression, known: _WithTables, outer: _NameScope | None) -> _WithTables:
         """Bind a WITH clause and return ``known`` plus its CTEs. Each CTE can reference earlier ones."""
         _require_distinct([node.alias for node in clause.expressions], 1066)
         for node in clause.expressions:
             name = node.alias
-            table = node.meta[_MEANING] = WithTable(node, self._engine_name(name))
+            table = node.meta[_BINDING_KEY] = CommonTable(node, self._engine_name(name))
             self.with_tables.append(table)
             before, known = known, {**known, name: table}
             seen = known if clause.args.get("recursive") else before
@@ -534,14 +538,14 @@ class _Binder:
             table.recursive = bool(table.readers)
         return known
 
-    def _select(self, select: exp.Select, known: _WithTables, outer: _Names | None) -> QueryBlock:
+    def _select(self, select: exp.Select, known: _WithTables, outer: _NameScope | None) -> QueryBlock:
         windows = select.args.get("windows") or ()
         _require_distinct([each.name for each in windows], 3591, str.lower)
         block = QueryBlock(select, None if outer is None else outer.block, known)
         block.windows = {each.name.lower(): each for each in windows}
-        select.meta[_MEANING] = block
+        select.meta[_BINDING_KEY] = block
         self.blocks.append(block)
-        names = _Names(block, (), (), outer)
+        names = _NameScope(block, (), (), outer)
         start = select.args.get("from_")
         if start is not None:
             item = self._joined(self._from_item(start.this, names), select, names)
@@ -549,11 +553,11 @@ class _Binder:
             block.from_, block.tables = item, item.tables
         for at, listed in enumerate(select.expressions):
             if isinstance(listed, (exp.Star, exp.Column)) and listed.is_star:
-                columns = _starred(listed, names)
+                columns = _expand_star(listed, names)
                 block.headers += [column.name for column in columns]
-                block.items += map(_named, columns)
+                block.items += map(_bound_column_node, columns)
                 continue
-            self._expression(listed, replace(names, items=_Items.IN_QUERIES))
+            self._expression(listed, replace(names, items=_ItemVisibility.IN_QUERIES))
             if isinstance(listed, (exp.Alias, exp.Column)):
                 block.named.setdefault(listed.alias_or_name.lower(), []).append(len(block.items))
             block.headers.append(_header(select, at))
@@ -564,44 +568,44 @@ class _Binder:
         for window in block.windows.values():
             self._expression(window, names)
         if group is not None:
-            self._group(group, replace(names, items=_Items.BEHIND_COLUMNS, clause="group statement"))
+            self._group(group, replace(names, items=_ItemVisibility.BEHIND_COLUMNS, clause="group statement"))
         if having is not None:
-            within = replace(names, items=_Items.BEFORE_COLUMNS, clause="having clause")
+            within = replace(names, items=_ItemVisibility.BEFORE_COLUMNS, clause="having clause")
             self._expression(having, within)
         if order is not None:
             self._order(order, names)
         return block
 
-    def _group(self, group: exp.Expression, names: _Names) -> None:
+    def _group(self, group: exp.Expression, names: _NameScope) -> None:
         """Bind a GROUP BY clause, in which a column takes priority over a select list item's name."""
-        for each in map(bare, group.expressions):
+        for each in map(strip_parentheses, group.expressions):
             item = _key_item(each, names)
             is_hidden = isinstance(each, exp.Column) and len(names.columns(each.name)) == 1
-            if item is None or (is_hidden and not _is_called(item.node, each)):
+            if item is None or (is_hidden and not _has_same_name(item.node, each)):
                 self._expression(each, names)
             else:
-                each.meta[_MEANING] = item
+                each.meta[_BINDING_KEY] = item
 
-    def _order(self, order: exp.Expression, names: _Names) -> None:
+    def _order(self, order: exp.Expression, names: _NameScope) -> None:
         """Bind an ORDER BY clause.
 
         A bare name prefers a select list item, whereas a name inside an expression prefers a column.
         """
-        names = replace(names, items=_Items.BEHIND_COLUMNS, clause="order clause")
+        names = replace(names, items=_ItemVisibility.BEHIND_COLUMNS, clause="order clause")
         for each in order.expressions:
-            item = _key_item(bare(each.this), names)
+            item = _key_item(strip_parentheses(each.this), names)
             if item is None:
                 self._expression(each, names)
             else:
-                bare(each.this).meta[_MEANING] = item
+                strip_parentheses(each.this).meta[_BINDING_KEY] = item
 
-    def _expression(self, node: exp.Expression, names: _Names) -> None:
+    def _expression(self, node: exp.Expression, names: _NameScope) -> None:
         """Bind the columns and subqueries in an expression, using the scope ``names``."""
-        keys = _group_keys(names.block) if names.items is _Items.BEFORE_COLUMNS else ()
-        for each in node.dfs(prune=lambda each: isinstance(each, _APART) or each in keys):
+        keys = _group_keys(names.block) if names.items is _ItemVisibility.BEFORE_COLUMNS else ()
+        for each in node.dfs(prune=lambda each: isinstance(each, _SEPARATE_SCOPES) or each in keys):
             assert isinstance(each, exp.Expression)
             if isinstance(each, exp.Column):
-                each.meta[_MEANING] = names.meaning(each)
+                each.meta[_BINDING_KEY] = names.meaning(each)
             elif isinstance(each, exp.Query):
                 self.query(each, names.block.with_tables, names.of_queries, [])
             elif isinstance(each, exp.Window):
@@ -609,13 +613,13 @@ class _Binder:
             elif isinstance(each, exp.AggFunc) or each in keys:
                 self._arguments(each, names)
 
-    def _arguments(self, node: exp.Expression, names: _Names) -> None:
+    def _arguments(self, node: exp.Expression, names: _NameScope) -> None:
         """Bind the arguments of an aggregate or window function, or of a GROUP BY key used in HAVING."""
         for each in node.iter_expressions():
             assert isinstance(each, exp.Expression)
             self._expression(each, names.of_arguments)
 
-    def _window(self, node: exp.Window, names: _Names) -> None:
+    def _window(self, node: exp.Window, names: _NameScope) -> None:
         """Bind a window function call or a window definition in the WINDOW clause."""
         if not isinstance(node.this, exp.Identifier):
             _require_windows(node.this, names)
@@ -626,7 +630,7 @@ class _Binder:
         for each in filter(None, map(node.args.get, ("order", "spec"))):
             self._expression(each, replace(within, clause="window order by"))
 
-    def _from_item(self, node: exp.Expression, names: _Names) -> FromItem:
+    def _from_item(self, node: exp.Expression, names: _NameScope) -> FromItem:
         """Bind a FROM clause item and its attached joins.
 
         ``names`` contains the preceding tables, which a LATERAL derived table can reference.
@@ -643,7 +647,7 @@ class _Binder:
         item.engine_alias = self._engine_name(item.alias)
         return self._joined(item, node, names)
 
-    def _derived(self, node: exp.Expression, names: _Names) -> TableReference:
+    def _derived(self, node: exp.Expression, names: _NameScope) -> TableReference:
         shown: list[QueryBlock] = []
         query, seen = (node.this, names) if isinstance(node, exp.Lateral) else (node, names.outer)
         arms = self.query(query, names.block.with_tables, seen, shown)
@@ -689,13 +693,13 @@ class _Binder:
             raise UnknownTable(f"Table '{database}.{node.name}' doesn't exist")
         return definition
 
-    def _joined(self, left: FromItem, owner: exp.Expression, names: _Names) -> FromItem:
+    def _joined(self, left: FromItem, owner: exp.Expression, names: _NameScope) -> FromItem:
         """Bind the joins attached to ``owner`` and return them joined to ``left``."""
         for node in owner.args.get("joins") or ():
             left = self._join(node, left, self._from_item(node.this, names.beside(left)), names)
         return left
 
-    def _join(self, node: exp.Join, left: FromItem, right: FromItem, names: _Names) -> Join:
+    def _join(self, node: exp.Join, left: FromItem, right: FromItem, names: _NameScope) -> Join:
         _require_distinct([each.alias for each in (*left.tables, *right.tables)], 1066)
         join = Join(left, right, node.side.lower(), node.args.get("on"), [*left.visible, *right.visible])
         for each in join.optional:
@@ -704,7 +708,10 @@ class _Binder:
         if using or node.method:
             wanted = [each.name for each in using] if using else _shared(left, right)
             pairs = [(_common(left, name), _common(right, name)) for name in wanted]
-            equal = [exp.EQ(this=_named(one), expression=_named(other)) for one, other in pairs]
+            equal = [
+                exp.EQ(this=_bound_column_node(one), expression=_bound_column_node(other))
+                for one, other in pairs
+            ]
             join.on = all_of(equal) if equal else exp.true()
             # A RIGHT JOIN is a LEFT JOIN with swapped operands, so its column order is swapped too.
             first, second = (right, left) if join.side == "right" else (left, right)
@@ -713,7 +720,7 @@ class _Binder:
             join.visible = [*(column for column in first.visible if column in both), *others]
         elif join.on is not None:
             # Within this block, ON can reference only the operands of its own join.
-            seen = _Names(names.block, join.tables, join.visible, names.outer, clause="on clause")
+            seen = _NameScope(names.block, join.tables, join.visible, names.outer, clause="on clause")
             self._expression(join.on, seen)
         return join
 
@@ -734,7 +741,7 @@ def json_columns(node: exp.Expression) -> Iterator[exp.Expression]:
             yield column
 
 
-def _key_item(node: exp.Expression, names: _Names) -> ListItem | None:
+def _key_item(node: exp.Expression, names: _NameScope) -> ListItem | None:
     """Return the select list item that a GROUP BY or ORDER BY key may refer to, or None.
 
     Only a position or an unqualified name can refer to an item.
@@ -751,7 +758,7 @@ def _key_item(node: exp.Expression, names: _Names) -> ListItem | None:
     return names.block.item(node.name, names.clause) if is_name else None
 
 
-def _require_nameable(item: ListItem, node: exp.Column, names: _Names) -> None:
+def _check_item_reference(item: ListItem, node: exp.Column, names: _NameScope) -> None:
     """Check that the select list item ``item`` can be referenced from the scope ``names``.
 
     Raises:
@@ -765,21 +772,21 @@ def _require_nameable(item: ListItem, node: exp.Column, names: _Names) -> None:
         raise mysql_error(3594, node.name)
 
 
-def _require_of_result(order: exp.Expression) -> None:
+def _check_set_operation_order(order: exp.Expression) -> None:
     """Validate the ORDER BY clause of a set operation such as UNION.
 
     Raises:
         SqlError: If a key is a table-qualified column (1250) or contains an aggregate (3028).
     """
     for at, each in enumerate(order.expressions, 1):
-        node = bare(each.this)
+        node = strip_parentheses(each.this)
         if isinstance(node, exp.Column) and node.table:
             raise mysql_error(1250, node.table)
         if has_aggregate(node):
             raise mysql_error(3028, at)
 
 
-def _require_windows(function: exp.Func, names: _Names) -> None:
+def _require_windows(function: exp.Func, names: _NameScope) -> None:
     """Check that a window function is allowed in the scope ``names``.
 
     Raises:
@@ -801,7 +808,7 @@ def window_name(node: exp.Expression) -> str:
     return "<unnamed window>" if alias is None or own else str(alias.name)
 
 
-def _is_called(item: exp.Expression, node: exp.Expression) -> bool:
+def _has_same_name(item: exp.Expression, node: exp.Expression) -> bool:
     """Return whether ``item`` is a column reference with the same name as ``node``, ignoring case."""
     return isinstance(item, exp.Column) and item.name.lower() == node.name.lower()
 
@@ -831,17 +838,17 @@ def _common(side: FromItem, name: str) -> BoundColumn:
     return found[0]
 
 
-def _named(column: BoundColumn) -> exp.Column:
+def _bound_column_node(column: BoundColumn) -> exp.Column:
     """Build a column reference node that is bound to ``column``."""
     node = exp.Column(this=exp.to_identifier(column.name), table=exp.to_identifier(column.table.alias))
-    node.meta[_MEANING] = column
+    node.meta[_BINDING_KEY] = column
     return node
 
 
-def _starred(star: exp.Expression, names: _Names) -> Sequence[BoundColumn]:
+def _expand_star(star: exp.Expression, names: _NameScope) -> Sequence[BoundColumn]:
     """Return the columns that ``*`` or ``table.*`` expands to."""
     if isinstance(star, exp.Column):
-        table = _called({each.alias: each for each in names.tables}, star.table)
+        table = _find_by_name({each.alias: each for each in names.tables}, star.table)
         if table is None:
             raise mysql_error(1051, star.table)
         return table.visible
@@ -868,7 +875,7 @@ def _header(select: exp.Select, at: int) -> str:
 # Functional dependencies in grouped queries. MySQL manual: Detection of Functional Dependence.
 
 
-def determined(block: QueryBlock) -> frozenset[BoundColumn]:
+def functionally_dependent_columns(block: QueryBlock) -> frozenset[BoundColumn]:
     """Return the columns that have a single value in each group of ``block``.
 
     These are derived from GROUP BY, primary keys and equality conditions. With ROLLUP, the result is empty.
@@ -876,7 +883,7 @@ def determined(block: QueryBlock) -> frozenset[BoundColumn]:
     if block.has_totals:
         return frozenset()
     known: set[BoundColumn | None] = {None, *map(column_of, _group_keys(block))}
-    equal = [*_equal(_where(block)), *_equal_by_joins(block.from_)]
+    equal = [*_equality_dependencies(_where(block)), *_join_dependencies(block.from_)]
     while True:
         more: set[BoundColumn | None] = {right for left, right in equal if left in known}
         for table in block.tables:
@@ -891,11 +898,11 @@ def determined(block: QueryBlock) -> frozenset[BoundColumn]:
 def _group_keys(block: QueryBlock) -> list[exp.Expression]:
     """Return the GROUP BY expressions, replacing references to select list items with the items."""
     group = block.select.args.get("group")
-    keys = [] if group is None else list(map(bare, group.expressions))
-    return [key if (item := list_item(key)) is None else bare(item.node) for key in keys]
+    keys = [] if group is None else list(map(strip_parentheses, group.expressions))
+    return [key if (item := list_item(key)) is None else strip_parentheses(item.node) for key in keys]
 
 
-def _equal(
+def _equality_dependencies(
     conditions: Iterable[exp.Expression], optional: Sequence[TableReference] = ()
 ) -> Iterator[tuple[BoundColumn | None, BoundColumn]]:
     """Yield the functional dependencies that the equalities in ``conditions`` imply.
@@ -909,7 +916,7 @@ def _equal(
     """
     for node in conditions:
         if isinstance(node, exp.EQ):
-            one, other = bare(node.this), bare(node.expression)
+            one, other = strip_parentheses(node.this), strip_parentheses(node.expression)
             for left, right in ((one, other), (other, one)):
                 source, target = column_of(left), column_of(right)
                 is_known = source is not None or (not optional and left.find(exp.Column, exp.Query) is None)
@@ -917,11 +924,11 @@ def _equal(
                     yield source, target
 
 
-def _equal_by_joins(item: FromItem | None) -> Iterator[tuple[BoundColumn | None, BoundColumn]]:
+def _join_dependencies(item: FromItem | None) -> Iterator[tuple[BoundColumn | None, BoundColumn]]:
     if isinstance(item, Join):
-        yield from _equal_by_joins(item.left)
-        yield from _equal_by_joins(item.right)
-        yield from _equal([] if item.on is None else conjuncts(item.on), item.optional)
+        yield from _join_dependencies(item.left)
+        yield from _join_dependencies(item.right)
+        yield from _equality_dependencies([] if item.on is None else conjuncts(item.on), item.optional)
 
 
 def _keys(table: TableReference) -> list[BoundColumn]:
@@ -934,7 +941,7 @@ def _keys(table: TableReference) -> list[BoundColumn]:
     of_tables = list(map(_keys, block.tables))
     keys: list[exp.Expression] = []
     if all(of_tables):
-        keys += [_named(column) for own in of_tables for column in own]
+        keys += [_bound_column_node(column) for own in of_tables for column in own]
     if aggregates(block.select):
         keys = [] if block.has_totals else _group_keys(block)
     places = [next((at for at, item in enumerate(block.items) if _is_same(item, key)), -1) for key in keys]
@@ -953,9 +960,9 @@ def conditions(table: TableReference) -> list[exp.Expression]:
     All of the conditions hold simultaneously for the same combination of joined rows.
     """
     block = table.block
-    if _is_cut_off(table.node):
+    if _has_limit_zero(table.node):
         return [exp.false()]
-    found = [*_where(block), *_joining(block.from_, table)]
+    found = [*_where(block), *_join_conditions(block.from_, table)]
     if block.derived is not None and block.is_transparent:
         return found + conditions(block.derived)
     outer = block.outer
@@ -980,7 +987,7 @@ def table_column(node: exp.Expression, towards: TableReference) -> BoundColumn |
     found = column_of(node)
     if found is None or found.table.definition is not None:
         return found
-    arm = _arm_towards(found.table, towards)
+    arm = _block_reading(found.table, towards)
     at = found.table.columns.index(found.name)
     if arm is None or not arm.is_transparent or at >= len(arm.items):
         return None
@@ -1006,7 +1013,7 @@ def origins(node: exp.Expression, at: int = 0) -> list[BoundColumn | exp.Express
     return [block.items[at] for block in blocks] or None
 
 
-def standing_alone(node: exp.Expression) -> exp.Expression | None:
+def build_standalone_query(node: exp.Expression) -> exp.Expression | None:
     """Build a standalone query that returns the values of a column or subquery, or return None.
 
     The query includes the definitions of the CTEs that it references.
@@ -1023,7 +1030,7 @@ def standing_alone(node: exp.Expression) -> exp.Expression | None:
         query.set("from_", exp.From(this=found.table.node.copy()))
     while isinstance(query, exp.Subquery):
         query = query.this
-    needed: list[WithTable] = []
+    needed: list[CommonTable] = []
     left = [query]
     while left:
         for table in left.pop().find_all(exp.Table):
@@ -1049,7 +1056,7 @@ def _is_after_grouping(block: QueryBlock, outer: exp.Select) -> bool:
     return not any(part is not None and is_within(block.select, part) for part in before)
 
 
-def _is_cut_off(node: exp.Expression | None) -> bool:
+def _has_limit_zero(node: exp.Expression | None) -> bool:
     """Return whether ``node`` is inside a query with LIMIT 0, which clients use to fetch column metadata."""
     while node is not None:
         limit = node.args.get("limit") if isinstance(node, exp.Query) else None
@@ -1064,13 +1071,13 @@ def _where(block: QueryBlock) -> list[exp.Expression]:
     return conjuncts(where.this) if where is not None else []
 
 
-def _joining(item: FromItem | None, table: TableReference) -> Iterator[exp.Expression]:
+def _join_conditions(item: FromItem | None, table: TableReference) -> Iterator[exp.Expression]:
     """Yield the join conditions that a row of ``table`` must satisfy to appear in the join's output."""
     if not isinstance(item, Join):
         return
     for operand, optional_by in ((item.left, "right"), (item.right, "left")):
         if table in operand.tables:
-            yield from _joining(operand, table)
+            yield from _join_conditions(operand, table)
             if item.on is not None and item.side in ("", optional_by):
                 yield from conjuncts(item.on)
 
@@ -1091,7 +1098,7 @@ def _joined(item: FromItem | None) -> Iterator[exp.Expression]:
         yield from conjuncts(item.on)
 
 
-def _arm_towards(table: TableReference, towards: TableReference) -> QueryBlock | None:
+def _block_reading(table: TableReference, towards: TableReference) -> QueryBlock | None:
     """Return the query block of the derived table ``table`` that reads ``towards``.
 
     If no block reads it, return the table's only block, or None if it does not have exactly one.

@@ -20,9 +20,9 @@ from sqlglot import exp
 
 from z4sql.sql.binder.bind import (
     BoundColumn,
+    CommonTable,
     QueryBlock,
     TableReference,
-    WithTable,
     block_of,
     column_of,
     json_columns,
@@ -32,16 +32,16 @@ from z4sql.sql.binder.bind import (
 from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import mysql_error, unsupported
-from z4sql.sql.parser.nodes import bare, called, is_within
+from z4sql.sql.parser.nodes import function_name, is_within, strip_parentheses
 from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
 
 INT_MAX: Final = 2**63 - 1
 UINT_MAX: Final = 2**64 - 1
-SCALE_MAX: Final = 30
-FSP_MAX: Final = 6
+MAX_SCALE: Final = 30
+MAX_FSP: Final = 6
 
 NUMBERS: Final = frozenset({Kind.BOOL, Kind.INT, Kind.UINT, Kind.DECIMAL, Kind.DOUBLE})
-INSTANTS: Final = frozenset({Kind.DATETIME, Kind.TIMESTAMP})
+TIMESTAMP_KINDS: Final = frozenset({Kind.DATETIME, Kind.TIMESTAMP})
 
 EXPLICIT: Final = 0
 """The collation coercibility of an explicit COLLATE clause."""
@@ -52,11 +52,11 @@ LITERAL: Final = 4
 
 
 def decimal(scale: int, digits: int = 0) -> SqlType:
-    """Return a DECIMAL type with ``scale`` fractional digits, clamped to the range 0 to `SCALE_MAX`.
+    """Return a DECIMAL type with ``scale`` fractional digits, clamped to the range 0 to `MAX_SCALE`.
 
     ``digits`` is the total number of digits, or 0 if it is unknown.
     """
-    return SqlType(Kind.DECIMAL, digits, min(max(scale, 0), SCALE_MAX))
+    return SqlType(Kind.DECIMAL, digits, min(max(scale, 0), MAX_SCALE))
 
 
 def datetime(fsp: int) -> SqlType:
@@ -71,7 +71,7 @@ def time(fsp: int) -> SqlType:
 
 def text(collation: Collation, coercibility: int = IMPLICIT) -> SqlType:
     """Return a string type with the given collation and coercibility."""
-    return SqlType(Kind.STRING, scale=FSP_MAX, collation=collation, coercibility=coercibility)
+    return SqlType(Kind.STRING, scale=MAX_FSP, collation=collation, coercibility=coercibility)
 
 
 INT: Final = SqlType(Kind.INT)
@@ -105,7 +105,7 @@ def numeric(type_: SqlType) -> SqlType:
             return DOUBLE
 
 
-def printed(type_: SqlType) -> SqlType:
+def as_string_type(type_: SqlType) -> SqlType:
     """Return the type that a value of ``type_`` has in a string context."""
     match type_.kind:
         case Kind.STRING:
@@ -118,18 +118,18 @@ def printed(type_: SqlType) -> SqlType:
             return PRINTED
 
 
-def collated(type_: SqlType, collation: Collation, coercibility: int) -> SqlType:
+def with_collation(type_: SqlType, collation: Collation, coercibility: int) -> SqlType:
     """Return the type of a value of ``type_`` after conversion to a string with this collation."""
-    return replace(text(collation, coercibility), scale=printed(type_).scale)
+    return replace(text(collation, coercibility), scale=as_string_type(type_).scale)
 
 
 def fsp(type_: SqlType) -> int:
     """Return the fractional seconds precision of a value of ``type_`` converted to DATETIME or TIME."""
     match type_.kind:
         case Kind.DATETIME | Kind.TIMESTAMP | Kind.TIME | Kind.STRING | Kind.DECIMAL:
-            return min(type_.scale, FSP_MAX)
+            return min(type_.scale, MAX_FSP)
         case Kind.DOUBLE | Kind.JSON | Kind.BINARY:
-            return FSP_MAX
+            return MAX_FSP
         case _:
             return 0
 
@@ -141,7 +141,7 @@ def common_type(types: Iterable[SqlType]) -> SqlType:
 
     MySQL manual: Collation Coercibility in Expressions.
     """
-    texts = [printed(type_) for type_ in types]
+    texts = [as_string_type(type_) for type_ in types]
     strongest = min(type_.coercibility for type_ in texts)
     collations = {type_.collation for type_ in texts if type_.coercibility == strongest}
     binary_first = (Collation.BIN_0900, Collation.BIN, Collation.AI_CI)
@@ -170,7 +170,7 @@ def unify(types: Iterable[SqlType]) -> SqlType:
         return SqlType(known[0].kind, scale=scale)
     if kinds == {Kind.DATE}:
         return DATE
-    if kinds <= INSTANTS | {Kind.DATE}:
+    if kinds <= TIMESTAMP_KINDS | {Kind.DATE}:
         return datetime(scale)
     return BINARY if Kind.BINARY in kinds else common_type(known)
 
@@ -191,7 +191,7 @@ def type_of_value(value: object) -> SqlType:
             return BINARY
         case _:
             fraction = re.search(r"\d\.(\d*)", str(value))
-            return replace(TEXT, scale=0 if fraction is None else min(len(fraction[1]), FSP_MAX))
+            return replace(TEXT, scale=0 if fraction is None else min(len(fraction[1]), MAX_FSP))
 
 
 # Type inference for a statement.
@@ -232,7 +232,7 @@ class Types:
         self._known: dict[int, tuple[exp.Expression, SqlType]] = {}
         self._results: dict[int, tuple[exp.Expression, Sequence[SqlType]]] = {}
         """Result column types, keyed by node ID. Each entry holds its node so that the ID is not reused."""
-        self._tables: dict[TableReference | WithTable, Sequence[SqlType]] = {}
+        self._tables: dict[TableReference | CommonTable, Sequence[SqlType]] = {}
 
     def of(self, node: exp.Expression) -> SqlType:
         """Return the type of the expression ``node``.
@@ -242,10 +242,10 @@ class Types:
         """
         known = self._known.get(id(node))
         if known is None:
-            known = self._known[id(node)] = node, self._found(node)
+            known = self._known[id(node)] = node, self._infer(node)
         return known[1]
 
-    def _found(self, node: exp.Expression) -> SqlType:
+    def _infer(self, node: exp.Expression) -> SqlType:
         item = list_item(node)
         if item is not None:
             return self.of(item.node)
@@ -262,7 +262,7 @@ class Types:
 
         Bit and hexadecimal literals that fit in 64 bits are unsigned integers.
         """
-        inner = bare(node)
+        inner = strip_parentheses(node)
         base = {exp.HexString: 16, exp.BitString: 2}.get(type(inner))
         if base is not None and int(inner.name or "0", base) <= UINT_MAX:
             return UINT
@@ -289,15 +289,15 @@ class Types:
     def of_column(self, column: BoundColumn) -> SqlType:
         return self.of_table(column.table)[column.table.columns.index(column.name)]
 
-    def of_table(self, table: TableReference | WithTable) -> Sequence[SqlType]:
+    def of_table(self, table: TableReference | CommonTable) -> Sequence[SqlType]:
         """Return the types of a table's columns, in order."""
         found = self._tables.get(table)
         if found is None:
             found = self._tables[table] = self._columns_of(table)
         return found
 
-    def _columns_of(self, table: TableReference | WithTable) -> Sequence[SqlType]:
-        if isinstance(table, WithTable):
+    def _columns_of(self, table: TableReference | CommonTable) -> Sequence[SqlType]:
+        if isinstance(table, CommonTable):
             return self._recursive(table) if table.recursive else self.columns(table.node.this)
         if table.definition is not None:
             is_own = table.definition.database == DATABASE
@@ -308,7 +308,7 @@ class Types:
             return self.each(json_columns(table.node.this))
         return self.columns(table.node.this if isinstance(table.node, exp.Lateral) else table.node)
 
-    def _recursive(self, table: WithTable) -> Sequence[SqlType]:
+    def _recursive(self, table: CommonTable) -> Sequence[SqlType]:
         """Return the column types of a recursive CTE.
 
         The non-recursive part determines the types. A column that is NULL in that part takes its type from
@@ -338,7 +338,7 @@ class Types:
         blocks = [block_of(select) for select in selects(query)]
         headers = []
         for at, (name, type_) in enumerate(zip(blocks[0].headers, self.columns(query), strict=True)):
-            shown = self._shown(blocks, at)
+            shown = self._column_metadata(blocks, at)
             is_same = shown.name == name and shown.type is type_
             headers.append(shown if is_same else replace(shown, name=name, type=type_))
         return tuple(headers)
@@ -351,7 +351,7 @@ class Types:
             original = table.definition.name, name, table.definition.database, declared.key
             return ResultColumn(name, type_, declared.nullable or table.optional, table.alias, *original)
         is_recursive = table.with_table is not None and table.with_table.recursive
-        inner = self._shown(() if is_recursive else table.shown, table.columns.index(name))
+        inner = self._column_metadata(() if is_recursive else table.shown, table.columns.index(name))
         return replace(
             inner,
             name=name,
@@ -366,7 +366,7 @@ class Types:
         known = self.header(column)
         return ".".join(filter(None, (known.database, known.table, known.original_name)))
 
-    def _shown(self, blocks: Sequence[QueryBlock], at: int) -> ResultColumn:
+    def _column_metadata(self, blocks: Sequence[QueryBlock], at: int) -> ResultColumn:
         """Return the metadata of column ``at`` of a result whose rows all come from ``blocks``.
 
         The caller must set the name and type.
@@ -380,7 +380,7 @@ class Types:
 
     def _may_be_null(self, node: exp.Expression) -> bool:
         """Return whether result metadata reports ``node`` as nullable. Unrecognized expressions are."""
-        item, name = list_item(node), called(node)
+        item, name = list_item(node), function_name(node)
         if item is not None:
             return self._may_be_null(item.node)
         match node:
@@ -389,7 +389,7 @@ class Types:
             case exp.Literal() | exp.Boolean() | exp.Is() | exp.Exists() | exp.NullSafeEQ():
                 return False
             case exp.Window():
-                return called(node.this) not in _NEVER_NULL
+                return function_name(node.this) not in _NEVER_NULL
             case exp.Case():
                 results = [branch.args["true"] for branch in node.args["ifs"]]
                 default = node.args.get("default")
@@ -426,5 +426,5 @@ def _of_column(declared: SqlType, *, flat: bool) -> SqlType:
 
     ``flat`` indicates that a JSON column holds only objects whose values are all strings.
     """
-    scale = FSP_MAX if declared.kind is Kind.STRING else declared.scale
+    scale = MAX_FSP if declared.kind is Kind.STRING else declared.scale
     return replace(declared, scale=scale, coercibility=IMPLICIT, flat=flat and declared.kind is Kind.JSON)

@@ -8,7 +8,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from z4sql.sql.catalog.definitions import tables_in
+from z4sql.sql.catalog.definitions import read_tables
 from z4sql.sql.catalog.z4_tables import DATABASE, TABLE_ALIASES, TABLES
 from z4sql.sql.values.types import TableDefinition
 
@@ -32,7 +32,7 @@ This was observed in MySQL 9.7.
 
 
 def _system_tables() -> Iterator[TableDefinition]:
-    for table in tables_in("system_tables.txt"):
+    for table in read_tables("system_tables.txt"):
         is_standard = table.database == "information_schema" and table.name not in _NAMED_AS_TYPED
         yield replace(table, view=table.database in _VIEWS, names_columns=is_standard)
 

@@ -16,7 +16,7 @@ from typing import Final
 from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
 
 _COLUMN: Final = re.compile(r"(\S+) (.+?)(?: COLLATE (\w+))?( NOT NULL)?(?: COMMENT (.+))?")
-_WRITTEN = re.compile(r"(?P<name>\w+)(?:\((?P<inner>.*)\))?(?P<unsigned> unsigned)?")
+_TYPE_PATTERN = re.compile(r"(?P<name>\w+)(?:\((?P<inner>.*)\))?(?P<unsigned> unsigned)?")
 _KINDS = {
     **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint"), Kind.INT),
     **dict.fromkeys(("float", "double"), Kind.DOUBLE),
@@ -43,7 +43,7 @@ _LENGTHS = {
     "longblob": 4_294_967_295,
 }
 """Default lengths of types that are declared without one. MySQL manual: Data Type Storage Requirements."""
-_DIGITS_MAX = 38
+_MAX_DIGITS = 38
 """Maximum precision of a DECIMAL value in a result, in digits."""
 
 
@@ -54,7 +54,7 @@ def _type(column_type: str) -> SqlType:
     Raises:
         KeyError: If the type is not one of the types that the system tables use.
     """
-    found = _WRITTEN.fullmatch(column_type)
+    found = _TYPE_PATTERN.fullmatch(column_type)
     if found is None:
         raise KeyError(column_type)
     name, inner = found["name"], found["inner"] or ""
@@ -68,7 +68,7 @@ def _type(column_type: str) -> SqlType:
             return SqlType(kind, _characters(name, inner))
         case Kind.DECIMAL:
             digits, scale = map(int, inner.split(","))
-            return SqlType(kind, min(digits, _DIGITS_MAX), scale)
+            return SqlType(kind, min(digits, _MAX_DIGITS), scale)
         case Kind.DATETIME | Kind.TIMESTAMP | Kind.TIME:
             return SqlType(kind, scale=int(inner or 0))
         case _:
@@ -92,7 +92,7 @@ def _column(line: str) -> ColumnDefinition:
     return ColumnDefinition(name, type_, written, nullable=not required, comment=comment or "")
 
 
-def tables_in(file: str) -> Iterator[TableDefinition]:
+def read_tables(file: str) -> Iterator[TableDefinition]:
     """Yield the tables defined in ``file``, which is a file name in this package's directory."""
     for paragraph in Path(__file__).with_name(file).read_text().strip().split("\n\n"):
         title, *lines = paragraph.split("\n")

@@ -28,7 +28,7 @@ _SIGNED: Final = frozenset(
     }
 )
 """Integer variables that are signed. All other non-boolean integer variables are unsigned."""
-_TEXT_CHARACTERS_MAX: Final = 1024
+_MAX_TEXT_CHARACTERS: Final = 1024
 
 
 class VariableScope(Enum):
@@ -77,7 +77,7 @@ class Variable:
             case float():
                 return SqlType(Kind.DOUBLE)
             case _:
-                return SqlType(Kind.STRING, _TEXT_CHARACTERS_MAX)
+                return SqlType(Kind.STRING, _MAX_TEXT_CHARACTERS)
 
     def shown(self, value: Value) -> str:
         """Format ``value`` as SHOW VARIABLES displays it."""

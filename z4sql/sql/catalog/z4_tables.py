@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from z4sql.sql.catalog.definitions import tables_in
+from z4sql.sql.catalog.definitions import read_tables
 from z4sql.sql.values.types import ColumnDefinition, Kind
 from z4sql.tasks.record import STATE_NAMES, State
 
 DATABASE = "z4"
-LANES_MAX = 100_000
+MAX_LANES = 100_000
 
 KEYS: dict[str, tuple[tuple[str, bool, tuple[str, ...]], ...]] = {
     "tasks": (("PRIMARY", True, ("namespace", "id")), ("deliver", False, ("namespace", "deliver_at"))),
@@ -52,25 +52,25 @@ def _column(table: str, column: ColumnDefinition) -> ColumnDefinition:
     return replace(column, type=type_, key=key_of(table, column.name))
 
 
-_WRITTEN: Final = {
+_DEFINITIONS: Final = {
     table.name: replace(table, columns=tuple(_column(table.name, one) for one in table.columns))
-    for table in tables_in("z4_tables.txt")
+    for table in read_tables("z4_tables.txt")
 }
-TASKS = replace(_WRITTEN["tasks"], bounded=True, aliases={"queue": "namespace"})
+TASKS = replace(_DEFINITIONS["tasks"], bounded=True, aliases={"queue": "namespace"})
 TASK_EVENTS = replace(
-    _WRITTEN["task_events"],
+    _DEFINITIONS["task_events"],
     bounded=True,
     one_row_a_key=False,
     aliases={"queue": "namespace", "id": "task_id"},
 )
-NAMESPACES, LANES, SCHEDULES = (_WRITTEN[name] for name in ("namespaces", "lanes", "schedules"))
-LIVE = tuple(replace(_WRITTEN[name], live=True) for name in ("members", "consumers", "leases", "metrics"))
+NAMESPACES, LANES, SCHEDULES = (_DEFINITIONS[name] for name in ("namespaces", "lanes", "schedules"))
+LIVE = tuple(replace(_DEFINITIONS[name], live=True) for name in ("members", "consumers", "leases", "metrics"))
 
 
 class View(NamedTuple):
     """A view of tasks from all namespaces that can be queried without bounds.
 
-    It contains at most `VIEW_ROWS_MAX` tasks, choosing the tasks whose ``time`` column is closest to the
+    It contains at most `MAX_VIEW_ROWS` tasks, choosing the tasks whose ``time`` column is closest to the
     current time.
 
     Attributes:
@@ -100,25 +100,25 @@ class View(NamedTuple):
         if self.failed:
             condition = f"({condition} and ({table}.`attempts` > 0))"
         nearness = f"abs(timestampdiff(MICROSECOND,{table}.`{self.time}`,now(6)))"
-        return f"select {columns} from {table} where {condition} order by {nearness} limit {VIEW_ROWS_MAX}"  # noqa: S608 - shown
+        return f"select {columns} from {table} where {condition} order by {nearness} limit {MAX_VIEW_ROWS}"  # noqa: S608 - shown
 
 
-VIEW_ROWS_MAX = 2_000
+MAX_VIEW_ROWS = 2_000
 VIEW_DEFINER = "`z4`@`localhost`"
-_OVER = (State.DONE, State.DEAD, State.CANCELED, State.EXPIRED)
+_FINISHED_STATES = (State.DONE, State.DEAD, State.CANCELED, State.EXPIRED)
 VIEWS = {
     "due_next": View((State.SCHEDULED,), "next_attempt_at", "Waiting tasks, ordered by their next attempt"),
     "running": View((State.LEASED,), "last_attempt_at", "Tasks that are leased to consumers"),
     "failing": View((State.SCHEDULED,), "last_attempt_at", "Failed tasks that will be retried", failed=True),
     "dead": View((State.DEAD,), "finished_at", "Tasks that failed permanently"),
-    "finished_last": View(_OVER, "finished_at", "Finished tasks, regardless of their outcome"),
+    "finished_last": View(_FINISHED_STATES, "finished_at", "Finished tasks, regardless of their outcome"),
 }
 
-_OF_VIEWS = replace(
+_VIEW_TABLES = replace(
     TASKS, bounded=False, view=True, columns=tuple(replace(column, key="") for column in TASKS.columns)
 )
 TABLES = (
     *(TASKS, TASK_EVENTS, NAMESPACES, LANES, SCHEDULES, *LIVE),
-    *(replace(_OF_VIEWS, name=name, comment=view.comment) for name, view in VIEWS.items()),
+    *(replace(_VIEW_TABLES, name=name, comment=view.comment) for name, view in VIEWS.items()),
 )
 TABLE_ALIASES = {"task": "tasks"}

@@ -16,7 +16,7 @@ import pyarrow as pa
 import structlog
 from duckdb.func import FunctionNullHandling, PythonUDFType
 
-from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, Unsupported, mysql_error, refusal
+from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, Unsupported, decode_udf_error, mysql_error
 from z4sql.sql.lowering.functions.python_code import PythonCode, python_code
 from z4sql.sql.lowering.tree import MACROS
 from z4sql.sql.memory import out_of_memory, process_memory, require_running, reserve, start_budget
@@ -26,10 +26,10 @@ _LONG_ROWS: Final = 128
 """Rows to read at a time if they may be long. Short ones are then merged into batches of `BATCH_ROWS`."""
 _MERGED_BYTES: Final = 1 << 20
 _SHORT_BYTES: Final = 128
-_RETAINED_BYTES_MAX: Final = 64 << 20
+_MAX_RETAINED_BYTES: Final = 64 << 20
 _ALLOCATION_FAILED: Final = re.compile(r"MemoryError|bad_alloc|(?:m|re)alloc of size")
 
-_STABLE: Final = "stable"
+_STABLE_SCHEMA: Final = "stable"
 """The schema that holds non-volatile variants of the functions that raise warnings.
 
 Those functions are normally declared volatile, so that DuckDB evaluates every call and no warning is lost.
@@ -65,7 +65,7 @@ class Engine:
                 "python_enable_replacements": False,
             },
         )
-        self._define()
+        self._install_functions()
         self._connection.execute("SET preserve_insertion_order=true")
         # Connector/J sorts by a column that is always NULL.
         self._connection.execute("SET GLOBAL order_by_non_integer_literal=true")
@@ -93,16 +93,16 @@ class Engine:
     def close(self) -> None:
         self._connection.close()
 
-    def _define(self) -> None:
+    def _install_functions(self) -> None:
         """Install the Python functions and the macros that lowered queries call."""
-        self._connection.execute(f"create schema {_STABLE}")
+        self._connection.execute(f"create schema {_STABLE_SCHEMA}")
         for code in python_code():
             self._create(code, code.name, volatile=code.warns)
             if code.warns:
-                stable = f"{_STABLE}_{code.name}"
+                stable = f"{_STABLE_SCHEMA}_{code.name}"
                 parameters = ", ".join(f"a{at}" for at in range(len(code.arguments)))
                 self._create(code, stable, volatile=False)
-                macro = f"{_STABLE}.{code.name}({parameters}) as {stable}({parameters})"
+                macro = f"{_STABLE_SCHEMA}.{code.name}({parameters}) as {stable}({parameters})"
                 self._connection.execute(f"create macro {macro}")
         self._connection.execute(MACROS)
 
@@ -251,7 +251,7 @@ class RunningQuery:
         except SqlError:
             raise
         except Exception as error:
-            raise self._mapped(error) from error
+            raise self._translate_error(error) from error
 
     def _reader(self) -> pa.RecordBatchReader:
         try:
@@ -259,7 +259,7 @@ class RunningQuery:
         except duckdb.BinderException as error:
             if "volatile" not in str(error):
                 raise
-        self._cursor.execute(f"set search_path = '{_STABLE},main'")
+        self._cursor.execute(f"set search_path = '{_STABLE_SCHEMA},main'")
         return self._cursor.sql(self._sql).to_arrow_reader(self._read_rows)
 
     def cancel(self) -> None:
@@ -269,10 +269,10 @@ class RunningQuery:
 
     def close(self) -> None:
         self._cursor.close()
-        if self._start_bytes and process_memory()[0] - self._start_bytes > _RETAINED_BYTES_MAX:
+        if self._start_bytes and process_memory()[0] - self._start_bytes > _MAX_RETAINED_BYTES:
             _release_free_memory()
 
-    def _mapped(self, error: Exception) -> SqlError:
+    def _translate_error(self, error: Exception) -> SqlError:
         kind = _kind(error)
         if self._cancelled or issubclass(kind, duckdb.InterruptException):
             return Interrupted()
@@ -284,7 +284,7 @@ class RunningQuery:
             return mysql_error(1242)
         if isinstance(error, duckdb.BinderException) and "volatile" in str(error):
             return Unsupported("This version of z4 doesn't yet support 'RAND() or UUID() in OVER ()'")
-        refused = refusal(str(error))
+        refused = decode_udf_error(str(error))
         if refused is not None:
             return refused
         is_bad_input = issubclass(kind, duckdb.ConversionException | duckdb.InvalidInputException)

@@ -33,7 +33,7 @@ class Admission:
     def __init__(self, max_concurrency: int, waiting_max: int) -> None:
         self._max_concurrency = max_concurrency
         self._waiting_max = waiting_max
-        self._turns = asyncio.Semaphore(max_concurrency)
+        self._slots = asyncio.Semaphore(max_concurrency)
         self._waiting = 0
         self._users: dict[str, _User] = {}
 
@@ -53,7 +53,7 @@ class Admission:
         try:
             await self._acquire(share.turns, share, remaining_s)
             try:
-                await self._acquire(self._turns, share, remaining_s)
+                await self._acquire(self._slots, share, remaining_s)
             except BaseException:
                 share.turns.release()
                 raise
@@ -64,7 +64,7 @@ class Admission:
     def release(self, user: str) -> None:
         """Free a query slot that ``user`` acquired with `take`."""
         share = self._users[user]
-        self._turns.release()
+        self._slots.release()
         share.turns.release()
         self._leave(user, share)
 

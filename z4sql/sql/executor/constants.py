@@ -13,12 +13,12 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine, RunningQuery
 from z4sql.sql.errors import NoDatabase, SqlError, UnknownColumn, UnknownDatabase, UnknownTable, Unsupported
 from z4sql.sql.lowering.statement import Lowered, lower
-from z4sql.sql.memory import stopping
+from z4sql.sql.memory import cancellation_scope
 from z4sql.sql.planner.enclosure import FIRST, LAST, PERIOD
 from z4sql.sql.planner.fold import Constant, Period, to_constant
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.values.types import ColumnDefinition, Kind, SqlType, TableDefinition
-from z4sql.sql.values.warnings import Warnings, collecting
+from z4sql.sql.values.warnings import Warnings, collect_warnings
 
 _CLOCK: Final = SqlType(Kind.DATETIME, scale=6)
 _PERIODS: Final = TableDefinition(
@@ -32,7 +32,7 @@ _WITHOUT_VALUE: Final = frozenset({Kind.TIME, Kind.JSON})
 """Result types that are not folded, because they have special rules for comparison with a column."""
 
 
-class _OnlyPeriods:
+class _PeriodCatalog:
     """A catalog that contains only the planner's period relation and none of the server's tables."""
 
     def databases(self) -> list[str]:
@@ -65,7 +65,7 @@ class Evaluation:
             SqlError: If evaluation fails. The full query would fail with the same error.
         """
         try:
-            lowered = lower(bind(query.copy(), _OnlyPeriods(), context.database), context)
+            lowered = lower(bind(query.copy(), _PeriodCatalog(), context.database), context)
         except _OF_ROWS:
             return None
         if not lowered.steady or lowered.sources or lowered.columns[0].type.kind in _WITHOUT_VALUE:
@@ -84,10 +84,10 @@ class Evaluation:
         not_false = exp.Not(this=exp.Is(this=exp.Paren(this=condition), expression=exp.false()))
         select = exp.select(not_false).from_(exp.to_table(PERIOD))
         try:
-            lowered = lower(bind(select, _OnlyPeriods(), context.database), context)
+            lowered = lower(bind(select, _PeriodCatalog(), context.database), context)
         except _OF_ROWS:
             return None
-        return (lambda periods: self._told(lowered, periods)) if lowered.steady else None
+        return (lambda periods: self._test_periods(lowered, periods)) if lowered.steady else None
 
     def stop(self, reason: SqlError) -> None:
         """Cancel the evaluation in progress, making it fail with ``reason``."""
@@ -95,7 +95,7 @@ class Evaluation:
         if self._running is not None:
             self._running.cancel()
 
-    def _told(self, lowered: Lowered, periods: Sequence[Period]) -> list[bool]:
+    def _test_periods(self, lowered: Lowered, periods: Sequence[Period]) -> list[bool]:
         ends = {FIRST: [first for first, _ in periods], LAST: [end - 1 for _, end in periods]}
         table = pa.table({name: pa.array(times, pa.timestamp("us")) for name, times in ends.items()})
         (source,) = lowered.sources or ("",)
@@ -109,7 +109,7 @@ class Evaluation:
     def _batches(self, lowered: Lowered, sources: Mapping[str, object]) -> list[pa.RecordBatch]:
         running = self._running = self._engine.run(lowered.sql, sources)
         try:
-            with collecting(Warnings()), stopping(lambda: self._limits.stopped):
+            with collect_warnings(Warnings()), cancellation_scope(lambda: self._limits.stopped):
                 return list(running.batches())
         except SqlError as error:
             raise self._limits.stopped or error from error

@@ -21,13 +21,13 @@ from z4sql.sql.context import Catalog, Consistency, StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import Interrupted, SqlError, TimedOut
 from z4sql.sql.executor.admission import Admission
-from z4sql.sql.executor.compiled_query import CompiledQuery, PlannedRun, RunnableQuery, unsorted
+from z4sql.sql.executor.compiled_query import CompiledQuery, PlannedRun, RunnableQuery, without_scan_order
 from z4sql.sql.executor.constants import Evaluation
-from z4sql.sql.executor.grants import granted_rows, require_granted
-from z4sql.sql.executor.projection import BRIEF_ROWS
+from z4sql.sql.executor.grants import filter_granted_rows, require_granted
+from z4sql.sql.executor.projection import SMALL_RESULT_ROWS
 from z4sql.sql.executor.query_run import QueryRun, ScannedRelation
-from z4sql.sql.executor.result import BriefResult, ResultSet, batch_of
-from z4sql.sql.executor.statement_cache import KnownText, StatementCache
+from z4sql.sql.executor.result import ResultSet, SmallResult, build_batch
+from z4sql.sql.executor.statement_cache import CachedShape, StatementCache
 from z4sql.sql.lowering.statement import Lowered, lower
 from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded
 from z4sql.sql.planner.plan import KeyAggregate, Plan, Shortcut, explain_plan
@@ -49,10 +49,10 @@ from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us
 from z4sql.sql.values.types import ResultColumn, TableDefinition
 
 _STALE_TIMEOUT_S: Final = 10.0
-_ASK_TIMEOUT_S: Final = 5.0
-_DEPENDENCIES_MAX: Final = 16
-_BRIEF_BYTES: Final = 64 << 20
-"""An upper bound on the size of a result of `BRIEF_ROWS` rows, in bytes."""
+_LIVE_TABLE_TIMEOUT_S: Final = 5.0
+_MAX_DEPENDENCIES: Final = 16
+_SMALL_RESULT_BYTES: Final = 64 << 20
+"""An upper bound on the size of a result of `SMALL_RESULT_ROWS` rows, in bytes."""
 _SHORT: Final = 2 << 10
 """The maximum length, in characters, of a statement that is planned and lowered in a few milliseconds."""
 
@@ -111,7 +111,7 @@ class QueryService:
         self._catalog = catalog
         self._settings = settings or QuerySettings()
         self._threads = ThreadPoolExecutor(self._settings.max_concurrency, thread_name_prefix="query")
-        self._turns = Admission(self._settings.max_concurrency, self._settings.waiting_max)
+        self._admission = Admission(self._settings.max_concurrency, self._settings.waiting_max)
         self._statements = StatementCache()
         self._builder = SegmentBuilder(copy, engine)
 
@@ -149,19 +149,19 @@ class QueryService:
         Raises:
             SqlError: If the query fails before producing its first batch.
         """
-        run, compiled = await self._begun(query, text, context, system_rows)
+        run, compiled = await self._begin(query, text, context, system_rows)
         if keep and all(table.database == DATABASE for table in compiled.tables):
             self._statements.keep(text, compiled, context)
         return _result_of(run)
 
-    def known(self, text: str, modes: Set[str]) -> KnownText | None:
+    def known(self, text: str, modes: Set[str]) -> CachedShape | None:
         """Look up ``text`` in the statement cache, ignoring the values of its literals.
 
         Return the match to pass to `run_again` or `run_at_once`, or None if there is none.
         """
         return self._statements.find(text, modes)
 
-    def run_at_once(self, known: KnownText, context: StatementContext) -> BriefResult | None:
+    def run_at_once(self, known: CachedShape, context: StatementContext) -> SmallResult | None:
         """Run a cached query synchronously, if it only selects columns of a few rows and need not wait.
 
         This reads only the following from ``context``: the user's permissions, the session's limits and
@@ -173,7 +173,10 @@ class QueryService:
         limits = context.limits
         if limits.select_limit is not None or context.consistency is not Consistency.LOCAL:
             return None
-        if 0 < limits.scanned_rows_max < BRIEF_ROWS or 0 < limits.result_bytes_max < _BRIEF_BYTES:
+        if (
+            0 < limits.scanned_rows_max < SMALL_RESULT_ROWS
+            or 0 < limits.result_bytes_max < _SMALL_RESULT_BYTES
+        ):
             return None
         compiled = self._statements.compiled(known, context)
         planned = None if compiled is None or not compiled.is_brief else compiled.plan(known.values, context)
@@ -187,14 +190,14 @@ class QueryService:
             return None
         try:
             with self._copy.acquire() as view:
-                if plan.sorted_by_id and _any_moved(TaskSource(view.store), plan):
+                if plan.sorted_by_id and _has_rescheduled_tasks(TaskSource(view.store), plan):
                     return None
                 cells = query.picked.cells(view.store, plan.ranges)
         except (RaftError, SqlError):
             return None
-        return None if cells is None else BriefResult(query.lowered.columns, cells)
+        return None if cells is None else SmallResult(query.lowered.columns, cells)
 
-    async def run_again(self, known: KnownText, context: StatementContext) -> ResultSet | None:
+    async def run_again(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
         """Run a query from the statement cache, like `run`, given a match returned by `known`.
 
         Returns:
@@ -210,9 +213,9 @@ class QueryService:
         if compiled is None or planned is None:
             return None
         require_granted(planned.plan.ranges, context)
-        live_rows = await self._ask(planned.plan)
+        live_rows = await self._fetch_live_rows(planned.plan)
         request = _Request(compiled, planned, context, QueryLimits(context.limits), live_rows=live_rows)
-        run = await self._admitted(request)
+        run = await self._admit(request)
         return None if run is None else _result_of(run)
 
     async def is_current(self, dependencies: Dependencies, context: StatementContext) -> bool:
@@ -225,7 +228,7 @@ class QueryService:
         await self._catch_up(context, QueryLimits(context.limits))
         return dependencies.unchanged
 
-    async def _begun(
+    async def _begin(
         self,
         query: exp.Expression,
         text: str,
@@ -233,36 +236,38 @@ class QueryService:
         system_rows: SystemRows | None = None,
     ) -> tuple[QueryRun, CompiledQuery]:
         limits = QueryLimits(context.limits)
-        query = _limited(await unhurried(text, limits, query.copy), context.limits.select_limit)
-        compiled = await self._compiled(query, text, context, limits)
+        query = _apply_select_limit(
+            await run_off_loop_if_long(text, limits, query.copy), context.limits.select_limit
+        )
+        compiled = await self._compile(query, text, context, limits)
         planned = compiled.first
         require_granted(planned.plan.ranges, context)
         if len(text) > _SHORT:
-            await _beside(limits, compiled.runnable, planned.plan, context)
-        live_rows = await self._ask(planned.plan)
+            await _run_in_thread(limits, compiled.runnable, planned.plan, context)
+        live_rows = await self._fetch_live_rows(planned.plan)
         request = _Request(compiled, planned, context, limits, system_rows, live_rows)
-        run = await self._admitted(request)
+        run = await self._admit(request)
         assert run is not None, "a newly compiled query must be runnable"
         return run, compiled
 
-    async def _admitted(self, request: _Request) -> QueryRun | None:
+    async def _admit(self, request: _Request) -> QueryRun | None:
         """Wait for a query slot and start the query. Return None if it must be recompiled."""
         context, limits = request.context, request.limits
         with ExitStack() as held:
             held.enter_context(self._builder.activity.query())
-            await self._turns.take(context.user, limits.remaining_s)
-            held.callback(self._turns.release, context.user)
+            await self._admission.take(context.user, limits.remaining_s)
+            held.callback(self._admission.release, context.user)
             view = None
             if request.planned.plan.stored:
                 await self._catch_up(context, limits)
                 view = held.enter_context(self._copy.acquire())
-            run = self._prepared(request, view, held)
+            run = self._create_run(request, view, held)
             if run is None:
                 return None
             run.held = held.pop_all()
-        return await self._started(run)
+        return await self._start(run)
 
-    async def _started(self, run: QueryRun) -> QueryRun:
+    async def _start(self, run: QueryRun) -> QueryRun:
         run.start(self._threads)
         try:
             await run.first()
@@ -276,8 +281,8 @@ class QueryService:
     ) -> tuple[ResultColumn, ...]:
         """Return a query's result columns without running it. Its parameters need not have values."""
         limits = QueryLimits(context.limits)
-        bound = bind(await unhurried(text, limits, query.copy), self._catalog, context.database)
-        return (await unhurried(text, limits, lower, bound, context)).columns
+        bound = bind(await run_off_loop_if_long(text, limits, query.copy), self._catalog, context.database)
+        return (await run_off_loop_if_long(text, limits, lower, bound, context)).columns
 
     async def explain(
         self, query: exp.Expression, text: str, context: StatementContext, analyze: bool
@@ -287,13 +292,13 @@ class QueryService:
         If ``analyze`` is true, also run the query and report its row counts and duration.
         """
         limits = QueryLimits(context.limits)
-        copied = await unhurried(text, limits, query.copy)
-        planned = (await self._compiled(copied, text, context, limits)).first.plan
+        copied = await run_off_loop_if_long(text, limits, query.copy)
+        planned = (await self._compile(copied, text, context, limits)).first.plan
         require_granted(planned.ranges, context)
         steps = explain_plan(planned, context)
         if analyze:
             started_s = time.perf_counter()
-            run, _ = await self._begun(query, text, context)
+            run, _ = await self._begin(query, text, context)
             rows = 0
             async for batch in run:
                 rows += batch.num_rows
@@ -308,7 +313,7 @@ class QueryService:
         self._builder.stop()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def _compiled(
+    async def _compile(
         self, query: exp.Expression, text: str, context: StatementContext, limits: QueryLimits
     ) -> CompiledQuery:
         """Bind and plan a query.
@@ -320,9 +325,11 @@ class QueryService:
             with suppress(EngineNeeded):
                 return CompiledQuery(query, text, self._catalog, context, NO_ENGINE)
         evaluation = Evaluation(self._engine, limits)
-        await self._turns.take(context.user, limits.remaining_s)
+        await self._admission.take(context.user, limits.remaining_s)
         try:
-            return await _beside(limits, CompiledQuery, query, text, self._catalog, context, evaluation)
+            return await _run_in_thread(
+                limits, CompiledQuery, query, text, self._catalog, context, evaluation
+            )
         except TimedOut as error:
             evaluation.stop(error)
             raise
@@ -330,11 +337,11 @@ class QueryService:
             evaluation.stop(Interrupted())
             raise
         finally:
-            self._turns.release(context.user)
+            self._admission.release(context.user)
 
-    async def _ask(self, planned: Plan) -> dict[str, list[dict[str, object]]]:
+    async def _fetch_live_rows(self, planned: Plan) -> dict[str, list[dict[str, object]]]:
         """Fetch from the peer process the rows of the live tables that the query reads."""
-        return {table: await self._copy.ask(table, _ASK_TIMEOUT_S) for table in sorted(planned.live)}
+        return {table: await self._copy.ask(table, _LIVE_TABLE_TIMEOUT_S) for table in sorted(planned.live)}
 
     async def _catch_up(self, context: StatementContext, limits: QueryLimits) -> None:
         """Wait for the local copy to catch up with the leader if the session requires linearizable reads."""
@@ -344,7 +351,7 @@ class QueryService:
         timeout_s = _STALE_TIMEOUT_S if remaining_s is None else min(remaining_s, _STALE_TIMEOUT_S)
         await self._copy.wait_for(await self._copy.read_index(timeout_s), timeout_s)
 
-    def _prepared(self, request: _Request, view: CopyView | None, held: ExitStack) -> QueryRun | None:
+    def _create_run(self, request: _Request, view: CopyView | None, held: ExitStack) -> QueryRun | None:
         """Create the `QueryRun` for a request, or return None if the query must be recompiled.
 
         This method is synchronous so that all relations see the store at the same applied index. ``view`` is
@@ -357,14 +364,14 @@ class QueryService:
                 return None
             lowered = query.lowered
             if lowered.row is not None:
-                batch = batch_of(lowered.columns, [lowered.row])
+                batch = build_batch(lowered.columns, [lowered.row])
                 return QueryRun(lowered.columns, limits, context, lambda: iter([batch]), brief=True)
             rows = {name: _system_table(use.table, request) for name, use in lowered.sources.items()}
             running = self._engine.run(lowered.sql, rows)
             return QueryRun(lowered.columns, limits, context, running.batches, running=running)
         source = TaskSource(view.store, limits)
-        if planned.sorted_by_id and _any_moved(source, planned):
-            planned = unsorted(planned)
+        if planned.sorted_by_id and _has_rescheduled_tasks(source, planned):
+            planned = without_scan_order(planned)
         query = request.compiled.runnable(planned, context)
         if query is None:
             return None
@@ -372,7 +379,7 @@ class QueryService:
         # If the zone's offset changes, the earliest timestamp may not have the earliest local time.
         if planned.shortcut is not None and fixed_offset_us(context.time_zone) is not None:
             cached = self._cached(view, limits)
-            batch = _from_keys(planned, planned.shortcut, cached, lowered, context)
+            batch = _compute_from_keys(planned, planned.shortcut, cached, lowered, context)
             run = QueryRun(lowered.columns, limits, context, lambda: iter([batch()]))
         elif query.picked is not None:
             picked = query.picked.over(*planned.references.values())
@@ -410,7 +417,9 @@ class QueryService:
                 names = planned.views.get(name)
                 reads = NearestSource(VIEWS[use.table.name], view, limits, context, names)
             elif name not in scans:
-                relations[name] = granted_rows(use.table, _whole_table(use.table, view, request), context)
+                relations[name] = filter_granted_rows(
+                    use.table, _whole_table(use.table, view, request), context
+                )
                 continue
             else:
                 scan = scans[name]
@@ -440,7 +449,7 @@ def _dependencies(planned: Plan, lowered: Lowered, view: CopyView) -> Dependenci
     ranges = planned.ranges
     return (
         Dependencies(ranges, view.segments, view.segments.changes)
-        if 0 < len(ranges) <= _DEPENDENCIES_MAX
+        if 0 < len(ranges) <= _MAX_DEPENDENCIES
         else None
     )
 
@@ -449,7 +458,9 @@ def _result_of(run: QueryRun) -> ResultSet:
     return ResultSet(run.columns, run, run.warnings, lambda: run.scanned_rows, run.dependencies)
 
 
-async def _beside(timed: Timed, work: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs) -> _T:
+async def _run_in_thread(
+    timed: HasDeadline, work: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs
+) -> _T:
     """Run ``work`` in a thread and return its result.
 
     The thread cannot be interrupted. After a timeout, it keeps running and its result is discarded.
@@ -463,15 +474,15 @@ async def _beside(timed: Timed, work: Callable[_P, _T], *arguments: _P.args, **n
         raise TimedOut from None
 
 
-class Timed(Protocol):
+class HasDeadline(Protocol):
     """An object with a deadline. ``remaining_s`` is the seconds left, or None if there is no deadline."""
 
     @property
     def remaining_s(self) -> float | None: ...
 
 
-async def unhurried(
-    text: str, timed: Timed, work: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs
+async def run_off_loop_if_long(
+    text: str, timed: HasDeadline, work: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs
 ) -> _T:
     """Call ``work``, using a thread if the statement ``text`` is long enough to block the event loop.
 
@@ -480,10 +491,10 @@ async def unhurried(
     """
     if len(text) <= _SHORT:
         return work(*arguments, **named)
-    return await _beside(timed, work, *arguments, **named)
+    return await _run_in_thread(timed, work, *arguments, **named)
 
 
-def _limited(query: exp.Expression, select_limit: int | None) -> exp.Expression:
+def _apply_select_limit(query: exp.Expression, select_limit: int | None) -> exp.Expression:
     """Apply sql_select_limit to ``query``. As in MySQL, it applies only if the query has no LIMIT."""
     if select_limit is not None and isinstance(query, exp.Query) and query.args.get("limit") is None:
         return query.limit(select_limit, copy=False)
@@ -509,11 +520,11 @@ def _system_table(table: TableDefinition, request: _Request) -> pa.Table:
     return request.system_rows(table)
 
 
-def _any_moved(source: TaskSource, planned: Plan) -> bool:
+def _has_rescheduled_tasks(source: TaskSource, planned: Plan) -> bool:
     return any(source.has_rescheduled_tasks(table.request(())) for table in planned.references.values())
 
 
-def _from_keys(
+def _compute_from_keys(
     planned: Plan, shortcut: Shortcut, source: TaskSource, lowered: Lowered, context: StatementContext
 ) -> Callable[[], pa.RecordBatch]:
     request = planned.references[shortcut.source].request(())

@@ -22,7 +22,7 @@ _NAMESPACES: Final = {
     "leases": "namespace",
 }
 """The column that holds a row's namespace, keyed by table name."""
-_EVERYBODYS: Final = frozenset({"members"})
+_PUBLIC_TABLES: Final = frozenset({"members"})
 
 
 def require_granted(ranges: Iterable[TimeRange], context: StatementContext) -> None:
@@ -38,17 +38,17 @@ def require_granted(ranges: Iterable[TimeRange], context: StatementContext) -> N
             raise mysql_error(1142, context.user, context.host, one.namespace)
 
 
-def granted_rows(table: TableDefinition, rows: pa.Table, context: StatementContext) -> pa.Table:
+def filter_granted_rows(table: TableDefinition, rows: pa.Table, context: StatementContext) -> pa.Table:
     """Filter the rows of a small table to the namespaces that the user may read.
 
     For a user with restricted access, a `z4` table returns no rows unless it is listed in `_NAMESPACES` or
-    `_EVERYBODYS`.
+    `_PUBLIC_TABLES`.
 
     Raises:
         SqlError: If a restricted user reads `metrics` (1142), which follows the same rule as the ``/metrics``
             endpoint.
     """
-    if context.grant.everything or table.database != DATABASE or table.name in _EVERYBODYS:
+    if context.grant.everything or table.database != DATABASE or table.name in _PUBLIC_TABLES:
         return rows
     if table.name == "metrics":
         raise SqlError(

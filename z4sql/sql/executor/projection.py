@@ -27,9 +27,9 @@ from z4sql.tasks.clock_steps import read_clock
 from z4sql.tasks.reader import task_bounds
 
 _CLOSED = re.compile(r'"\w(?:[^"\\]|\\.)*": "(?:[^"\\]|\\.)*"')
-BRIEF_ROWS: Final = 128
+SMALL_RESULT_ROWS: Final = 128
 """The number of rows that can be read in less than half a millisecond, and thus on the event loop."""
-_BRIEF_RANGES: Final = 4
+_SMALL_RESULT_RANGES: Final = 4
 _CLAUSES = frozenset({"expressions", "from_", "where", "limit", "offset", "kind", "hint"})
 
 
@@ -57,7 +57,7 @@ class Projection:
 
         Return None if that plan requires different filtering.
         """
-        needles = _closed(table)
+        needles = _exact_needles(table)
         if needles is None or bool(needles) != bool(self.needles):
             return None
         return replace(
@@ -67,12 +67,12 @@ class Projection:
     @property
     def is_brief(self) -> bool:
         """Whether the first batches are quick to produce, regardless of the total number of rows."""
-        return not self.needles and len(self.request.ranges) <= _BRIEF_RANGES
+        return not self.needles and len(self.request.ranges) <= _SMALL_RESULT_RANGES
 
     @property
     def reads_few(self) -> bool:
         """Whether `cells` can be used, provided that the ranges turn out to contain few rows."""
-        few = self.stop is None or self.stop <= BRIEF_ROWS
+        few = self.stop is None or self.stop <= SMALL_RESULT_ROWS
         return few and not self.needles and self.request.ids is None
 
     def cells(self, store: Store, ranges: Sequence[TimeRange]) -> list[list[object]] | None:
@@ -80,10 +80,10 @@ class Projection:
 
         Returns:
             One list of values per column, in the format of `SmallRowBatch.values`. The result is None if
-            there are more than `BRIEF_ROWS` rows or if the query selects large payloads.
+            there are more than `SMALL_RESULT_ROWS` rows or if the query selects large payloads.
         """
         found: list[list[object]] = [[] for _ in self.columns]
-        left, clock = BRIEF_ROWS if self.stop is None else self.stop, read_clock(store)
+        left, clock = SMALL_RESULT_ROWS if self.stop is None else self.stop, read_clock(store)
         descending = self.request.descending
         for one in reversed(ranges) if descending else ranges:
             if not left and self.stop is not None:
@@ -111,17 +111,17 @@ class Projection:
         """Scan ``source`` and yield the result batches, applying the filters, offset and limit."""
         at = 0
         for read in source.scan(self.request):
-            batch = self._filtered(read) if self.needles else read
+            batch = self._filter(read) if self.needles else read
             first = max(0, self.skip - at)
             last = batch.num_rows if self.stop is None else min(batch.num_rows, self.stop - at)
             at += batch.num_rows
             if first < last:
                 whole = last - first == batch.num_rows
-                yield self._shaped(batch if whole else batch.slice(first, last - first))
+                yield self._project(batch if whole else batch.slice(first, last - first))
             if self.stop is not None and at >= self.stop:
                 return
 
-    def _filtered(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+    def _filter(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         found = [
             at
             for at, metadata in enumerate(batch.column("metadata").to_pylist())
@@ -133,7 +133,7 @@ class Projection:
         runs = [batch.slice(at, 1) for at in found]
         return pa.concat_batches(runs) if runs else batch.slice(0, 0)
 
-    def _shaped(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+    def _project(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         if self.columns == self.request.columns and not any(map(pa.types.is_dictionary, batch.schema.types)):
             return batch
         arrays = [_plain(batch.column(name)) for name in self.columns]
@@ -159,7 +159,7 @@ def projection(
     (name, table), (use,) = next(iter(planned.references.items())), lowered.sources.values()
     if not table.table.one_row_a_key or use.name != name or table.ids is not None:
         return None
-    needles = _closed(table)
+    needles = _exact_needles(table)
     if needles is None:
         return None
     if any(not column.original_name for column in lowered.columns):
@@ -174,7 +174,9 @@ def projection(
     request = table.request(columns)
     if not needles:
         # Without a filter, no row is discarded, so the first batch need not exceed the limit.
-        request = replace(request, batch_rows=max(1, min(BRIEF_ROWS, BRIEF_ROWS if stop is None else stop)))
+        request = replace(
+            request, batch_rows=max(1, min(SMALL_RESULT_ROWS, SMALL_RESULT_ROWS if stop is None else stop))
+        )
     return Projection(
         request,
         tuple(column.original_name for column in lowered.columns),
@@ -184,7 +186,7 @@ def projection(
     )
 
 
-def _closed(table: TablePlan) -> tuple[str, ...] | None:
+def _exact_needles(table: TablePlan) -> tuple[str, ...] | None:
     """Return the needles if finding them in the metadata is equivalent to the rest of the predicate.
 
     Return an empty tuple if the ranges alone are exact, and None if the predicate requires more.

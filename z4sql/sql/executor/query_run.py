@@ -25,21 +25,21 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import RunningQuery
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut, mysql_error
 from z4sql.sql.executor.result import size_bytes
-from z4sql.sql.memory import reserve, stopping
+from z4sql.sql.memory import cancellation_scope, reserve
 from z4sql.sql.planner.requests import ScanRequest, TableSource
 from z4sql.sql.scan.column_cache import Dependencies
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.values.types import Kind, ResultColumn
-from z4sql.sql.values.warnings import Warnings, collecting
+from z4sql.sql.values.warnings import Warnings, collect_warnings
 
-_HANDED_OVER_MAX: Final = 2
+_MAX_QUEUED_BATCHES: Final = 2
 _STOP_TIMEOUT_S: Final = 0.2
 """How long to wait for a canceled query's thread to stop, in seconds.
 
 The engine responds to cancellation between batches, but not while it is binding the query.
 """
 _POLL_S: Final = 0.1
-_ENCODED_BYTES_MAX: Final = 4 << 20
+_MAX_ENCODED_BYTES: Final = 4 << 20
 _ENCODING_COPIES: Final = 4
 
 _log = structlog.get_logger()
@@ -73,17 +73,17 @@ class QueryRun:
         self._limits = limits
         self._result_bytes_max = context.limits.result_bytes_max
         self._batches = batches
-        self._made: Iterator[pa.RecordBatch] | None = None
+        self._produced: Iterator[pa.RecordBatch] | None = None
         self._sent_bytes = 0
         self._running = running
-        self._brief = brief
+        self._is_small = brief
         self._failures = failures if failures is not None else []
         self._loop = asyncio.get_running_loop()
         self._queue: asyncio.Queue[pa.RecordBatch | SqlError | None] = asyncio.Queue()
-        self._room = threading.Semaphore(_HANDED_OVER_MAX)
+        self._capacity = threading.Semaphore(_MAX_QUEUED_BATCHES)
         self._ended = asyncio.Event()
         self._peeked: list[pa.RecordBatch | None] = []
-        self._over = False
+        self._is_finished = False
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, threads: ThreadPoolExecutor) -> None:
@@ -95,8 +95,8 @@ class QueryRun:
         Raises:
             SqlError: If no thread can be started (1135).
         """
-        if self._brief:
-            ended, outcome = self._worked(at_once=True)
+        if self._is_small:
+            ended, outcome = self._produce(at_once=True)
             if ended:
                 self._finish(outcome)
                 return
@@ -143,18 +143,18 @@ class QueryRun:
             _log.warning("query_cancel_timed_out", timeout_s=_STOP_TIMEOUT_S)
 
     async def _next(self) -> pa.RecordBatch | None:
-        if self._over:
+        if self._is_finished:
             return None
         try:
             found = await self._queue.get()
         except asyncio.CancelledError:
             self._cancel(Interrupted())
             raise
-        self._room.release()
+        self._capacity.release()
         if isinstance(found, SqlError):
-            self._over = True
+            self._is_finished = True
             raise found
-        self._over = found is None
+        self._is_finished = found is None
         return found
 
     def _cancel(self, reason: SqlError) -> None:
@@ -185,18 +185,18 @@ class QueryRun:
         """Produce the remaining batches in a worker thread, and then notify the event loop."""
         if self._ended.is_set():
             return
-        _, outcome = self._worked(at_once=False)
+        _, outcome = self._produce(at_once=False)
         try:
             self._loop.call_soon_threadsafe(self._finish, outcome)
         except RuntimeError:
             # The event loop is closed, so no reader is waiting for the result.
             return
 
-    def _worked(self, *, at_once: bool) -> tuple[bool, SqlError | None]:
+    def _produce(self, *, at_once: bool) -> tuple[bool, SqlError | None]:
         """Produce the remaining batches and queue them for the reader.
 
         Args:
-            at_once: True when called on the event loop. The method then stops after `_HANDED_OVER_MAX`
+            at_once: True when called on the event loop. The method then stops after `_MAX_QUEUED_BATCHES`
                 batches instead of blocking.
 
         Returns:
@@ -204,18 +204,18 @@ class QueryRun:
         """
         begun = 0
         try:
-            with collecting(self.warnings), stopping(lambda: self._limits.stopped):
-                if self._made is None:
-                    self._made = chain.from_iterable(map(_split, self._batches()))
-                for batch in self._made:
+            with collect_warnings(self.warnings), cancellation_scope(lambda: self._limits.stopped):
+                if self._produced is None:
+                    self._produced = chain.from_iterable(map(_split, self._batches()))
+                for batch in self._produced:
                     self._require_sendable(batch)
                     if not at_once:
-                        self._hand_over(batch)
+                        self._enqueue(batch)
                         continue
-                    self._room.acquire(blocking=False)
+                    self._capacity.acquire(blocking=False)
                     self._queue.put_nowait(batch)
                     begun += 1
-                    if begun == _HANDED_OVER_MAX:
+                    if begun == _MAX_QUEUED_BATCHES:
                         return False, None
         except SqlError as error:
             return True, self._limits.stopped or (self._failures[0] if self._failures else error)
@@ -246,17 +246,17 @@ class QueryRun:
                 message = f"DOUBLE value is out of range in '{self.columns[at].name}'"
                 raise SqlError(message, code=1690, state="22003")
 
-    def _hand_over(self, batch: pa.RecordBatch) -> None:
+    def _enqueue(self, batch: pa.RecordBatch) -> None:
         """Queue ``batch`` for the reader, blocking while the queue is full.
 
         Time spent waiting for the client does not count toward the query's timeout.
         """
-        has_room = self._room.acquire(blocking=False)
+        has_room = self._capacity.acquire(blocking=False)
         while not has_room:
             # Extend the deadline in advance so that it cannot expire during the wait.
             self._limits.extend(_POLL_S)
             began_s = time.monotonic()
-            has_room = self._room.acquire(timeout=_POLL_S)
+            has_room = self._capacity.acquire(timeout=_POLL_S)
             self._limits.extend(time.monotonic() - began_s - _POLL_S)
             if self._limits.stopped is not None:
                 raise self._limits.stopped
@@ -265,9 +265,9 @@ class QueryRun:
 
 def _split(batch: pa.RecordBatch) -> list[pa.RecordBatch]:
     """Slice a large batch, because encoding it for the client makes several copies."""
-    if batch.num_rows < 2 or size_bytes(batch) <= _ENCODED_BYTES_MAX:
+    if batch.num_rows < 2 or size_bytes(batch) <= _MAX_ENCODED_BYTES:
         return [batch]
-    rows = max(batch.num_rows * _ENCODED_BYTES_MAX // size_bytes(batch), 1)
+    rows = max(batch.num_rows * _MAX_ENCODED_BYTES // size_bytes(batch), 1)
     return [batch.slice(start, rows) for start in range(0, batch.num_rows, rows)]
 
 

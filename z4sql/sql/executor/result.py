@@ -27,7 +27,7 @@ def size_bytes(batch: pa.RecordBatch) -> int:
     return most if most <= _SMALL_BYTES else int(batch.nbytes)
 
 
-def batch_of(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> pa.RecordBatch:
+def build_batch(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> pa.RecordBatch:
     """Build an Arrow batch from rows of Python values, which must match the types of ``columns``."""
     arrays = [
         pa.array([row[at] for row in rows], arrow_type(column.type)) for at, column in enumerate(columns)
@@ -66,7 +66,7 @@ Result = Ok | ResultSet
 
 
 @dataclass(slots=True, frozen=True)
-class BriefResult:
+class SmallResult:
     """A small result that was produced synchronously and has no warnings.
 
     ``cells`` holds one sequence of values per column. Each value is an integer, a string (as ``str`` or as
@@ -81,7 +81,7 @@ class BriefResult:
         return len(self.cells[0])
 
 
-class Passing:
+class ObservedBatches:
     """An asynchronous iterator that wraps a stream of batches to observe or transform them.
 
     Closing it also closes the wrapped iterator.
@@ -100,9 +100,9 @@ class Passing:
         ended: Callable[[BaseException | None], None] = lambda _: None,
     ) -> None:
         self._batches = batches
-        self._passed = passed
-        self._tell = ended
-        self._over = False
+        self._on_batch = passed
+        self._on_end = ended
+        self._is_finished = False
 
     def __aiter__(self) -> AsyncIterator[pa.RecordBatch]:
         return self
@@ -111,23 +111,23 @@ class Passing:
         try:
             batch = await anext(self._batches)
         except StopAsyncIteration:
-            self._ended(None)
+            self._finish(None)
             raise
         except BaseException as error:
-            self._ended(error)
+            self._finish(error)
             raise
-        return self._passed(batch)
+        return self._on_batch(batch)
 
     async def aclose(self) -> None:
-        self._ended(GeneratorExit())
+        self._finish(GeneratorExit())
         close = getattr(self._batches, "aclose", None)  # not every iterator has one
         if close is not None:
             await close()
 
-    def _ended(self, error: BaseException | None) -> None:
-        if not self._over:
-            self._over = True
-            self._tell(error)
+    def _finish(self, error: BaseException | None) -> None:
+        if not self._is_finished:
+            self._is_finished = True
+            self._on_end(error)
 
 
 ENCODINGS = {"latin1": "cp1252", "ascii": "ascii"}
@@ -148,7 +148,7 @@ def encode_for_client(result: Result, character_set: object) -> None:
             cells = [_encode(one, encoding) if at in texts else one for at, one in enumerate(batch.columns)]
             return pa.RecordBatch.from_arrays(cells, names=batch.schema.names)
 
-        result.batches = Passing(result.batches, passed)
+        result.batches = ObservedBatches(result.batches, passed)
 
 
 def _encode(column: pa.Array, encoding: str) -> pa.Array:

@@ -18,8 +18,8 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.executor.compiled_query import CompiledQuery
 from z4sql.sql.parser.tokens import MODES
 
-_COMPILED_MAX: Final = 512
-_TEXT_MAX: Final = 8 << 10
+_MAX_COMPILED: Final = 512
+_MAX_TEXT: Final = 8 << 10
 """The maximum length of a cached statement, in characters. Longer statements are rarely repeated."""
 _LITERAL: Final = re.compile(r"""('[^'\\\x00-\x1f]*'|(?<![\w.@$`'"\\-])[0-9]{1,18}(?![\w.'"`]))""")
 """Matches literals that can be replaced without affecting how the surrounding text is tokenized.
@@ -33,7 +33,7 @@ _Shape = tuple[str, Set[str]]
 
 
 @dataclass(slots=True, frozen=True)
-class KnownText:
+class CachedShape:
     """A statement whose shape (its text without literals) is in the cache.
 
     Attributes:
@@ -57,22 +57,22 @@ class StatementCache:
     def __len__(self) -> int:
         return len(self._compiled)
 
-    def find(self, text: str, modes: Set[str]) -> KnownText | None:
+    def find(self, text: str, modes: Set[str]) -> CachedShape | None:
         """Split ``text`` into its shape and literals, or return None if the shape is not cached.
 
         The shape must have been cached under the same `sql_mode` values, ``modes``.
         """
-        if len(text) > _TEXT_MAX:
+        if len(text) > _MAX_TEXT:
             return None
-        words, literals = _cut(text)
+        words, literals = _extract_literals(text)
         shape = words, modes
         parameters = self._parameters.get(shape)
         if parameters is None:
             return None
         fixed = tuple([one for at, one in enumerate(literals) if at not in parameters])
-        return KnownText(shape, fixed, tuple([literals[at] for at in parameters]))
+        return CachedShape(shape, fixed, tuple([literals[at] for at in parameters]))
 
-    def compiled(self, known: KnownText, context: StatementContext) -> CompiledQuery | None:
+    def compiled(self, known: CachedShape, context: StatementContext) -> CompiledQuery | None:
         """Return the compiled query for this statement and these session settings, or None on a miss."""
         key = _key(known, context)
         found = self._compiled.get(key)
@@ -83,31 +83,31 @@ class StatementCache:
     def keep(self, text: str, compiled: CompiledQuery, context: StatementContext) -> None:
         """Cache the query that was compiled from ``text``, if it can be reused."""
         if (
-            len(text) > _TEXT_MAX
+            len(text) > _MAX_TEXT
             or "\0" in text
             or not compiled.keeps
             or context.limits.select_limit is not None
         ):
             return
-        words, literals = _cut(text)
+        words, literals = _extract_literals(text)
         shape = words, MODES & context.sql_mode
         self._parameters[shape] = compiled.parameters(literals)
         self._parameters.move_to_end(shape)
         known = self.find(text, shape[1])
         assert known is not None
         self._compiled[_key(known, context)] = compiled
-        if len(self._compiled) > _COMPILED_MAX:
+        if len(self._compiled) > _MAX_COMPILED:
             self._compiled.popitem(last=False)
-        if len(self._parameters) > _COMPILED_MAX:
+        if len(self._parameters) > _MAX_COMPILED:
             self._parameters.popitem(last=False)
 
 
-def _cut(text: str) -> tuple[str, list[str]]:
+def _extract_literals(text: str) -> tuple[str, list[str]]:
     """Return ``text`` with its simple literals replaced by NUL, and the literals as they were written."""
     parts = _LITERAL.split(text)
     return "\0".join(parts[::2]), parts[1::2]
 
 
-def _key(known: KnownText, context: StatementContext) -> _Key:
+def _key(known: CachedShape, context: StatementContext) -> _Key:
     session = context.database, str(context.time_zone), context.sql_mode, context.collation
     return known.shape, known.fixed, *session

@@ -11,10 +11,10 @@ from sqlglot import exp
 
 from z4sql.sql.binder.bind import (
     BoundColumn,
+    CommonTable,
     ListItem,
     QueryBlock,
     TableReference,
-    WithTable,
     column_of,
     list_item,
 )
@@ -80,13 +80,13 @@ class Scope:
 ONLY_FULL_GROUP_BY = "ONLY_FULL_GROUP_BY"
 
 
-def one_of_group(value: Typed) -> Typed:
+def any_value_in_group(value: Typed) -> Typed:
     """Return ``value`` for an arbitrary row of the group, as MySQL does without ONLY_FULL_GROUP_BY."""
     stored = None if value.stored is None else call("first", value.stored)
     return Typed(call("first", value), value.type, stored=stored)
 
 
-def not_in_group(place: str, column: str, *, grouped: bool) -> SqlError:
+def ungrouped_column_error(place: str, column: str, *, grouped: bool) -> SqlError:
     """Create the error for a column that is neither grouped nor aggregated.
 
     Args:
@@ -108,7 +108,7 @@ def not_in_group(place: str, column: str, *, grouped: bool) -> SqlError:
     )
 
 
-_DEPTH_MAX = 200
+_MAX_DEPTH = 200
 
 
 @dataclass(slots=True)
@@ -180,7 +180,7 @@ class Lowering:
     """The references to catalog tables that the query reads."""
     columns: dict[BoundColumn, Typed] = field(default_factory=dict)
     """The columns that the query needs, each with its expression in the generated SQL."""
-    with_tables: dict[WithTable, Cte] = field(default_factory=dict)
+    with_tables: dict[CommonTable, Cte] = field(default_factory=dict)
     in_aggregate: bool = False
     over: Operand = ""
     """The OVER clause to append to the window function that is being lowered."""
@@ -236,7 +236,7 @@ class Lowering:
         outer, self.arguments = self.arguments, []
         outer_node, self.node = self.node, node
         outer_operands, self.operands = self.operands, []
-        lowered = self._lowered(node)
+        lowered = self._lower(node)
         if not _may_skip_arguments(node):
             lowered = with_arguments_once(lowered, self.arguments)
         outer_operands.append(self.long_values.estimate(node, lowered, self.operands))
@@ -244,10 +244,10 @@ class Lowering:
         outer += [each for each in (lowered.node, lowered.exact, lowered.whole) if each is not None]
         return lowered
 
-    def _lowered(self, node: exp.Expression) -> Typed:
+    def _lower(self, node: exp.Expression) -> Typed:
         item = list_item(node)
         if item is not None:
-            return self._listed(item)
+            return self._lower_list_item(item)
         groups = self.scopes[-1].grouped if self.scopes and not self.in_aggregate else ()
         for grouped in groups:
             if node == grouped.node:
@@ -261,7 +261,7 @@ class Lowering:
                 raise unsupported(f"{node.key} with {name}")
         ungrouped = len(self.scopes[-1].ungrouped) if groups else 0
         self.depth += 1
-        if self.depth > _DEPTH_MAX:
+        if self.depth > _MAX_DEPTH:
             raise SqlError("The expression is nested too deeply", code=1436)
         made = handler(self, node)
         self.depth -= 1
@@ -276,7 +276,7 @@ class Lowering:
                 return grouped.shown
         return lowered
 
-    def _listed(self, item: ListItem) -> Typed:
+    def _lower_list_item(self, item: ListItem) -> Typed:
         """Lower a reference to a select list item of this query or of an enclosing query."""
         scopes = self.scopes
         at = next(at for at, scope in enumerate(scopes) if scope.block is item.block)
@@ -344,7 +344,7 @@ def _column(lowering: Lowering, node: exp.Expression) -> Typed:
     value = lowering.value(column)
     if lowering.in_aggregate or any(value.node == grouped.raw for grouped in scope.grouped):
         return value
-    return _of_group(lowering, scope, column, value)
+    return _ungrouped_column(lowering, scope, column, value)
 
 
 def _outer_column(lowering: Lowering, column: BoundColumn) -> Typed:
@@ -354,7 +354,7 @@ def _outer_column(lowering: Lowering, column: BoundColumn) -> Typed:
     if lowering.in_aggregate or lowering.scopes[at + 1].in_aggregate:
         return value
     shown = next((grouped.shown for grouped in scope.grouped if grouped.raw == value.node), None)
-    shown = shown or _of_group(lowering, scope, column, value)
+    shown = shown or _ungrouped_column(lowering, scope, column, value)
     return value if shown.node == value.node else _as_query(shown)
 
 
@@ -364,13 +364,13 @@ def _as_query(value: Typed) -> Typed:
     return Typed(clause("(select {})", value), value.type, stored=stored)
 
 
-def _of_group(lowering: Lowering, scope: Scope, column: BoundColumn, value: Typed) -> Typed:
+def _ungrouped_column(lowering: Lowering, scope: Scope, column: BoundColumn, value: Typed) -> Typed:
     """Return the expression for a column that is not a grouping key of ``scope``.
 
     If the column has no single value per group and that is not allowed, it is added to ``scope.ungrouped``.
     """
     if scope.loose or column in scope.determined:
-        return one_of_group(value)
+        return any_value_in_group(value)
     if scope.aggregated:
         scope.ungrouped.append(lowering.types.named(column))
     return value

@@ -17,7 +17,7 @@ from sqlglot import exp
 
 from z4sql.sql.binder.bind import BoundColumn, column_of
 from z4sql.sql.errors import LimitExceeded
-from z4sql.sql.lowering.tree import Constant, Node, call, joined, sql
+from z4sql.sql.lowering.tree import Constant, Node, call, join_operands, sql
 from z4sql.sql.lowering.typed import Typed
 from z4sql.sql.parser.nodes import COMPARISONS
 from z4sql.sql.values.types import Kind
@@ -30,9 +30,9 @@ ACCUMULATED_BYTES: Final = 2 * _LONG_BYTES
 _HUGE_BYTES: Final = 64 << 10
 """Estimated bytes at which comparisons get a memory check too, which prevents their use in a hash join."""
 _UNKNOWN_BYTES: Final = 1 << 30
-_UNCHECKED_BYTES_MAX: Final = 32 << 10
+_MAX_UNCHECKED_BYTES: Final = 32 << 10
 """Limit on the estimated bytes for one row. Above it, calls with short values get a memory check too."""
-_VARIABLE_BYTES_MAX: Final = 16 << 20
+_MAX_VARIABLE_BYTES: Final = 16 << 20
 """Total length of the user variables in a statement. Each use is copied into the SQL for the engine."""
 _COPIES: Final = 3
 """Copies of a result that exist while the engine converts it and passes it on."""
@@ -82,9 +82,9 @@ class LongValues:
         if isinstance(value.constant, (str, bytes)):
             size_bytes = len(value.constant)
             self._variable_bytes += size_bytes if isinstance(node, exp.Parameter) else 0
-            if self._variable_bytes > _VARIABLE_BYTES_MAX:
+            if self._variable_bytes > _MAX_VARIABLE_BYTES:
                 raise LimitExceeded(
-                    f"The user variables in the statement add up to more than {_VARIABLE_BYTES_MAX} bytes;"
+                    f"The user variables in the statement add up to more than {_MAX_VARIABLE_BYTES} bytes;"
                     " refer to long variables fewer times"
                 )
         elif operands:
@@ -108,17 +108,19 @@ class LongValues:
         growth = _GROWTH.get(name, 1)
         size_bytes = growth * sum(one.size_bytes for one in strings)
         self._total_bytes += min(size_bytes, _LONG_BYTES)
-        if size_bytes < _LONG_BYTES and self._total_bytes < _UNCHECKED_BYTES_MAX:
+        if size_bytes < _LONG_BYTES and self._total_bytes < _MAX_UNCHECKED_BYTES:
             return value
         lengths = [_length(one.value) for one in strings]
         if name == "concat_ws":
-            present = call("list_count", sql("[{}]", joined(", ", map(_presence, operands[1:]))))
+            present = call("list_count", sql("[{}]", join_operands(", ", map(_presence, operands[1:]))))
             lengths = [_length(one.value) for one in operands[1:] if one.size_bytes]
             lengths += (
                 [sql("{}*({}-1)", _length(operands[0].value), present)] if operands[0].size_bytes else []
             )
         # A chain of additions would exceed the engine's limit on the depth of expressions.
-        total = lengths[0] if len(lengths) == 1 else sql("list_sum([{}])::bigint", joined(", ", lengths))
+        total = (
+            lengths[0] if len(lengths) == 1 else sql("list_sum([{}])::bigint", join_operands(", ", lengths))
+        )
         if name in _CONCATENATING:
             fits = call("my_fits", Constant(name), total, growth * _COPIES + len(operands).bit_length() - 2)
         else:

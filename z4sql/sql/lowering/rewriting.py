@@ -33,18 +33,18 @@ _NUMERIC: Final = re.compile(r"(?:%[YmdHMSf]|[-0-9 :/.T])+")
 _BY_QUARTER_HOUR: Final = re.compile(r"(?:%[YmdH]|[-0-9 :/.T])+")
 _BY_MINUTE: Final = re.compile(r"(?:%[YmdHM]|[-0-9 :/.T])+")
 """Pattern for strftime formats whose output is constant within a minute."""
-_TOLD_APART_BY: Final = frozenset({"namespace", "state", "attempts", MINUTE, QUARTER_HOUR})
+_GROUPABLE_COLUMNS: Final = frozenset({"namespace", "state", "attempts", MINUTE, QUARTER_HOUR})
 _COUNTING: Final = frozenset({"COUNT", "SUM", "AVG", "MIN", "MAX", "ANY_VALUE"})
 """Aggregates that can be computed from the distinct values and the number of times each occurs."""
 _LEG: Final = re.compile(r"/([^'\"/]+)")
 
 
-def cheaper(query: Node) -> Node:
+def remove_redundant_folding(query: Node) -> Node:
     """Return ``query`` without case and accent folding for strings that folding cannot change."""
-    return query.rewritten(_unfolded)
+    return query.rewritten(_remove_folding)
 
 
-def _unfolded(node: Node) -> Node:
+def _remove_folding(node: Node) -> Node:
     """Remove the folding of task states, which are lowercase ASCII, and of numeric time formats."""
     match node:
         case Call(name="my_ci", operands=(Column(name="state") as state,)):
@@ -73,7 +73,7 @@ def _counts_rows(query: exp.Expression) -> bool:
     )
 
 
-def of_counted_rows(
+def rewrite_for_counted_rows(
     query: exp.Expression, lowered: Node, columns: Sequence[str], zone: tzinfo
 ) -> tuple[Node, tuple[str, ...]] | None:
     """Rewrite a query to read pre-aggregated rows, whose `ROWS` column counts the original rows.
@@ -98,7 +98,7 @@ def of_counted_rows(
         named.remove(QUARTER_HOUR)
     read = [name for name in columns if name != "deliver_at" or name in named]
     read += named & {MINUTE, QUARTER_HOUR}
-    known = all(name in _TOLD_APART_BY or is_member(name) for name in read)
+    known = all(name in _GROUPABLE_COLUMNS or is_member(name) for name in read)
     adds = any(each.is_made_by(pattern) for each in changed.walk() for pattern in (SUM, AVERAGE))
     # Python functions may raise warnings, which must be counted once for each original row.
     if adds or not known or changed.weight.calls_python:
@@ -111,10 +111,10 @@ def _by_units(deliver_at: Column, zone: tzinfo) -> Callable[[Node], Node]:
 
     The rule applies only to expressions that do not need a finer resolution.
     """
-    clocks = {deliver_at: (QUARTER_HOUR, MINUTE), to_local(deliver_at, zone): _whole_units(zone)}
+    clocks = {deliver_at: (QUARTER_HOUR, MINUTE), to_local(deliver_at, zone): _aligned_units(zone)}
 
     def rule(node: Node) -> Node:
-        shown = _shown_unit(node)
+        shown = _truncation_unit(node)
         if shown is None:
             return node
         moment, unit = shown
@@ -128,7 +128,7 @@ def _by_units(deliver_at: Column, zone: tzinfo) -> Callable[[Node], Node]:
     return rule
 
 
-def _whole_units(zone: tzinfo) -> tuple[str, ...]:
+def _aligned_units(zone: tzinfo) -> tuple[str, ...]:
     """Return the time buckets that align with all of the zone's UTC offsets and offset changes."""
     offset_us = fixed_offset_us(zone)
     steps = transitions(zone) if offset_us is None else ((0, offset_us),)
@@ -139,7 +139,7 @@ def _whole_units(zone: tzinfo) -> tuple[str, ...]:
     )
 
 
-def _shown_unit(node: Node) -> tuple[Node, str] | None:
+def _truncation_unit(node: Node) -> tuple[Node, str] | None:
     """Return the timestamp that ``node`` truncates, and a time bucket in which ``node`` is constant.
 
     The result is None if ``node`` is not a recognized truncation.

@@ -14,20 +14,20 @@ from sqlglot import exp
 
 from z4sql.sql.binder.bind import (
     BoundQuery,
+    CommonTable,
     FromItem,
     Join,
     TableReference,
-    WithTable,
     block_of,
     column_of,
-    determined,
+    cte_binding,
+    functionally_dependent_columns,
     list_item,
     output_of,
     unique_names,
-    with_table_of,
 )
 from z4sql.sql.context import StatementContext
-from z4sql.sql.errors import SqlError, mysql_error, refused, unsupported
+from z4sql.sql.errors import SqlError, mysql_error, udf_error, unsupported
 from z4sql.sql.lowering.expressions import (
     ONLY_FULL_GROUP_BY,
     Cte,
@@ -37,15 +37,15 @@ from z4sql.sql.lowering.expressions import (
     Scope,
     SourceUse,
     lowers,
-    not_in_group,
+    ungrouped_column_error,
 )
 from z4sql.sql.lowering.functions.aggregates import direction, order_key, window_specification
 from z4sql.sql.lowering.functions.json_functions import json_table
 from z4sql.sql.lowering.functions.operators import group_key, order_text
-from z4sql.sql.lowering.functions.python_code import load_domains
+from z4sql.sql.lowering.functions.python_code import load_function_modules
 from z4sql.sql.lowering.long_values import ACCUMULATED_BYTES, guard_result
 from z4sql.sql.lowering.tree import (
-    SIZE_MAX,
+    MAX_SIZE,
     Column,
     Constant,
     Node,
@@ -53,13 +53,13 @@ from z4sql.sql.lowering.tree import (
     Value,
     call,
     clause,
-    joined,
-    listed,
-    named,
+    comma_list,
+    join_operands,
+    quote_identifier,
 )
-from z4sql.sql.lowering.typed import Typed, convert, truth, without_truth
-from z4sql.sql.lowering.user_variables import Running, assigned, may_assign, with_running
-from z4sql.sql.parser.nodes import aggregates, bare, has_aggregate, is_within, to_ask
+from z4sql.sql.lowering.typed import Typed, bool_to_int, convert, to_condition
+from z4sql.sql.lowering.user_variables import RunningTotal, lower_assignment, may_assign, with_running_totals
+from z4sql.sql.parser.nodes import aggregates, has_aggregate, is_within, strip_parentheses, without_implied
 from z4sql.sql.values.types import Kind, ResultColumn, SqlType
 
 
@@ -99,13 +99,13 @@ def lower(bound: BoundQuery, context: StatementContext, *, in_order: bool = Fals
         SqlError: If MySQL would reject the query, if it uses an unsupported feature (1235), or if it is too
             complex (1436).
     """
-    load_domains()
+    load_function_modules()
     query = bound.query
     lowering = Lowering(context, lower_query, in_order=in_order)
     if isinstance(query, exp.Select):
         may_assign(lowering, query)
     lowered = lower_query(lowering, query)
-    if lowered.node.weight.size > SIZE_MAX:
+    if lowered.node.weight.size > MAX_SIZE:
         message = "The statement is too complex: nest fewer functions, or use a derived table for each step"
         raise SqlError(message, code=1436)
     sources = {}
@@ -122,7 +122,7 @@ def lower_query(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
     with_ = query.args.get("with_")
     prefix = None if with_ is None else _lower_with(lowering, with_)
     if isinstance(query, exp.Subquery):
-        lowered = _ordered(lowering, query, lower_query(lowering, query.this))
+        lowered = _apply_order_and_limit(lowering, query, lower_query(lowering, query.this))
     elif isinstance(query, exp.SetOperation):
         lowered = _lower_set_operation(lowering, query)
     else:
@@ -138,19 +138,19 @@ def lower_query(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
 def _lower_with(lowering: Lowering, clause_: exp.Expression) -> Node:
     definitions: list[Node] = []
     for cte in clause_.expressions:
-        table = with_table_of(cte)
+        table = cte_binding(cte)
         if table.recursive:
             lowering.long_values.longest_bytes += ACCUMULATED_BYTES
             parts, defined = _recursive(lowering, table)
         else:
             lowered, columns = lower_query(lowering, cte.this), table.columns
-            name = named(table.engine_name)
-            parts = [clause("{}({}) as ({})", name, listed(map(named, columns)), lowered)]
+            name = quote_identifier(table.engine_name)
+            parts = [clause("{}({}) as ({})", name, comma_list(map(quote_identifier, columns)), lowered)]
             defined = Cte(table.engine_name)
         lowering.with_tables[table] = defined
         definitions += parts
     recursive = "recursive " if clause_.args.get("recursive") else ""
-    return clause("with {}{} ", recursive, listed(definitions))
+    return clause("with {}{} ", recursive, comma_list(definitions))
 
 
 def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
@@ -167,11 +167,15 @@ def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQu
     sides = [side(lowering, each, types, distinct=distinct and not is_keyed) for each in united]
     operator = " union all " if is_keyed else f" {word}{'' if distinct else ' all'} "
     # Among rows that are equal under the collation, the first is returned with its original spelling.
-    distinction = clause("distinct on ({}) ", listed(keys)) if is_keyed else ""
-    shown = [clause("{} as {}", *pair) for pair in zip(names, map(named, headers), strict=True)]
-    rows = joined(operator, [clause("({})", each) for each in sides])
-    node = clause("select {}{} from ({}) as set_({})", distinction, listed(shown), rows, listed(names))
-    return _ordered(lowering, query, LoweredQuery(node, query, united if word == "union" else (), distinct))
+    distinction = clause("distinct on ({}) ", comma_list(keys)) if is_keyed else ""
+    shown = [clause("{} as {}", *pair) for pair in zip(names, map(quote_identifier, headers), strict=True)]
+    rows = join_operands(operator, [clause("({})", each) for each in sides])
+    node = clause(
+        "select {}{} from ({}) as set_({})", distinction, comma_list(shown), rows, comma_list(names)
+    )
+    return _apply_order_and_limit(
+        lowering, query, LoweredQuery(node, query, united if word == "union" else (), distinct)
+    )
 
 
 def _headers(query: exp.Expression) -> list[str]:
@@ -207,21 +211,23 @@ def side(
         cell = convert(Typed(Column("side_", names[at]), own), type_)
         is_text = distinct and type_.kind is Kind.STRING
         cells.append(clause("{} as {}", group_key(Typed(cell, type_)) if is_text else cell, names[at]))
-    inner = [*names, named(step)] if step else names
+    inner = [*names, quote_identifier(step)] if step else names
     shown = cells if also is None else [*cells, also]
-    return clause("select {} from ({}) as side_({})", listed(shown), lowered, listed(inner))
+    return clause("select {} from ({}) as side_({})", comma_list(shown), lowered, comma_list(inner))
 
 
-def _ordered(lowering: Lowering, query: exp.Expression, lowered: LoweredQuery) -> LoweredQuery:
+def _apply_order_and_limit(lowering: Lowering, query: exp.Expression, lowered: LoweredQuery) -> LoweredQuery:
     """Apply the ORDER BY and LIMIT clauses of a set operation or a parenthesized query."""
     order = query.args.get("order")
     if order is None and query.args.get("limit") is None and query.args.get("offset") is None:
         return lowered
-    node = clause("select * from ({}) as set_({})", lowered, listed(map(named, _headers(query))))
+    node = clause(
+        "select * from ({}) as set_({})", lowered, comma_list(map(quote_identifier, _headers(query)))
+    )
     if order is not None:
         output = output_of(query)
         lowering.scopes.append(Scope(output.block))
-        keys = listed(order_key(lowering, each) for each in order.expressions)
+        keys = comma_list(order_key(lowering, each) for each in order.expressions)
         node = clause("{} order by {}", node, keys)
         lowering.scopes.pop()
     return LoweredQuery(clause("{}{}", node, limit_clause(query)), query)
@@ -246,16 +252,16 @@ def limit_clause(query: exp.Expression) -> str:
 
 @lowers(exp.Subquery, exp.Select, reads=" ".join(sorted({*exp.Select.arg_types, "this", "alias"})))
 def _scalar_subquery(lowering: Lowering, node: exp.Expression) -> Node | Typed:
-    alone = _alone(node)
+    alone = _trivial_subquery_value(node)
     if alone is not None:
-        return without_truth(lowering.expression(alone))
+        return bool_to_int(lowering.expression(alone))
     lowered = lower_query(lowering, node)
     if len(lowering.types.columns(node)) != 1:
         raise mysql_error(1241, 1)
     return clause("({})", lowered)
 
 
-def _alone(query: exp.Expression) -> exp.Expression | None:
+def _trivial_subquery_value(query: exp.Expression) -> exp.Expression | None:
     """Return the expression of a trivial subquery such as ``(SELECT x)``, or None for other queries.
 
     As in MySQL, the expression is then evaluated as part of the enclosing query.
@@ -273,21 +279,21 @@ _CLAUSES = ("order", "limit", "offset", "with_")
 _ITEMS = frozenset({"expressions", "kind"})
 _OF_ONE_ROW = frozenset({"expressions", "kind", "limit"})
 """The clauses allowed in a SELECT whose single row does not depend on any table."""
-_DIGITS_MAX = 38
+_MAX_DIGITS = 38
 
 
-def _shown(cell: Typed, name: str) -> Node:
+def _output_column(cell: Typed, name: str) -> Node:
     """Build the select list item ``cell AS name``. As in MySQL, a double that overflows is error 1690."""
     if cell.kind is Kind.DOUBLE and not isinstance(cell.node, (Column, Constant)):
-        return clause("{} as {}", call("my_finite", cell), named(name))
-    return clause("{} as {}", cell, named(name))
+        return clause("{} as {}", call("my_finite", cell), quote_identifier(name))
+    return clause("{} as {}", cell, quote_identifier(name))
 
 
 def _is_too_long(value: Value) -> bool:
     """Return whether ``value`` is a number with more than 38 digits, which DuckDB rejects."""
     if isinstance(value, int):
-        return len(str(abs(value))) > _DIGITS_MAX
-    return isinstance(value, Decimal) and len(value.as_tuple().digits) > _DIGITS_MAX
+        return len(str(abs(value))) > _MAX_DIGITS
+    return isinstance(value, Decimal) and len(value.as_tuple().digits) > _MAX_DIGITS
 
 
 class _Select:
@@ -302,7 +308,7 @@ class _Select:
         self._aggregated = aggregates(query)
         self._strict = ONLY_FULL_GROUP_BY in lowering.context.sql_mode
         self._cells: list[Typed] = []
-        self._running: dict[int, Running] = {}
+        self._running: dict[int, RunningTotal] = {}
 
     def lower(self) -> LoweredQuery:
         query, from_ = self._query, self._from()
@@ -310,7 +316,7 @@ class _Select:
         where = self._where()
         group = self._group()
         if self._aggregated:
-            self._scope.determined = determined(self._block)
+            self._scope.determined = functionally_dependent_columns(self._block)
             self._scope.aggregated, self._scope.loose = True, not self._strict
         self._list()
         having = self._having()
@@ -320,18 +326,27 @@ class _Select:
             window_specification(self._lowering, each)
         order = self._order()
         names = unique_names(self._block.headers)
-        if self._shows_own_digits:
+        if self._uses_row_scale:
             self._cells = [cell if cell.text is None else cell.like(cell.text) for cell in self._cells]
-        cells = [_shown(cell, name) for cell, name in zip(self._cells, names, strict=True)]
+        cells = [_output_column(cell, name) for cell, name in zip(self._cells, names, strict=True)]
         cells += [
-            clause("{} + 1 as {}", Column(table.engine_alias, step), named(step))
+            clause("{} + 1 as {}", Column(table.engine_alias, step), quote_identifier(step))
             for table in self._block.tables
             if table.with_table is not None and (step := self._lowering.with_tables[table.with_table].step)
         ]
-        parts = (self._distinction(), listed(cells), from_, where, group, having, order, limit_clause(query))
+        parts = (
+            self._distinct_clause(),
+            comma_list(cells),
+            from_,
+            where,
+            group,
+            having,
+            order,
+            limit_clause(query),
+        )
         node = clause("select {}{}{}{}{}{}{}{}", *parts)
         if self._running:
-            node = with_running(node, names, self._running)
+            node = with_running_totals(node, names, self._running)
         return LoweredQuery(node, query, row=self._row())
 
     # FROM. MySQL manual: JOIN Clause.
@@ -350,7 +365,7 @@ class _Select:
             raise unsupported("RIGHT JOIN LATERAL")
         if item.on is None:
             return clause("{} cross join {}", left, right)
-        condition = truth(self._lowering.expression(item.on))
+        condition = to_condition(self._lowering.expression(item.on))
         return clause("{} {} join {} on {}", left, item.side, right, condition)
 
     def _row(self) -> tuple[Value, ...] | None:
@@ -366,7 +381,7 @@ class _Select:
         return tuple(int(value) if isinstance(value, bool) else value for value in values)
 
     @property
-    def _shows_own_digits(self) -> bool:
+    def _uses_row_scale(self) -> bool:
         """Whether decimals are sent with their per-row scale, instead of the column's common scale.
 
         MySQL uses the common scale when the rows pass through a temporary table.
@@ -375,22 +390,22 @@ class _Select:
         return is_outermost and not self._distinct and self._query.find(exp.Window) is None
 
     @property
-    def _keyed(self) -> bool:
+    def _has_collation_key(self) -> bool:
         """Whether a selected value has a collation key, so that rows with different strings may be equal."""
         return any(group_key(cell) != cell.node for cell in self._cells)
 
-    def _distinction(self) -> Operand:
+    def _distinct_clause(self) -> Operand:
         """Return the DISTINCT clause. Among equal rows, the first is returned with its original spelling."""
         if not self._distinct:
             return ""
-        if not self._keyed:
+        if not self._has_collation_key:
             return "distinct "
-        return clause("distinct on ({}) ", listed(map(group_key, self._cells)))
+        return clause("distinct on ({}) ", comma_list(map(group_key, self._cells)))
 
     def _where(self) -> Operand:
         node = self._query.args.get("where")
-        asked = None if node is None else to_ask(node.this)
-        return "" if asked is None else clause(" where {}", truth(self._lowering.expression(asked)))
+        asked = None if node is None else without_implied(node.this)
+        return "" if asked is None else clause(" where {}", to_condition(self._lowering.expression(asked)))
 
     def _group(self) -> Operand:
         group = self._query.args.get("group")
@@ -411,7 +426,7 @@ class _Select:
             if not isinstance(node, exp.Literal):
                 grouped.append(Grouped(node, value.node, shown, key if rollup else None))
         self._scope.grouped = grouped
-        return clause(" group by rollup ({})" if rollup else " group by {}", listed(keys))
+        return clause(" group by rollup ({})" if rollup else " group by {}", comma_list(keys))
 
     def _grouped_node(self, node: exp.Expression) -> exp.Expression:
         """Resolve a GROUP BY item, which may refer to the select list, to the expression to group by.
@@ -420,22 +435,22 @@ class _Select:
             SqlError: If it refers to a select list item that has an aggregate or window function (1056), or
                 if it contains an aggregate itself (1111).
         """
-        item = list_item(bare(node))
+        item = list_item(strip_parentheses(node))
         if item is None and has_aggregate(node):
             raise mysql_error(1111)
         if item is not None and (has_aggregate(item.node) or item.node.find(exp.Window) is not None):
             raise mysql_error(1056, item.name)
-        return bare(node if item is None else item.node)
+        return strip_parentheses(node if item is None else item.node)
 
     def _list(self) -> None:
         for at, each in enumerate(self._block.items):
-            self._cells.append(without_truth(self._item(each)))
+            self._cells.append(bool_to_int(self._item(each)))
             self._require_grouped(f"expression #{at + 1} of SELECT list")
 
     def _item(self, node: exp.Expression) -> Typed:
         if self._lowering.to_assign and self._query is self._lowering.outermost:
-            value = assigned(self._lowering, self._query, node)
-            if isinstance(value, Running):
+            value = lower_assignment(self._lowering, self._query, node)
+            if isinstance(value, RunningTotal):
                 self._running[len(self._cells)] = value
                 return value.step
             if value is not None:
@@ -453,7 +468,7 @@ class _Select:
         """
         if self._scope.ungrouped:
             grouped = self._query.args.get("group") is not None
-            raise not_in_group(place, self._scope.ungrouped[0], grouped=grouped)
+            raise ungrouped_column_error(place, self._scope.ungrouped[0], grouped=grouped)
 
     def _require_aggregated(self) -> None:
         """Check that ORDER BY uses aggregates only if the rest of the query is aggregated.
@@ -471,7 +486,7 @@ class _Select:
         node = self._query.args.get("having")
         if node is None:
             return ""
-        condition = truth(self._lowering.expression(node.this))
+        condition = to_condition(self._lowering.expression(node.this))
         self._require_grouped("expression #1 of HAVING clause")
         if not self._aggregated:
             # HAVING without groups is a filter on the output. MySQL manual: SELECT Statement.
@@ -483,7 +498,7 @@ class _Select:
         if self._lowering.in_order and self._query is self._lowering.outermost:
             return ""
         if order is None:
-            return "" if self._distinct else self._rolled_up()
+            return "" if self._distinct else self._rollup_order()
         if self._aggregated and self._query.args.get("group") is None:
             # A single row needs no sorting, but the keys are still lowered to report errors in them.
             for each in order.expressions:
@@ -491,23 +506,23 @@ class _Select:
             return ""
         keys = [self._order_key(each, at) for at, each in enumerate(order.expressions, 1)]
         present = [key for key in keys if key is not None]
-        return clause(" order by {}", listed(present)) if present else ""
+        return clause(" order by {}", comma_list(present)) if present else ""
 
-    def _rolled_up(self) -> Operand:
+    def _rollup_order(self) -> Operand:
         """Return the implicit ORDER BY of WITH ROLLUP, which puts each total after the rows it summarizes.
 
         MySQL manual: GROUP BY Modifiers.
         """
         keys = [each.rolled_up for each in self._scope.grouped if each.rolled_up is not None]
         ordered = [clause("grouping({0}), {0} nulls first", key) for key in keys]
-        return clause(" order by {}", listed(ordered)) if keys else ""
+        return clause(" order by {}", comma_list(ordered)) if keys else ""
 
     def _ordered_value(self, ordered: exp.Expression) -> tuple[exp.Expression, Typed]:
         """Return the expression of an ORDER BY item and its translation.
 
         A reference to a select list item reuses that item's translation.
         """
-        node = bare(ordered.this)
+        node = strip_parentheses(ordered.this)
         item = list_item(node)
         if item is None or item.block is not self._block or item.at in self._running:
             return node, self._lowering.expression(node)
@@ -527,7 +542,7 @@ class _Select:
             shown = [at for at, cell in enumerate(self._cells, 1) if cell.node in (value.node, key)]
             if not shown:
                 self._require_listed(node, at)
-            elif not self._keyed:
+            elif not self._has_collation_key:
                 return clause("{}{}", shown[0], direction(ordered))
         return clause("{}{}", key, direction(ordered))
 
@@ -561,12 +576,12 @@ _STEP = "#step"
 _IN_BLOCK = "ORDER BY / LIMIT / SELECT DISTINCT in recursive query block of Common Table Expression"
 
 
-def _readers(table: WithTable, query: exp.Expression) -> list[TableReference]:
+def _readers(table: CommonTable, query: exp.Expression) -> list[TableReference]:
     """Return the references to the CTE ``table`` within ``query``, which is part of its definition."""
     return [each for each in table.readers if is_within(each.node, query)]
 
 
-def _recursive(lowering: Lowering, table: WithTable) -> tuple[list[Node], Cte]:
+def _recursive(lowering: Lowering, table: CommonTable) -> tuple[list[Node], Cte]:
     """Translate a recursive CTE.
 
     The nonrecursive part determines the column types, and the rows of the recursive parts are converted to
@@ -582,7 +597,7 @@ def _recursive(lowering: Lowering, table: WithTable) -> tuple[list[Node], Cte]:
     first_part, steps = _parts(table)
     base, outer, rows = (
         lower_query(lowering, first_part),
-        listed(map(named, table.columns)),
+        comma_list(map(quote_identifier, table.columns)),
         f"{name}{_STEP}s",
     )
     distinct = bool(query.args.get("distinct"))
@@ -594,17 +609,17 @@ def _recursive(lowering: Lowering, table: WithTable) -> tuple[list[Node], Cte]:
         raise mysql_error(1222)
     united = partial(side, lowering, types=lowering.types.of_table(table), distinct=distinct)
     first = united(base, also=clause("0") if step else None)
-    more = [united(each, also=_counted(lowering) if step else None, step=step) for each in following]
+    more = [united(each, also=_recursion_depth(lowering) if step else None, step=step) for each in following]
     # DuckDB allows only one recursive SELECT, but that SELECT may read from a union.
-    rest = more[0] if len(more) == 1 else clause("select * from ({})", joined(" union all ", more))
-    inner = clause("{}, {}", outer, named(step)) if step else outer
+    rest = more[0] if len(more) == 1 else clause("select * from ({})", join_operands(" union all ", more))
+    inner = clause("{}, {}", outer, quote_identifier(step)) if step else outer
     word = "union" if distinct else "union all"
-    repeated = clause("{}({}) as ({} {} ({}))", named(rows), inner, first, word, rest)
-    read = named(name), outer, named(rows), limit_clause(query)
+    repeated = clause("{}({}) as ({} {} ({}))", quote_identifier(rows), inner, first, word, rest)
+    read = quote_identifier(name), outer, quote_identifier(rows), limit_clause(query)
     return [repeated, clause("{0}({1}) as (select {1} from {2}{3})", *read)], Cte(name)
 
 
-def _parts(table: WithTable) -> tuple[exp.Expression, list[exp.Expression]]:
+def _parts(table: CommonTable) -> tuple[exp.Expression, list[exp.Expression]]:
     """Split a recursive CTE into its nonrecursive part and its recursive parts.
 
     Raises:
@@ -613,7 +628,7 @@ def _parts(table: WithTable) -> tuple[exp.Expression, list[exp.Expression]]:
     query, name = table.node.this, table.node.alias
     if not isinstance(query, exp.Union):
         raise mysql_error(3573, name)
-    parts = [*_flat(query.this, bool(query.args.get("distinct"))), query.expression]
+    parts = [*_flatten_unions(query.this, bool(query.args.get("distinct"))), query.expression]
     recursive = [bool(_readers(table, each)) for each in parts]
     first = recursive.index(True)
     if first == 0 or not all(recursive[first:]):
@@ -625,17 +640,17 @@ def _parts(table: WithTable) -> tuple[exp.Expression, list[exp.Expression]]:
     return base, steps
 
 
-def _flat(query: exp.Expression, distinct: bool) -> list[exp.Expression]:
+def _flatten_unions(query: exp.Expression, distinct: bool) -> list[exp.Expression]:
     """Return the operands of nested UNIONs. A UNION with WITH, ORDER BY or LIMIT remains one operand."""
     own = any(query.args.get(key) for key in ("with_", "order", "limit", "offset"))
     if own or not isinstance(query, exp.Union):
         return [query]
     if bool(query.args.get("distinct")) is not distinct:
         raise unsupported("mixing UNION and UNION ALL in a recursive CTE", by="MySQL")
-    return [*_flat(query.this, distinct), query.expression]
+    return [*_flatten_unions(query.this, distinct), query.expression]
 
 
-def _check_step(step: exp.Expression, table: WithTable) -> None:
+def _check_step(step: exp.Expression, table: CommonTable) -> None:
     name = table.node.alias
     select = step.unnest()
     if not isinstance(select, exp.Select):
@@ -650,14 +665,14 @@ def _check_step(step: exp.Expression, table: WithTable) -> None:
         raise mysql_error(3577, name)
 
 
-def _counted(lowering: Lowering) -> Node:
+def _recursion_depth(lowering: Lowering) -> Node:
     """Return the expression for a row's recursion depth, which raises error 3636 above the limit.
 
     MySQL manual: Limiting CTE Recursion.
     """
     variable = lowering.context.variable
     depth = int(str(variable(_DEPTH))) if variable is not None else _USUAL_DEPTH
-    error = Constant(str(refused(3636, depth + 1, _DEPTH)))
+    error = Constant(str(udf_error(3636, depth + 1, _DEPTH)))
     step = Column("side_", _STEP)
     return clause("case when {0} >= {1} then error({2})::integer else {0} end", step, depth, error)
 
@@ -666,14 +681,14 @@ def _table(lowering: Lowering, table: TableReference) -> Node:
     node, columns = table.node, ""
     if table.definition is not None:
         lowering.tables.append(table)
-        rows: Operand = named(table.relation)
+        rows: Operand = quote_identifier(table.relation)
     elif table.with_table is not None:
-        rows = named(lowering.with_tables[table.with_table].source)
+        rows = quote_identifier(lowering.with_tables[table.with_table].source)
     elif isinstance(node.this, exp.JSONTable):
         rows = clause("lateral ({})", json_table(lowering, node.this))
     else:
         is_lateral = isinstance(node, exp.Lateral)
         lowered = lowering.query(node.this if is_lateral else node)
         rows = clause("{}({})", "lateral " if is_lateral else "", lowered)
-        columns = f"({', '.join(map(named, table.columns))})"
-    return clause("{} as {}{}", rows, named(table.engine_alias), columns)
+        columns = f"({', '.join(map(quote_identifier, table.columns))})"
+    return clause("{} as {}{}", rows, quote_identifier(table.engine_alias), columns)

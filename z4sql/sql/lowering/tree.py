@@ -65,11 +65,11 @@ class Weight(NamedTuple):
     @property
     def is_heavy(self) -> bool:
         """Whether the node is expensive enough that it should be evaluated once rather than repeated."""
-        return self.calls_python or self.size > _REPEATED_SIZE_MAX
+        return self.calls_python or self.size > _MAX_REPEATED_SIZE
 
 
-_REPEATED_SIZE_MAX: Final = 60
-_REPEATED_CONSTANT_BYTES_MAX: Final = 64 << 10
+_MAX_REPEATED_SIZE: Final = 60
+_MAX_REPEATED_CONSTANT_BYTES: Final = 64 << 10
 
 
 class Node:
@@ -83,7 +83,7 @@ class Node:
 
     def __str__(self) -> str:
         if not hasattr(self, "_text"):
-            self._text = self._printed()
+            self._text = self._render()
         return self._text
 
     def __repr__(self) -> str:
@@ -95,7 +95,7 @@ class Node:
     @property
     def weight(self) -> Weight:
         if not hasattr(self, "_weight"):
-            self._weight = self._weighed()
+            self._weight = self._compute_weight()
         return self._weight
 
     def walk(self) -> Iterator[Node]:
@@ -124,10 +124,10 @@ class Node:
             return self
         return replace(self, operands=operands)  # type: ignore[type-var]  # what has operands is a dataclass
 
-    def _printed(self) -> str:
+    def _render(self) -> str:
         raise NotImplementedError
 
-    def _weighed(self) -> Weight:
+    def _compute_weight(self) -> Weight:
         return _sum_of(Weight(), self.operands, (1,) * len(self.operands))
 
 
@@ -153,8 +153,12 @@ class Column(Node):
     relation: str
     name: str
 
-    def _printed(self) -> str:
-        return f"{named(self.relation)}.{named(self.name)}" if self.relation else named(self.name)
+    def _render(self) -> str:
+        return (
+            f"{quote_identifier(self.relation)}.{quote_identifier(self.name)}"
+            if self.relation
+            else quote_identifier(self.name)
+        )
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -164,22 +168,22 @@ class Constant(Node):
     value: Value
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Constant) and self._said == other._said
+        return isinstance(other, Constant) and self._render_operand == other._render_operand
 
     def __hash__(self) -> int:
-        return hash(self._said)
+        return hash(self._render_operand)
 
     @property
-    def _said(self) -> tuple[type, str]:
+    def _render_operand(self) -> tuple[type, str]:
         # 1, 1.0, True and Decimal("1.00") are equal in Python.
         return type(self.value), str(self.value)
 
-    def _weighed(self) -> Weight:
+    def _compute_weight(self) -> Weight:
         # A long string counts as heavy, so that it is not printed again for each use.
-        is_long = isinstance(self.value, (str, bytes)) and len(self.value) > _REPEATED_CONSTANT_BYTES_MAX
-        return Weight(_REPEATED_SIZE_MAX + 1 if is_long else 1)
+        is_long = isinstance(self.value, (str, bytes)) and len(self.value) > _MAX_REPEATED_CONSTANT_BYTES
+        return Weight(_MAX_REPEATED_SIZE + 1 if is_long else 1)
 
-    def _printed(self) -> str:
+    def _render(self) -> str:
         match self.value:
             case None:
                 return "null"
@@ -188,7 +192,7 @@ class Constant(Node):
             case str():
                 return quoted(self.value)
             case int():
-                return _printed_int(self.value)
+                return _format_int(self.value)
             case float():
                 return f"({self.value!r}::double)"
             case Decimal():
@@ -201,7 +205,7 @@ class Constant(Node):
                 return f"(date '{self.value.isoformat()}')"
 
 
-def _printed_int(value: int) -> str:
+def _format_int(value: int) -> str:
     # Without a cast, DuckDB treats a small literal as a 32-bit integer, and arithmetic on it overflows.
     wide = "ubigint" if 0 <= value <= UINT_MAX else "decimal(38,0)"
     type_ = "bigint" if -INT_MAX - 1 <= value <= INT_MAX else wide
@@ -217,19 +221,19 @@ class _Function(Node):
     def _shape(self) -> Shape:
         raise NotImplementedError
 
-    def _written(self, operands: Sequence[Node | str | int]) -> str:
+    def _substitute(self, operands: Sequence[Node | str | int]) -> str:
         """Return the SQL of this node with ``operands`` substituted for its own."""
         raise NotImplementedError
 
-    def _weighed(self) -> Weight:
+    def _compute_weight(self) -> Weight:
         shape = self._shape
         own = Weight(shape.size, shape.calls_python, shape.has_query)
         return _sum_of(own, self.operands, shape.uses, names_heavy=shape.repeats)
 
-    def _printed(self) -> str:
+    def _render(self) -> str:
         shape, operands = self._shape, self.operands
         if not shape.repeats or not any(map(_is_heavy, operands, shape.uses)):
-            return self._written(operands)
+            return self._substitute(operands)
         # A lambda body cannot contain a subquery, so subqueries are passed in as arguments too.
         bound = [
             at
@@ -240,7 +244,7 @@ class _Function(Node):
         for place, at in enumerate(bound, 1):
             named_operands[at] = f"it_[{place}]"
         given = ", ".join(str(operands[at]) for at in bound)
-        return f"list_transform([row({given})], lambda it_: {self._written(named_operands)})[1]"
+        return f"list_transform([row({given})], lambda it_: {self._substitute(named_operands)})[1]"
 
 
 def _is_heavy(operand: Node | str | int, uses: int) -> bool:
@@ -258,7 +262,7 @@ class Call(_Function):
     def _shape(self) -> Shape:
         return call_shape(self.name, len(self.operands))
 
-    def _written(self, operands: Sequence[Node | str | int]) -> str:
+    def _substitute(self, operands: Sequence[Node | str | int]) -> str:
         return f"{self.name}({', '.join(map(str, operands))})"
 
 
@@ -271,7 +275,7 @@ class Joined(Node):
 
     is_atom = False
 
-    def _printed(self) -> str:
+    def _render(self) -> str:
         texts = self.operands if self.separator == ", " else map(_as_atom, self.operands)
         return self.separator.join(map(str, texts))
 
@@ -291,7 +295,7 @@ class Template(_Function):
     def _shape(self) -> Shape:
         return self.pattern.shape
 
-    def _written(self, operands: Sequence[Node | str | int]) -> str:
+    def _substitute(self, operands: Sequence[Node | str | int]) -> str:
         parts = [self.pattern.start]
         for at, is_enclosed, behind in self.pattern.places:
             operand = operands[at]
@@ -317,7 +321,7 @@ class Pattern:
 
     def __init__(self, text: str, *, is_clause: bool) -> None:
         self.text = text
-        self.start, *rest = _PLACE.split(text)
+        self.start, *rest = _PLACEHOLDER.split(text)
         numbers = [int(number or at) for at, number in enumerate(rest[::2])]
         self.places = tuple(
             (number, is_clause or _is_enclosed(before, behind), behind)
@@ -334,7 +338,7 @@ class Pattern:
         self.function = "" if call_ is None else call_[1]
 
 
-_PLACE: Final = re.compile(r"\{(\d*)\}")
+_PLACEHOLDER: Final = re.compile(r"\{(\d*)\}")
 _CALL: Final = re.compile(r"(\w+)\(\{\}(?:, *\{\})*\)")
 
 
@@ -391,12 +395,12 @@ def call(name: str, *operands: Operand) -> Node:
     return Call(name, _nodes(operands))
 
 
-def joined(separator: str, operands: Iterable[Operand]) -> Node:
+def join_operands(separator: str, operands: Iterable[Operand]) -> Node:
     """Join ``operands`` with an SQL operator such as ``" and "``."""
     return Joined(separator, _nodes(operands))
 
 
-def listed(operands: Iterable[Operand]) -> Node:
+def comma_list(operands: Iterable[Operand]) -> Node:
     """Join ``operands`` into a comma-separated SQL list."""
     return Joined(", ", _nodes(operands))
 
@@ -415,7 +419,7 @@ def quoted(value: str) -> str:
     return "'" + value.replace("'", "''") + "'"
 
 
-def named(identifier: str) -> str:
+def quote_identifier(identifier: str) -> str:
     """Return ``identifier`` as a quoted DuckDB identifier."""
     return '"' + identifier.replace('"', '""') + '"'
 
@@ -433,7 +437,7 @@ _AGGREGATE: Final = re.compile(
 """Pattern for aggregate and window calls, whose per-row arguments cannot be bound by a lambda."""
 
 
-SIZE_MAX: Final = 150_000
+MAX_SIZE: Final = 150_000
 """Maximum size of a statement in tokens, which DuckDB can prepare in one or two seconds.
 
 The limit is needed because DuckDB does not count the memory used for macro expansion, and cannot be

@@ -14,19 +14,30 @@ from zoneinfo import ZoneInfo
 
 from z4sql.sql.binder.expression_types import (
     DOUBLE,
-    INSTANTS,
-    SCALE_MAX,
+    MAX_SCALE,
+    TIMESTAMP_KINDS,
     UINT,
+    as_string_type,
     common_type,
     datetime,
     decimal,
     fsp,
     numeric,
-    printed,
     time,
 )
 from z4sql.sql.errors import unsupported
-from z4sql.sql.lowering.tree import Column, Constant, Node, Value, call, clause, constant, joined, listed, sql
+from z4sql.sql.lowering.tree import (
+    Column,
+    Constant,
+    Node,
+    Value,
+    call,
+    clause,
+    comma_list,
+    constant,
+    join_operands,
+    sql,
+)
 from z4sql.sql.values.temporal import EPOCH, MICROSECOND, fixed_offset_us, transitions, try_temporal
 from z4sql.sql.values.types import Kind, SqlType
 
@@ -71,7 +82,7 @@ class Typed:
         return replace(self, type=type_)
 
 
-def once(values: Sequence[Typed], body: Callable[[Sequence[Typed]], Node]) -> Node:
+def evaluate_once(values: Sequence[Typed], body: Callable[[Sequence[Typed]], Node]) -> Node:
     """Build ``body(values)`` so that expensive values are evaluated once even if ``body`` repeats them.
 
     This is needed only across several nodes, because `sql` already does it within one pattern.
@@ -108,7 +119,7 @@ def _with_names(node: Node, arguments: Iterable[Node]) -> Node:
     # A lambda body cannot contain a subquery.
     if body.weight.has_query:
         return node
-    return sql("list_transform([row({})], lambda {}: {})[1]", listed(repeated), name, body)
+    return sql("list_transform([row({})], lambda {}: {})[1]", comma_list(repeated), name, body)
 
 
 def _uses(node: Node, heavy: Mapping[int, Node], size_min: int) -> Iterator[int]:
@@ -142,7 +153,7 @@ def number(value: Typed) -> Typed:
     return value if type_ is value.type else Typed(_number(value, type_.scale), type_)
 
 
-def without_truth(value: Typed) -> Typed:
+def bool_to_int(value: Typed) -> Typed:
     """Convert a boolean to the integer 0 or 1, for a result or a variable. Other types are unchanged."""
     return number(value) if value.kind is Kind.BOOL else value
 
@@ -198,7 +209,7 @@ def integer(value: Typed) -> Node:
     if value.kind is Kind.BINARY and value.exact:
         return sql("my_reinterpreted({})", value.exact)
     if value.kind in (Kind.STRING, Kind.BINARY):
-        return _whole_of_text(as_text(value))
+        return _parse_integer(as_text(value))
     if value.kind is Kind.JSON:
         return sql("my_json_signed({})", value)
     converted = number(_without_fraction(value))
@@ -221,14 +232,14 @@ def _without_fraction(value: Typed) -> Typed:
     """
     if not value.type.scale:
         return value
-    if value.kind in INSTANTS:
+    if value.kind in TIMESTAMP_KINDS:
         return Typed(sql("my_whole_seconds({})", value), datetime(0))
     if value.kind is Kind.TIME:
         return Typed(sql("my_whole_time({})", value), time(0))
     return value
 
 
-def _whole_of_text(value: Typed) -> Node:
+def _parse_integer(value: Typed) -> Node:
     written = constant_text(value)
     match = None if written is None else _WHOLE.match(written)
     if written is None or (match is not None and len(match[1]) > _WHOLE_DIGITS):
@@ -254,10 +265,14 @@ def bits_of(value: Typed) -> Node:
 
 def as_text(value: Typed) -> Typed:
     """Convert ``value`` to a string, formatted as in MySQL."""
-    return value if value.kind is Kind.STRING else Typed(value.text or _printed(value), printed(value.type))
+    return (
+        value
+        if value.kind is Kind.STRING
+        else Typed(value.text or _to_string(value), as_string_type(value.type))
+    )
 
 
-def _printed(value: Typed) -> Node:
+def _to_string(value: Typed) -> Node:
     scale = value.type.scale
     match value.kind:
         case Kind.BINARY:
@@ -284,7 +299,7 @@ def as_bytes(value: Typed) -> Node:
     return value.node if value.kind is Kind.BINARY else sql("encode({})", as_text(value))
 
 
-_INSTANTS: Final = {
+_TIMESTAMP_KINDS: Final = {
     Kind.DATE: "{}::timestamp",
     Kind.BOOL: "my_datetime_of_number({}::bigint::varchar)",
     Kind.INT: "my_datetime_of_number({}::varchar)",
@@ -308,7 +323,7 @@ _TIMES: Final = {
 }
 
 
-def instant(value: Typed, today: str = "", *, day: bool = False) -> Typed:
+def to_datetime(value: Typed, today: str = "", *, day: bool = False) -> Typed:
     """Convert ``value`` to a DATETIME. An invalid string becomes NULL.
 
     Args:
@@ -319,14 +334,14 @@ def instant(value: Typed, today: str = "", *, day: bool = False) -> Typed:
     Raises:
         Unsupported: If ``value`` is a TIME and ``today`` is empty.
     """
-    if value.kind in INSTANTS:
+    if value.kind in TIMESTAMP_KINDS:
         found = value.node
     elif value.kind is Kind.STRING:
-        found = _instant_of_text(value, "day" if day else "datetime")
+        found = _parse_datetime(value, "day" if day else "datetime")
     elif value.kind is Kind.NULL:
         found = sql("null::timestamp")
-    elif value.kind in _INSTANTS:
-        found = sql(_INSTANTS[value.kind], value)
+    elif value.kind in _TIMESTAMP_KINDS:
+        found = sql(_TIMESTAMP_KINDS[value.kind], value)
     elif today:
         found = sql("(timestamp '{}'+to_microseconds({}))", today, value)
     else:
@@ -334,7 +349,7 @@ def instant(value: Typed, today: str = "", *, day: bool = False) -> Typed:
     return Typed(found, datetime(fsp(value.type)))
 
 
-def _instant_of_text(value: Typed, wanted: str) -> Node:
+def _parse_datetime(value: Typed, wanted: str) -> Node:
     written = constant_text(value)
     if written is None:
         return call(f"my_{wanted}", value)
@@ -342,7 +357,7 @@ def _instant_of_text(value: Typed, wanted: str) -> Node:
     return call(f"my_constant_{wanted}", value) if known is None else Constant(known.moment)
 
 
-def clock_time(value: Typed) -> Typed:
+def to_time(value: Typed) -> Typed:
     """Convert ``value`` to a TIME. A datetime yields its time of day, and an invalid string NULL."""
     if value.kind is Kind.TIME:
         return value
@@ -353,13 +368,13 @@ def clock_time(value: Typed) -> Typed:
     return Typed(call("my_any_time" if constant_text(text) is None else "my_constant_time", text), gives)
 
 
-def truth(value: Typed) -> Node:
+def to_condition(value: Typed) -> Node:
     """Convert ``value`` to a boolean condition, which is true if the value is neither zero nor NULL."""
     if value.kind is Kind.BOOL:
         return value.node
     if value.kind is Kind.NULL:
         return sql("null::boolean")
-    if value.kind in INSTANTS or value.kind is Kind.DATE:
+    if value.kind in TIMESTAMP_KINDS or value.kind is Kind.DATE:
         return sql("(case when {} is not null then true end)", value)
     if value.kind is Kind.JSON:
         # Every JSON value except the number 0 is true, including '"0"' and 'false'.
@@ -367,7 +382,7 @@ def truth(value: Typed) -> Node:
     return sql("({}<>0)", number(value))
 
 
-def alike(values: Sequence[Typed]) -> list[Typed]:
+def unify_collations(values: Sequence[Typed]) -> list[Typed]:
     """Give ``values`` their common collation if all of them are strings, so that they can be compared."""
     if any(value.kind is not Kind.STRING for value in values):
         return list(values)
@@ -387,7 +402,7 @@ def convert(value: Typed, target: SqlType) -> Node:
         case Kind.INT | Kind.DOUBLE | Kind.DECIMAL:
             return sql("{}::{}", number(value), engine_type(target))
         case Kind.DATETIME | Kind.TIMESTAMP:
-            return instant(value).node
+            return to_datetime(value).node
         case Kind.BINARY:
             return as_bytes(value)
         case _:
@@ -414,7 +429,7 @@ def engine_type(type_: SqlType) -> str:
 DIVISION_DIGITS = 4
 """The number of digits that division adds to the scale (MySQL's default ``div_precision_increment``)."""
 _WORD_DIGITS = 9
-_DIGITS_MAX = 18
+_MAX_DIGITS = 18
 """Maximum fractional digits computed for a quotient. DuckDB's decimals have 38 digits in total."""
 
 
@@ -424,19 +439,19 @@ def quotient(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
     As in MySQL, the quotient is first truncated to a multiple of nine fractional digits and then rounded.
     Division by zero yields NULL, and raises a warning if ``warns`` is true. MySQL manual: Precision Math.
     """
-    scale = min(left.type.scale + DIVISION_DIGITS, SCALE_MAX)
-    whole = divided(left, right, warns=warns)
+    scale = min(left.type.scale + DIVISION_DIGITS, MAX_SCALE)
+    whole = divide_exact(left, right, warns=warns)
     return Typed(sql("{}::decimal(38,{})", whole, scale), decimal(scale))
 
 
-def divided(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
+def divide_exact(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
     """Divide two exact numbers, keeping all the digits that MySQL computes before it rounds."""
-    scale = min(left.type.scale + DIVISION_DIGITS, SCALE_MAX)
+    scale = min(left.type.scale + DIVISION_DIGITS, MAX_SCALE)
     left, right = unrounded(left), unrounded(right)
     left_digits, right_digits = _whole_words(left.type.scale), _whole_words(right.type.scale)
     added = DIVISION_DIGITS - (left_digits - left.type.scale) - (right_digits - right.type.scale)
     digits = _whole_words(left_digits + right_digits + max(added, 0))
-    digits = max(min(digits, _DIGITS_MAX), scale)
+    digits = max(min(digits, _MAX_DIGITS), scale)
     places = digits - left.type.scale + right.type.scale
     if places < 0:
         digits, places = digits - places, 0
@@ -489,7 +504,7 @@ def to_local(instant: Node, zone: tzinfo) -> Node:
     """Convert the UTC timestamp expression ``instant`` to local time in ``zone``."""
     offset = fixed_offset_us(zone)
     if offset is not None:
-        return _moved(instant, offset)
+        return _shift_by_zone(instant, offset)
     if not isinstance(instant, Column) and isinstance(zone, ZoneInfo):
         return call("my_to_zone", instant, constant(str(zone)))
     # Test the newest transition first, because most rows are recent.
@@ -498,15 +513,17 @@ def to_local(instant: Node, zone: tzinfo) -> Node:
         clause("when {} >= {} then {}", instant, constant(EPOCH + start * MICROSECOND), offset // 1_000_000)
         for start, offset in reversed(steps)
     ]
-    passed = clause("(case {} else {} end)", joined(" ", branches), first // 1_000_000)
+    passed = clause("(case {} else {} end)", join_operands(" ", branches), first // 1_000_000)
     return sql("({} + to_seconds({}))", instant, passed)
 
 
 def to_utc(shown: Node, zone: tzinfo) -> Node:
     """Convert the expression ``shown`` from local time in ``zone`` to UTC, by the rules of `to_utc_us`."""
     offset = fixed_offset_us(zone)
-    return call("my_from_zone", shown, constant(str(zone))) if offset is None else _moved(shown, -offset)
+    return (
+        call("my_from_zone", shown, constant(str(zone))) if offset is None else _shift_by_zone(shown, -offset)
+    )
 
 
-def _moved(moment: Node, offset_us: int) -> Node:
+def _shift_by_zone(moment: Node, offset_us: int) -> Node:
     return sql("({} + interval ({}) second)", moment, offset_us // 1_000_000) if offset_us else moment

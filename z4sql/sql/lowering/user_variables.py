@@ -18,11 +18,11 @@ from sqlglot import exp
 from z4sql.sql.binder.expression_types import IMPLICIT, INT, Types, type_of_value
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.lowering.expressions import Lowering, lowers
-from z4sql.sql.lowering.functions.operators import combined
+from z4sql.sql.lowering.functions.operators import build_arithmetic
 from z4sql.sql.lowering.functions.session import constant
-from z4sql.sql.lowering.tree import Node, clause, listed, named
-from z4sql.sql.lowering.typed import Typed, engine_type, number, without_truth
-from z4sql.sql.parser.nodes import bare
+from z4sql.sql.lowering.tree import Node, clause, comma_list, quote_identifier
+from z4sql.sql.lowering.typed import Typed, bool_to_int, engine_type, number
+from z4sql.sql.parser.nodes import strip_parentheses
 from z4sql.sql.values.types import Kind, SqlType
 
 FIXED: Final = "fixed"
@@ -32,11 +32,11 @@ _REMEDY: Final = (
     "use ROW_NUMBER() OVER (...) to number rows, SUM(...) OVER (ORDER BY ...) for running totals,"
     " or LAG() and LEAD() to read other rows"
 )
-_SO_FAR: Final = "over (rows between unbounded preceding and current row)"
+_RUNNING_FRAME: Final = "over (rows between unbounded preceding and current row)"
 
 
 @dataclass(slots=True, frozen=True)
-class Running:
+class RunningTotal:
     """A running total such as ``@n := @n + step``.
 
     It begins at ``start``, and ``operator`` ("+" or "-") applies ``step`` to it for each row.
@@ -49,10 +49,10 @@ class Running:
     def total(self, column: str) -> Typed:
         """Return the window expression for the running total, given the column that holds the steps."""
         type_ = self.step.type
-        added = Typed(clause("(sum({}) {})::{}", column, _SO_FAR, engine_type(type_)), type_)
-        total = combined(self.start, added, self.operator)
+        added = Typed(clause("(sum({}) {})::{}", column, _RUNNING_FRAME, engine_type(type_)), type_)
+        total = build_arithmetic(self.start, added, self.operator)
         # DuckDB's SUM skips NULL, but a variable stays NULL once NULL has been added to it.
-        whole = clause("count(*) {} = count({}) {}", _SO_FAR, column, _SO_FAR)
+        whole = clause("count(*) {} = count({}) {}", _RUNNING_FRAME, column, _RUNNING_FRAME)
         return Typed(clause("case when {} then {} end", whole, total), total.type)
 
 
@@ -74,7 +74,7 @@ def assigned_columns(query: exp.Expression, count: int) -> list[tuple[int, str]]
     for at, item in enumerate(items):
         for name in _variables(item):
             if stars and stars[0] < at < stars[-1]:
-                raise _refused("between two '*' wildcards")
+                raise _unsupported_assignment("between two '*' wildcards")
             found.append((at if not stars or at < stars[0] else count - len(items) + at, name))
     return found
 
@@ -85,11 +85,13 @@ def may_assign(lowering: Lowering, query: exp.Select) -> None:
     lowering.to_assign = {name for item in query.expressions for name in _variables(item)}
 
 
-def assigned(lowering: Lowering, query: exp.Select, item: exp.Expression) -> Typed | Running | None:
+def lower_assignment(
+    lowering: Lowering, query: exp.Select, item: exp.Expression
+) -> Typed | RunningTotal | None:
     """Translate an item of the outermost select list if it assigns a user variable.
 
     Returns:
-        The assigned value, a `Running` for a running total, or None if the item is not an assignment.
+        The assigned value, a `RunningTotal` for a running total, or None if the item is not an assignment.
 
     Raises:
         SqlError: If the result would depend on the order of evaluation (1235).
@@ -100,18 +102,18 @@ def assigned(lowering: Lowering, query: exp.Select, item: exp.Expression) -> Typ
     name, value = variable_name(node.this), node.expression
     if query.args.get("from_") is not None and _reads(value, name):
         if name in lowering.assigned or query.args.get("distinct") is not None:
-            raise _refused("that is repeated or combined with DISTINCT")
+            raise _unsupported_assignment("that is repeated or combined with DISTINCT")
         return _running(lowering, name, value)
-    inner = assigned(lowering, query, value)
+    inner = lower_assignment(lowering, query, value)
     typed = lowering.expression(value) if inner is None else inner
-    if isinstance(typed, Running):
-        raise _refused("inside another assignment")
-    typed = lowering.assigned[name] = lowering.assigned_by[id(node)] = without_truth(typed)
+    if isinstance(typed, RunningTotal):
+        raise _unsupported_assignment("inside another assignment")
+    typed = lowering.assigned[name] = lowering.assigned_by[id(node)] = bool_to_int(typed)
     lowering.types.variables[name] = typed.type
     return typed
 
 
-def with_running(query: Node, names: Sequence[str], running: dict[int, Running]) -> Node:
+def with_running_totals(query: Node, names: Sequence[str], running: dict[int, RunningTotal]) -> Node:
     """Wrap ``query`` in a SELECT that computes running totals in the order of its rows.
 
     Args:
@@ -120,10 +122,14 @@ def with_running(query: Node, names: Sequence[str], running: dict[int, Running])
         running: The running totals, by column index.
     """
     cells = [
-        clause("{} as {}", running[at].total(named(name)), named(name)) if at in running else named(name)
+        clause("{} as {}", running[at].total(quote_identifier(name)), quote_identifier(name))
+        if at in running
+        else quote_identifier(name)
         for at, name in enumerate(names)
     ]
-    return clause("select {} from ({}) as rows_({})", listed(cells), query, listed(map(named, names)))
+    return clause(
+        "select {} from ({}) as rows_({})", comma_list(cells), query, comma_list(map(quote_identifier, names))
+    )
 
 
 def variable_name(node: exp.Expression) -> str:
@@ -141,7 +147,7 @@ def _type_of_assignment(types: Types, node: exp.Expression) -> SqlType:
 def _assignment(lowering: Lowering, node: exp.Expression) -> Typed:
     known = lowering.assigned_by.get(id(node))
     if known is None:
-        raise _refused("in this clause")
+        raise _unsupported_assignment("in this clause")
     return known
 
 
@@ -159,12 +165,12 @@ def _user_variable(lowering: Lowering, node: exp.Expression) -> Node | Typed:
         if name in lowering.assigned:
             return lowering.assigned[name]
         if name in lowering.to_assign and (len(lowering.scopes) > 1 or lowering.scopes[0].block.tables):
-            raise _refused(f"whose previous value is also read (@{name})")
+            raise _unsupported_assignment(f"whose previous value is also read (@{name})")
     return constant(lowering.context.user_variables.get(name))
 
 
-def _running(lowering: Lowering, name: str, value: exp.Expression) -> Running:
-    value = bare(value)
+def _running(lowering: Lowering, name: str, value: exp.Expression) -> RunningTotal:
+    value = strip_parentheses(value)
     start, step = value.args.get("this"), value.args.get("expression")
     operator = "-" if isinstance(value, exp.Sub) else "+"
     if isinstance(value, exp.Add) and not isinstance(start, exp.Parameter):
@@ -176,18 +182,18 @@ def _running(lowering: Lowering, name: str, value: exp.Expression) -> Running:
         or isinstance(step, exp.Interval)
         or _reads(step, name)
     ):
-        raise _refused("that refers to itself other than in a running total")
+        raise _unsupported_assignment("that refers to itself other than in a running total")
     added = number(lowering.expression(step))
     former = lowering.context.user_variables.get(name)
     begun = number(Typed(constant(former), type_of_value(former)))
-    return Running(begun, operator, Typed(added.node, added.type))
+    return RunningTotal(begun, operator, Typed(added.node, added.type))
 
 
 def _variables(item: exp.Expression) -> list[str]:
     node, names = item.unalias().unnest(), []
     while isinstance(node, exp.PropertyEQ):
         names.append(variable_name(node.this))
-        node = bare(node.expression)
+        node = strip_parentheses(node.expression)
     return names
 
 
@@ -195,7 +201,7 @@ def _reads(node: exp.Expression, name: str) -> bool:
     return any(variable_name(each) == name for each in node.find_all(exp.Parameter))
 
 
-def _refused(where: str) -> SqlError:
+def _unsupported_assignment(where: str) -> SqlError:
     return mysql_error(1235, where, _REMEDY)
 
 

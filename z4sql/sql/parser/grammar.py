@@ -20,29 +20,29 @@ from sqlglot.parsers.mysql import MySQLParser
 from sqlglot.tokenizer_core import Token
 from sqlglot.tokenizer_core import TokenType as T
 
-from z4sql.sql.errors import BadTemporal, ReadOnly, SqlError, UnknownFunction, mysql_error, unsupported
-from z4sql.sql.parser.nodes import HEADERS, PLACE
-from z4sql.sql.parser.tokens import CONCAT, NO_MODES, Statement, read_statement, syntax_problem
+from z4sql.sql.errors import InvalidTemporal, ReadOnly, SqlError, UnknownFunction, mysql_error, unsupported
+from z4sql.sql.parser.nodes import HEADERS, SOURCE_SPAN
+from z4sql.sql.parser.tokens import CONCAT, NO_MODES, Statement, read_statement, syntax_error
 from z4sql.sql.values.date_parsing import read_time
 from z4sql.sql.values.signatures import SIGNATURES, Signature
 from z4sql.sql.values.temporal import try_temporal
 
-NESTING_MAX: Final = 100
+MAX_NESTING: Final = 100
 """Maximum nesting depth of parentheses, function calls, CASE, subqueries and prefix operators."""
-DEPTH_MAX: Final = 1500
+MAX_DEPTH: Final = 1500
 """Maximum depth of a syntax tree. The limit is needed because later stages walk the tree recursively."""
-COLUMNS_MAX: Final = 4096
-TABLES_MAX: Final = 61
-"""Maximum number of tables in a join. Like `COLUMNS_MAX`, this is MySQL's own limit.
+MAX_COLUMNS: Final = 4096
+MAX_TABLES: Final = 61
+"""Maximum number of tables in a join. Like `MAX_COLUMNS`, this is MySQL's own limit.
 
 MySQL manual: Limits on Table Column Count and Row Size; JOIN Clause.
 """
-LISTED_MAX: Final = 4096
+MAX_LIST_ITEMS: Final = 4096
 """Maximum number of items in a list, such as function arguments, CASE branches or row values.
 
 IN lists are limited only by the size of the statement.
 """
-_COUNT_MAX: Final = 2**64 - 1
+_MAX_COUNT: Final = 2**64 - 1
 
 INTO: Final = "into"
 """Key in a query's ``meta`` for the lowercase names of the variables that ``INTO @a, @b`` assigns."""
@@ -103,7 +103,7 @@ _MODIFIERS: Final = _words(
 _WRITES: Final = _words("ALTER CREATE DELETE DROP INSERT MERGE REPLACE TRUNCATE UPDATE")
 _SETS: Final = {T.UNION: exp.Union, T.EXCEPT: exp.Except, T.INTERSECT: exp.Intersect}
 _ORDERING: Final = ("order", "limit", "offset")
-_BEHIND_QUERY: Final = frozenset({*_SETS, T.ORDER_BY, T.LIMIT})
+_AFTER_QUERY: Final = frozenset({*_SETS, T.ORDER_BY, T.LIMIT})
 _JOINS: Final = frozenset({T.JOIN, T.INNER, T.CROSS, T.LEFT, T.RIGHT, T.NATURAL, T.STRAIGHT_JOIN})
 
 _TEMPORAL: Final = {"DATE": exp.DType.DATE, "TIME": exp.DType.TIME, "TIMESTAMP": exp.DType.TIMESTAMPTZ}
@@ -155,18 +155,18 @@ class MySQL(mysql.MySQL):
             super().reset()
             self._depth = 0
             self._variables: tuple[str, ...] = ()
-            self._later: SqlError | None = None
+            self._deferred_error: SqlError | None = None
 
         # --- tokens
 
         def _fail(self, token: Token | None = None) -> NoReturn:
             """Raise a syntax error (1064) at ``token``, or at the current token by default."""
             token = token or self._curr
-            raise syntax_problem(self.sql, token.start if token else len(self.sql))
+            raise syntax_error(self.sql, token.start if token else len(self.sql))
 
-        def _refuse(self, error: SqlError) -> None:
+        def _defer_error(self, error: SqlError) -> None:
             """Defer ``error`` until the whole statement is parsed, so that syntax errors take precedence."""
-            self._later = self._later or error
+            self._deferred_error = self._deferred_error or error
 
         def _expect(self, kind: T) -> None:
             if self._curr.token_type is not kind:
@@ -199,7 +199,7 @@ class MySQL(mysql.MySQL):
                 self._expect_word(word)
             return True
 
-        def _listed(self, rule: Callable[[], _Node], most: int = LISTED_MAX) -> list[_Node]:
+        def _comma_list(self, rule: Callable[[], _Node], most: int = MAX_LIST_ITEMS) -> list[_Node]:
             """Parse a comma-separated list of one or more items, using ``rule`` for each item.
 
             Raises:
@@ -213,11 +213,11 @@ class MySQL(mysql.MySQL):
             return items
 
         def _operations(self) -> list[_Node]:
-            return self._listed(self._operation)
+            return self._comma_list(self._operation)
 
-        def _enclosed(self, rule: Callable[[], _Read]) -> _Read:
+        def _parenthesized(self, rule: Callable[[], _Read]) -> _Read:
             """Parse ``rule`` enclosed in parentheses and return its result."""
-            self._deeper()
+            self._enter_nesting()
             self._expect(T.L_PAREN)
             found = rule()
             self._expect(T.R_PAREN)
@@ -225,13 +225,13 @@ class MySQL(mysql.MySQL):
             return found
 
         def _list_in_parentheses(self, rule: Callable[[], _Node]) -> list[_Node]:
-            return self._enclosed(partial(self._listed, rule))
+            return self._parenthesized(partial(self._comma_list, rule))
 
         def _names(self) -> list[_Node]:
             """Parse an optional parenthesized list of column names."""
             return self._list_in_parentheses(self._identifier) if self._curr.token_type is T.L_PAREN else []
 
-        def _place(self, start: int) -> tuple[int, int]:
+        def _source_span(self, start: int) -> tuple[int, int]:
             """Return the start and end offsets of the text parsed from token index ``start`` up to now."""
             return self._tokens[start].start, self._prev.end + 1
 
@@ -242,11 +242,11 @@ class MySQL(mysql.MySQL):
             self._advance()
             return exp.Identifier(this=token.text, quoted=token.token_type is T.IDENTIFIER)
 
-        def _deeper(self) -> None:
-            """Increase the nesting depth by one, and raise error 1436 if it exceeds `NESTING_MAX`."""
+        def _enter_nesting(self) -> None:
+            """Increase the nesting depth by one, and raise error 1436 if it exceeds `MAX_NESTING`."""
             self._depth += 1
-            if self._depth > NESTING_MAX:
-                raise too_deep()
+            if self._depth > MAX_NESTING:
+                raise nesting_error()
 
         # --- queries
 
@@ -260,8 +260,8 @@ class MySQL(mysql.MySQL):
             query = self._query()
             if self._curr:
                 self._fail()
-            if self._later is not None:
-                raise self._later
+            if self._deferred_error is not None:
+                raise self._deferred_error
             if self._variables:
                 query.meta[INTO] = self._variables
             return query
@@ -277,11 +277,11 @@ class MySQL(mysql.MySQL):
 
             ``first`` is the query's first operand, if the caller has already parsed it.
             """
-            self._deeper()
+            self._enter_nesting()
             with_ = self._with() if first is None and self._curr.token_type is T.WITH else None
             if with_ is not None and self._at_word("DELETE", "UPDATE"):
                 raise ReadOnly()
-            query = self._united(first or self._single(), T.UNION, T.EXCEPT)
+            query = self._set_operations(first or self._single(), T.UNION, T.EXCEPT)
             if self._curr.token_type in (T.ORDER_BY, T.LIMIT):
                 while isinstance(query, exp.Subquery) and not any(map(query.this.args.get, _ORDERING)):
                     # Treat a clause after the parentheses as if it were inside them.
@@ -299,13 +299,13 @@ class MySQL(mysql.MySQL):
             self._depth -= 1
             return query
 
-        def _united(self, this: _Node, *kinds: T) -> _Node:
+        def _set_operations(self, this: _Node, *kinds: T) -> _Node:
             """Parse the set operations of the given ``kinds`` that follow the operand ``this``.
 
             INTERSECT has higher precedence than UNION and EXCEPT.
             """
             if T.INTERSECT not in kinds:
-                this = self._united(this, T.INTERSECT)
+                this = self._set_operations(this, T.INTERSECT)
             while self._curr.token_type in kinds:
                 if self._variables and self._depth == 1:
                     raise mysql_error(3954)
@@ -316,7 +316,7 @@ class MySQL(mysql.MySQL):
                     self._match(T.DISTINCT)
                 other = self._single()
                 if T.INTERSECT not in kinds and self._curr.token_type is T.INTERSECT:
-                    other = exp.Subquery(this=self._united(other, T.INTERSECT))
+                    other = exp.Subquery(this=self._set_operations(other, T.INTERSECT))
                 this = operation(this=this, distinct=distinct, expression=other)
             return this
 
@@ -329,12 +329,12 @@ class MySQL(mysql.MySQL):
                     start = self._index
                     self._advance()
                     query = exp.Select(expressions=[exp.Star()], from_=exp.From(this=self._table_name()))
-                    query.meta[PLACE] = self._place(start)
+                    query.meta[SOURCE_SPAN] = self._source_span(start)
                     return query
                 case T.VALUES if self._next.token_type is T.ROW:
                     return self._rows()
                 case _:
-                    return exp.Subquery(this=self._enclosed(self._query))
+                    return exp.Subquery(this=self._parenthesized(self._query))
 
         def _select(self) -> _Node:
             self._advance()
@@ -349,7 +349,7 @@ class MySQL(mysql.MySQL):
             headers = headers or [""]
             while self._match(T.COMMA):
                 columns.append(self._column_of_list(headers))
-            if len(columns) > COLUMNS_MAX:
+            if len(columns) > MAX_COLUMNS:
                 raise mysql_error(1117)
             query = exp.Select(expressions=columns)
             if any(headers):
@@ -363,17 +363,17 @@ class MySQL(mysql.MySQL):
                 joins = table.args.pop("joins", None)
                 query.set("from_", exp.From(this=table))
                 query.set("joins", joins)
-            query.meta[PLACE] = (self._prev.end + 1,) * 2
+            query.meta[SOURCE_SPAN] = (self._prev.end + 1,) * 2
             if self._match(T.WHERE):
                 start = self._index
                 query.set("where", exp.Where(this=self._operation()))
-                query.meta[PLACE] = self._place(start)
+                query.meta[SOURCE_SPAN] = self._source_span(start)
             if self._match(T.GROUP_BY):
                 query.set("group", self._group())
             if self._match(T.HAVING):
                 query.set("having", exp.Having(this=self._operation()))
             if self._match(T.WINDOW):
-                query.set("windows", self._listed(self._named_window))
+                query.set("windows", self._comma_list(self._named_window))
             return query
 
         def _column_of_list(self, headers: list[str]) -> _Node:
@@ -386,7 +386,7 @@ class MySQL(mysql.MySQL):
                 headers.append("")
                 return stars
             start, column, end = self._index, self._operation(), self._index
-            if self._named():
+            if self._accept_alias():
                 headers.append("")
                 return exp.Alias(this=column, alias=self._alias())
             headers.append("" if isinstance(column, exp.Column) else self._header(start, end))
@@ -414,7 +414,7 @@ class MySQL(mysql.MySQL):
             text = str(self.sql[tokens[0].start : tokens[-1].end + 1])
             return _COMMENTED.sub("", text).rstrip() if "/*!" in text else text
 
-        def _named(self) -> bool:
+        def _accept_alias(self) -> bool:
             """Consume an optional AS and return whether an alias follows."""
             return self._match(T.ALIAS) or self._curr.token_type in _ALIASES
 
@@ -443,7 +443,7 @@ class MySQL(mysql.MySQL):
             MySQL manual: VALUES Statement.
             """
             self._advance()
-            first, *others = [row.expressions for row in self._listed(self._row, DEPTH_MAX)]
+            first, *others = [row.expressions for row in self._comma_list(self._row, MAX_DEPTH)]
             named = [exp.alias_(one, f"column_{at}", quoted=True) for at, one in enumerate(first)]
             query: _Node = exp.Select(expressions=named)
             for number, cells in enumerate(others, 2):
@@ -456,24 +456,24 @@ class MySQL(mysql.MySQL):
             self._expect(T.ROW)
             if self._curr.token_type is T.L_PAREN and self._next.token_type is T.R_PAREN:
                 raise mysql_error(3942)
-            return exp.Tuple(expressions=self._enclosed(self._operations))
+            return exp.Tuple(expressions=self._parenthesized(self._operations))
 
         def _with(self) -> _Node:
             self._advance()
             recursive = self._match(T.RECURSIVE)
-            return exp.With(expressions=self._listed(self._common_table), recursive=recursive or None)
+            return exp.With(expressions=self._comma_list(self._common_table), recursive=recursive or None)
 
         def _common_table(self) -> _Node:
             name = self._identifier()
             alias = exp.TableAlias(this=name, columns=self._names())
             self._expect(T.ALIAS)
-            return exp.CTE(this=self._enclosed(self._query), alias=alias)
+            return exp.CTE(this=self._parenthesized(self._query), alias=alias)
 
         def _group(self) -> _Node:
             self._expect_word("BY")
             if self._at_word("ROLLUP") and self._next.token_type is T.L_PAREN:
                 self._advance()
-                return exp.Group(expressions=self._enclosed(self._operations), rollup=[exp.Rollup()])
+                return exp.Group(expressions=self._parenthesized(self._operations), rollup=[exp.Rollup()])
             group = exp.Group(expressions=self._operations())
             if self._match(T.WITH):
                 self._expect_word("ROLLUP")
@@ -483,7 +483,7 @@ class MySQL(mysql.MySQL):
         def _order(self, this: _Node | None = None) -> _Node:
             self._advance()
             self._expect_word("BY")
-            return exp.Order(this=this, expressions=self._listed(self._ordered))
+            return exp.Order(this=this, expressions=self._comma_list(self._ordered))
 
         def _ordered(self) -> _Node:
             this = self._operation()
@@ -506,7 +506,7 @@ class MySQL(mysql.MySQL):
             if self._match(T.PLACEHOLDER):
                 return exp.Placeholder()
             digits = token.text if token.token_type is T.NUMBER else ""
-            if not (digits.isdecimal() and len(digits) <= 20 and int(digits) <= _COUNT_MAX):
+            if not (digits.isdecimal() and len(digits) <= 20 and int(digits) <= _MAX_COUNT):
                 self._fail()
             self._advance()
             return exp.Literal.number(digits)
@@ -526,7 +526,7 @@ class MySQL(mysql.MySQL):
                 raise mysql_error(3954)
             if self._variables:
                 raise mysql_error(3953)
-            self._variables = tuple(one.name.lower() for one in self._listed(self._user_variable))
+            self._variables = tuple(one.name.lower() for one in self._comma_list(self._user_variable))
 
         def _lock(self) -> None:
             """Parse and discard a locking clause. Queries read a snapshot, so they need no locks."""
@@ -538,7 +538,7 @@ class MySQL(mysql.MySQL):
             self._advance()
             self._expect_word("UPDATE", "SHARE")
             if self._accept_word("OF"):
-                self._listed(self._table_name)
+                self._comma_list(self._table_name)
             if self._accept_word("SKIP"):
                 self._expect_word("LOCKED")
             else:
@@ -570,8 +570,8 @@ class MySQL(mysql.MySQL):
                         waiting.append(len(joins) - 1)
                 else:
                     break
-                if len(joins) >= TABLES_MAX:
-                    raise mysql_error(1116, TABLES_MAX)
+                if len(joins) >= MAX_TABLES:
+                    raise mysql_error(1116, MAX_TABLES)
             return joins
 
         def _join(self) -> exp.Join:
@@ -590,7 +590,7 @@ class MySQL(mysql.MySQL):
             if self._match(T.ON):
                 start = self._index
                 join.set("on", self._operation())
-                join.meta[PLACE] = self._place(start)
+                join.meta[SOURCE_SPAN] = self._source_span(start)
             else:
                 self._advance()
                 join.set("using", self._list_in_parentheses(self._identifier))
@@ -600,22 +600,22 @@ class MySQL(mysql.MySQL):
             if self._curr.token_type is T.L_PAREN:
                 return self._with_alias(self._inside_parentheses())
             if self._match(T.LATERAL):
-                query = self._enclosed(self._query)
+                query = self._parenthesized(self._query)
                 alias = self._table_alias()
                 if alias is None:
-                    self._refuse(mysql_error(1248))
+                    self._defer_error(mysql_error(1248))
                 return exp.Lateral(this=exp.Subquery(this=query), alias=alias)
             if self._at_word("JSON_TABLE") and self._next.token_type is T.L_PAREN:
                 self._advance()
-                table = exp.Table(this=self._enclosed(self._json_table))
+                table = exp.Table(this=self._parenthesized(self._json_table))
                 table.set("alias", self._table_alias())
                 if not table.alias:
-                    self._refuse(mysql_error(3667))
+                    self._defer_error(mysql_error(3667))
                 return table
             table = self._table_name()
             if self._match(T.PARTITION):
                 self._list_in_parentheses(self._identifier)
-                self._refuse(mysql_error(1747))
+                self._defer_error(mysql_error(1747))
             table.set("alias", self._table_alias())
             while self._match_set((T.USE, T.FORCE, T.IGNORE)):
                 self._index_hint()
@@ -626,7 +626,7 @@ class MySQL(mysql.MySQL):
             if self._match(T.DOT):
                 name, database = self._identifier(), name
             table = exp.Table(this=name, db=database)
-            table.meta[PLACE] = self._place(start)
+            table.meta[SOURCE_SPAN] = self._source_span(start)
             return table
 
         def _table_alias(self) -> _Node | None:
@@ -639,12 +639,12 @@ class MySQL(mysql.MySQL):
             if _is_nameless(table):
                 table.set("alias", self._table_alias())
                 if _is_nameless(table):
-                    self._refuse(mysql_error(1248))
+                    self._defer_error(mysql_error(1248))
             return table
 
         def _inside_parentheses(self) -> _Node:
             """Parse parenthesized joined tables or a parenthesized query, allowing nested parentheses."""
-            self._deeper()
+            self._enter_nesting()
             self._advance()
             if self._at_query():
                 this: _Node = exp.Subquery(this=self._query())
@@ -652,7 +652,7 @@ class MySQL(mysql.MySQL):
                 this = self._joined(self._table())
             else:
                 this = self._inside_parentheses()
-                if _is_nameless(this) and self._curr.token_type in _BEHIND_QUERY:
+                if _is_nameless(this) and self._curr.token_type in _AFTER_QUERY:
                     this = exp.Subquery(this=self._query(this))
                 elif not self._match(T.R_PAREN, advance=False):
                     this = self._joined(self._with_alias(this))
@@ -691,7 +691,7 @@ class MySQL(mysql.MySQL):
                 pass
             elif self._curr.token_type is T.NOT and least <= _NOT:
                 self._advance()
-                self._deeper()
+                self._enter_nesting()
                 this, most = exp.Not(this=self._operation(_NOT)), _AND
                 self._depth -= 1
             else:
@@ -745,7 +745,9 @@ class MySQL(mysql.MySQL):
                     return exp.Like(this=this, expression=pattern, negate=negated or None, escape=escape)
                 case T.MEMBER_OF:
                     self._accept_word("OF")
-                    found: _Node = exp.JSONArrayContains(this=this, expression=self._enclosed(self._operand))
+                    found: _Node = exp.JSONArrayContains(
+                        this=this, expression=self._parenthesized(self._operand)
+                    )
                 case T.SOUNDS_LIKE:
                     self._expect(T.LIKE)
                     other = _call_of("SOUNDEX", [self._operation(_BIT_OR)])
@@ -777,7 +779,7 @@ class MySQL(mysql.MySQL):
             return this
 
         def _prefixed(self) -> _Node:
-            self._deeper()
+            self._enter_nesting()
             kind = self._curr.token_type
             self._advance()
             this = self._operand()
@@ -819,7 +821,7 @@ class MySQL(mysql.MySQL):
                 case _:
                     return exp.Boolean(this=kind is T.TRUE)
 
-        def _introduced(self) -> _Node:
+        def _introduced_literal(self) -> _Node:
             """Parse a literal that has a character set introducer, such as ``_utf8mb4'..'``.
 
             The errors below are deferred until the whole statement is parsed.
@@ -843,29 +845,29 @@ class MySQL(mysql.MySQL):
             try:
                 return exp.Literal.string(data.decode(_CODECS[name]))
             except KeyError:
-                self._refuse(unsupported(f"the character set introducer {name}", by="MySQL"))
+                self._defer_error(unsupported(f"the character set introducer {name}", by="MySQL"))
             except UnicodeDecodeError as error:
                 shown = data[error.start : error.start + 6].hex().upper()
                 shown += "..." * (len(data) > error.start + 6)
                 set_ = "utf8mb3" if name == "_utf8" else name[1:]
                 other = unsupported("_latin1 with non-ASCII characters", by="MySQL")
                 wrong = SqlError(f"Invalid {set_} character string: '{shown}'", code=1300)
-                self._refuse(other if name == "_latin1" else wrong)
+                self._defer_error(other if name == "_latin1" else wrong)
             return exp.Null()
 
-        def _parentheses(self, most: int = LISTED_MAX) -> _Node:
+        def _parentheses(self, most: int = MAX_LIST_ITEMS) -> _Node:
             """Parse a parenthesized expression, row constructor or subquery."""
-            self._deeper()
+            self._enter_nesting()
             self._expect(T.L_PAREN)
             if self._at_query():
                 this: _Node = exp.Subquery(this=self._query())
             else:
                 this = self._operation()
                 if isinstance(this, exp.Subquery):
-                    continues = self._curr.token_type in _BEHIND_QUERY
+                    continues = self._curr.token_type in _AFTER_QUERY
                     this = exp.Subquery(this=self._query(this) if continues else this)
                 elif self._match(T.COMMA):
-                    this = exp.Tuple(expressions=[this, *self._listed(self._operation, most)])
+                    this = exp.Tuple(expressions=[this, *self._comma_list(self._operation, most)])
                 else:
                     this = exp.Paren(this=this)
             self._expect(T.R_PAREN)
@@ -932,13 +934,13 @@ class MySQL(mysql.MySQL):
             return exp.Literal.number(self._prev.text)
 
         def _temporal_literal(self) -> _Node:
-            """Parse a DATE, TIME or TIMESTAMP literal. An invalid value defers `BadTemporal` (1525)."""
+            """Parse a DATE, TIME or TIMESTAMP literal. An invalid value defers `InvalidTemporal` (1525)."""
             word, text = self._curr.text.upper(), self._next.text
             self._advance(2)
             moment = None if word == "TIME" else try_temporal(text)
             right = read_time(text)[1] if word == "TIME" else moment and moment.is_date == (word == "DATE")
             if not right:
-                self._refuse(BadTemporal(f"Incorrect {_SHOWN[word]} value: '{text}'"))
+                self._defer_error(InvalidTemporal(f"Incorrect {_SHOWN[word]} value: '{text}'"))
             to = _data_type(_TEMPORAL[word])
             fraction = re.search(r"\.(\d{1,6})", text) if word == "TIME" else None
             if fraction is not None:
@@ -970,7 +972,7 @@ class MySQL(mysql.MySQL):
             return exp.var(unit)
 
         def _case(self) -> _Node:
-            self._deeper()
+            self._enter_nesting()
             self._advance()
             this = None if self._curr.token_type is T.WHEN else self._operation()
             branches: list[_Node] = []
@@ -980,8 +982,8 @@ class MySQL(mysql.MySQL):
                 condition = self._operation()
                 self._expect(T.THEN)
                 branches.append(exp.If(this=condition, true=self._operation()))
-            if len(branches) > LISTED_MAX:
-                raise _too_long(LISTED_MAX)
+            if len(branches) > MAX_LIST_ITEMS:
+                raise _too_long(MAX_LIST_ITEMS)
             otherwise = self._operation() if self._match(T.ELSE) else None
             self._expect(T.END)
             self._depth -= 1
@@ -991,7 +993,7 @@ class MySQL(mysql.MySQL):
             """Parse EXISTS, ANY, SOME or ALL and the subquery that follows it."""
             node: Any = self.SUBQUERY_PREDICATES[self._curr.token_type]
             self._advance()
-            query = self._enclosed(self._query)
+            query = self._parenthesized(self._query)
             return node(this=query if node is exp.Exists else exp.Subquery(this=query))  # type: ignore[no-any-return]
 
         # --- functions
@@ -1000,7 +1002,7 @@ class MySQL(mysql.MySQL):
             token, name = self._curr, self._curr.text.upper()
             if token.token_type is T.IDENTIFIER:
                 raise mysql_error(1630, token.text)
-            self._deeper()
+            self._enter_nesting()
             self._advance(2)
             function, rule = SIGNATURES.get(name), self._CALLS.get(name)
             this = rule(self) if rule else _call_of(token.text, self._arguments(token, function))
@@ -1008,11 +1010,11 @@ class MySQL(mysql.MySQL):
             self._depth -= 1
             kind = "" if function is None else function.kind
             has_window = kind == "window" or (kind == "aggregate" and self._curr.token_type is T.OVER)
-            return self._windowed(this, name) if has_window else this
+            return self._over_clause(this, name) if has_window else this
 
         def _qualified_call(self, database: str) -> _Node:
             if database.lower() != "sys":
-                self._refuse(UnknownFunction(f"FUNCTION {database}.{self._curr.text} does not exist"))
+                self._defer_error(UnknownFunction(f"FUNCTION {database}.{self._curr.text} does not exist"))
             return self._call()
 
         def _arguments(self, token: Token, function: Signature | None) -> list[_Node]:
@@ -1025,31 +1027,31 @@ class MySQL(mysql.MySQL):
                     argument count is part of MySQL's grammar, and 1582 for the others.
             """
             found: list[_Node] = []
-            most = LISTED_MAX if function is None or function.is_counted else function.most
+            most = MAX_LIST_ITEMS if function is None or function.is_counted else function.most
             if token.text.upper() in _DISTINCT and not self._match(T.ALL) and self._match(T.DISTINCT):
                 return [exp.Distinct(expressions=[self._operation()])]
             is_precise = token.text.upper() in _PRECISE
             if is_precise and self._curr.token_type not in (T.R_PAREN, T.NUMBER, T.PLACEHOLDER):
                 self._fail()
             while self._curr.token_type is not T.R_PAREN or found:
-                if len(found) == most and most == LISTED_MAX:
-                    raise _too_long(LISTED_MAX)
+                if len(found) == most and most == MAX_LIST_ITEMS:
+                    raise _too_long(MAX_LIST_ITEMS)
                 if len(found) == most:
                     self._fail(self._prev if found else None)
                 found.append(self._operation())
-                if (function is None or function.is_counted) and self._named():
+                if (function is None or function.is_counted) and self._accept_alias():
                     # MySQL's grammar allows an alias here because user-defined functions accept one.
                     self._alias()
-                    self._refuse(mysql_error(1583, token.text))
+                    self._defer_error(mysql_error(1583, token.text))
                 if not self._match(T.COMMA):
                     break
             if function is not None and not function.least <= len(found) <= function.most:
                 if not function.is_counted:
                     self._fail()
-                self._refuse(mysql_error(1582, token.text))
+                self._defer_error(mysql_error(1582, token.text))
             return found
 
-        def _counted(self) -> _Node:
+        def _count_arguments(self) -> _Node:
             """Parse the arguments of COUNT."""
             if self._match(T.STAR):
                 return _call_of("COUNT", [exp.Star()])
@@ -1058,7 +1060,7 @@ class MySQL(mysql.MySQL):
             self._match(T.ALL)
             return _call_of("COUNT", [self._operation()])
 
-        def _shifted(self) -> _Node:
+        def _date_add_arguments(self) -> _Node:
             """Parse the arguments of DATE_ADD, DATE_SUB, ADDDATE or SUBDATE.
 
             ADDDATE and SUBDATE also accept a number of days instead of an interval.
@@ -1192,7 +1194,7 @@ class MySQL(mysql.MySQL):
             found = exp.JSONValue(this=this, path=self._text())
             if self._accept_word("RETURNING"):
                 found.set("returning", self._type(_CAST))
-            self._handle(found, self._operand)
+            self._error_clauses(found, self._operand)
             return found
 
         def _json_table(self) -> _Node:
@@ -1223,10 +1225,10 @@ class MySQL(mysql.MySQL):
                 column.set("exists", True)
             self._expect_word("PATH")
             column.set("path", self._text())
-            self._handle(column, self._default_text)
+            self._error_clauses(column, self._default_text)
             return column
 
-        def _handle(self, node: _Node, default: Callable[[], _Node]) -> None:
+        def _error_clauses(self, node: _Node, default: Callable[[], _Node]) -> None:
             """Parse ON EMPTY and ON ERROR clauses into the ``empty`` and ``error`` arguments of ``node``.
 
             Each action is NULL, ERROR, or DEFAULT followed by a value that ``default`` parses.
@@ -1243,13 +1245,13 @@ class MySQL(mysql.MySQL):
         def _default_text(self) -> _Node:
             if self._curr.token_type is not T.STRING:
                 what = "non-string DEFAULT value for a column in a JSON_TABLE expression"
-                self._refuse(unsupported(what, by="MySQL"))
+                self._defer_error(unsupported(what, by="MySQL"))
                 return self._operand()
             return self._text()
 
         # --- windows
 
-        def _windowed(self, this: _Node, name: str) -> _Node:
+        def _over_clause(self, this: _Node, name: str) -> _Node:
             """Parse the required OVER clause after the call ``this`` and return the window node."""
             if name == "NTH_VALUE" and self._match(T.FROM):
                 self._expect_word("FIRST")
@@ -1326,7 +1328,7 @@ class MySQL(mysql.MySQL):
             **dict.fromkeys((T.FUNCTION, T.LEFT, T.RIGHT, T.MOD, T.VALUES, T.ROW, T.DEFAULT), _reserved_call),
             T.STRING: _string,
             T.NATIONAL_STRING: _string,
-            T.INTRODUCER: _introduced,
+            T.INTRODUCER: _introduced_literal,
             T.L_PAREN: _parentheses,
             T.PARAMETER: _assignable,
             T.SESSION_PARAMETER: _system_variable,
@@ -1336,13 +1338,13 @@ class MySQL(mysql.MySQL):
         """The parsing rule for each token type that can start an operand."""
 
         _CALLS: ClassVar[dict[str, _Rule]] = {
-            "ADDDATE": _shifted,
+            "ADDDATE": _date_add_arguments,
             "CAST": _cast,
             "CHAR": _characters,
             "CONVERT": _convert,
-            "COUNT": _counted,
-            "DATE_ADD": _shifted,
-            "DATE_SUB": _shifted,
+            "COUNT": _count_arguments,
+            "DATE_ADD": _date_add_arguments,
+            "DATE_SUB": _date_add_arguments,
             "EXTRACT": _extract,
             "GET_FORMAT": _get_format,
             "GROUP_CONCAT": _group_concat,
@@ -1350,7 +1352,7 @@ class MySQL(mysql.MySQL):
             "MATCH": _match_against,
             "MID": _substring,
             "POSITION": _position,
-            "SUBDATE": _shifted,
+            "SUBDATE": _date_add_arguments,
             "SUBSTR": _substring,
             "SUBSTRING": _substring,
             "TIMESTAMPADD": _with_unit,
@@ -1391,20 +1393,20 @@ def parse_query(statement: Statement) -> exp.Expression:
     try:
         (query,) = _DIALECT.parser().parse(statement.tokens, statement.text)
     except RecursionError:
-        raise too_deep() from None
+        raise nesting_error() from None
     assert isinstance(query, exp.Expression)
-    if len(statement.tokens) > DEPTH_MAX:
+    if len(statement.tokens) > MAX_DEPTH:
         _check_depth(query)
     return query
 
 
 def _check_depth(query: exp.Expression) -> None:
     level: list[exp.Expr] = [query]
-    for _ in range(DEPTH_MAX):
+    for _ in range(MAX_DEPTH):
         level = [child for node in level for child in node.iter_expressions()]
         if not level:
             return
-    raise too_deep()
+    raise nesting_error()
 
 
 def constant_bytes(node: exp.Expression) -> bytes:
@@ -1415,7 +1417,7 @@ def constant_bytes(node: exp.Expression) -> bytes:
     return bytes.fromhex(digits.rjust(len(digits) + len(digits) % 2, "0"))
 
 
-def too_deep() -> SqlError:
+def nesting_error() -> SqlError:
     """Return error 1436, for a statement that is nested too deeply."""
     return SqlError("Thread stack overrun: the statement is nested too deeply", code=1436)
 

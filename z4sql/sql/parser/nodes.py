@@ -10,7 +10,7 @@ from sqlglot import exp
 
 HEADERS: Final = "headers"
 """Key in a SELECT's ``meta`` for the result column names of unnamed expressions, as typed in the query."""
-PLACE: Final = "place"
+SOURCE_SPAN: Final = "place"
 """Key in a node's ``meta`` for a (start, end) range of character offsets in the statement text.
 
 The range covers the WHERE condition of a SELECT, the ON condition of a join, or the name of a table. For a
@@ -40,14 +40,14 @@ def column_header(query: exp.Select, at: int) -> str:
     bare = column.unnest()
     if isinstance(bare, exp.Column):
         return bare.name
-    if called(bare) == "NAME_CONST" and bare.expressions:
+    if function_name(bare) == "NAME_CONST" and bare.expressions:
         return str(bare.expressions[0].name)
     headers = query.meta.get(HEADERS, ())
     known: str = headers[at] if len(headers) == len(query.expressions) else ""
     return known or column.sql("mysql")
 
 
-def bare(node: exp.Expression) -> exp.Expression:
+def strip_parentheses(node: exp.Expression) -> exp.Expression:
     """Return ``node`` without any enclosing parentheses."""
     while isinstance(node, exp.Paren):
         node = node.this
@@ -56,13 +56,13 @@ def bare(node: exp.Expression) -> exp.Expression:
 
 def conjuncts(node: exp.Expression, kind: type[exp.Connector] = exp.And) -> list[exp.Expression]:
     """Flatten nested AND nodes, or OR nodes if ``kind`` is ``exp.Or``, into a list of operands."""
-    node = bare(node)
+    node = strip_parentheses(node)
     if isinstance(node, kind):
         return conjuncts(node.this, kind) + conjuncts(node.expression, kind)
     return [node]
 
 
-def to_ask(node: exp.Expression) -> exp.Expression | None:
+def without_implied(node: exp.Expression) -> exp.Expression | None:
     """Return the condition ``node`` without the conjuncts marked `IMPLIED`, or None if none remain."""
     parts = conjuncts(node)
     left = [part for part in parts if not part.meta.get(IMPLIED)]
@@ -76,19 +76,19 @@ def all_of(conditions: Sequence[exp.Expression]) -> exp.Expression:
     return reduce(lambda left, right: exp.And(this=left, expression=exp.Paren(this=right)), conditions)
 
 
-def called(node: object) -> str:
+def function_name(node: object) -> str:
     """Return the uppercase name of the function that ``node`` calls, or "" if it is not a generic call."""
     return node.name.upper() if isinstance(node, (exp.Anonymous, exp.AnonymousAggFunc)) else ""
 
 
-def call_of(name: str, *arguments: exp.Expression) -> exp.Expression:
+def build_call(name: str, *arguments: exp.Expression) -> exp.Expression:
     """Build a call of the function ``name`` from copies of ``arguments``."""
     return exp.Anonymous(this=name, expressions=[each.copy() for each in arguments])
 
 
 def row(node: exp.Expression) -> list[exp.Expression] | None:
     """Return the elements of a row constructor, ``(a, b)`` or ``ROW(a, b)``, or None for other nodes."""
-    if isinstance(node, exp.Tuple) or called(node) == "ROW":
+    if isinstance(node, exp.Tuple) or function_name(node) == "ROW":
         return list(node.expressions)
     return None
 

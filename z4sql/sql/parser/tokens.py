@@ -18,11 +18,11 @@ from sqlglot.dialects.mysql import MySQL
 from sqlglot.tokenizer_core import Token
 from sqlglot.tokenizer_core import TokenType as T
 
-from z4sql.sql.errors import ReadOnly, SqlError, SyntaxProblem, access_denied, mysql_error, unsupported
+from z4sql.sql.errors import ReadOnly, SqlError, SqlSyntaxError, access_denied, mysql_error, unsupported
 
-TEXT_BYTES_MAX: Final = 1 << 20
-TOKENS_MAX: Final = 50_000
-NUMBER_MAX: Final = 4000
+MAX_TEXT_BYTES: Final = 1 << 20
+MAX_TOKENS: Final = 50_000
+MAX_NUMBER: Final = 4000
 """Maximum length of a numeric literal, in characters.
 
 Converting digits to a number takes superlinear time, and Python rejects very long integers.
@@ -30,7 +30,7 @@ Converting digits to a number takes superlinear time, and Python rejects very lo
 
 _VERSION: Final = 90704
 """The emulated MySQL version. ``/*!NNNNN .. */`` is executed if NNNNN is at most this number."""
-_NEAR_MAX: Final = 80
+_MAX_NEAR: Final = 80
 
 MODES: Final = frozenset({"ANSI_QUOTES", "NO_BACKSLASH_ESCAPES", "PIPES_AS_CONCAT", "REAL_AS_FLOAT"})
 """The `sql_mode` values that affect tokenization."""
@@ -197,9 +197,9 @@ class Statement:
         tokens = self.tokens[first:end]
         return self.text[tokens[0].start : tokens[-1].end + 1] if tokens else ""
 
-    def problem(self, at: int) -> SyntaxProblem:
+    def problem(self, at: int) -> SqlSyntaxError:
         """Return a syntax error located at token ``at``, or at the end if there is no such token."""
-        return syntax_problem(self.text, self.tokens[at].start if at < len(self.tokens) else len(self.text))
+        return syntax_error(self.text, self.tokens[at].start if at < len(self.tokens) else len(self.text))
 
 
 class Cursor:
@@ -315,7 +315,7 @@ class Cursor:
         if not self.finished:
             raise self.problem()
 
-    def problem(self) -> SyntaxProblem:
+    def problem(self) -> SqlSyntaxError:
         """Return a syntax error located at the current token."""
         return self.statement.problem(self.at)
 
@@ -325,13 +325,13 @@ def is_word(token: Token) -> bool:
     return token.token_type not in _TEXTS and token.text not in _SYMBOLS
 
 
-def syntax_problem(text: str, at: int) -> SyntaxProblem:
+def syntax_error(text: str, at: int) -> SqlSyntaxError:
     """Return a syntax error (1064) located at character offset ``at`` of ``text``.
 
     The message uses MySQL's wording, because clients parse "near '...' at line N" to position their cursor.
     """
-    near = text[at:].rstrip(" \t\r\n\0;")[:_NEAR_MAX]
-    return SyntaxProblem(
+    near = text[at:].rstrip(" \t\r\n\0;")[:_MAX_NEAR]
+    return SqlSyntaxError(
         "You have an error in your SQL syntax; check the manual that corresponds to your MySQL server "
         f"version for the right syntax to use near '{near}' at line {text.count(chr(10), 0, at) + 1}"
     )
@@ -346,22 +346,22 @@ def read_statement(text: str, modes: Set[str] = NO_MODES) -> Statement:
 
     Raises:
         SyntaxProblem: If a quote or comment is not closed, or there are several statements (1064).
-        SqlError: If the text is empty (1065), exceeds `TEXT_BYTES_MAX` (1153) or `TOKENS_MAX` (3170), has a
-            number that is longer than `NUMBER_MAX` or overflows (1367), or is not valid Unicode (1300).
+        SqlError: If the text is empty (1065), exceeds `MAX_TEXT_BYTES` (1153) or `MAX_TOKENS` (3170), has a
+            number that is longer than `MAX_NUMBER` or overflows (1367), or is not valid Unicode (1300).
     """
     try:
-        too_long = len(text) > TEXT_BYTES_MAX or len(text.encode()) > TEXT_BYTES_MAX
+        too_long = len(text) > MAX_TEXT_BYTES or len(text.encode()) > MAX_TEXT_BYTES
     except UnicodeEncodeError:
         raise mysql_error(1300) from None
     if too_long:
-        raise mysql_error(1153, TEXT_BYTES_MAX)
+        raise mysql_error(1153, MAX_TEXT_BYTES)
     if not text.strip(" \t\r\n\0;"):
         raise mysql_error(1065)
     tokens, hints = _lex(text, modes)
     end = next((at for at, token in enumerate(tokens) if token.token_type is T.SEMICOLON), len(tokens))
     for token in tokens[end:]:
         if token.token_type is not T.SEMICOLON:
-            raise syntax_problem(text, token.start)
+            raise syntax_error(text, token.start)
     return Statement(text, tokens[:end], tuple(hints), modes)
 
 
@@ -399,11 +399,11 @@ class _Markup:
             if not self._in_code and int(value[3:] or 0) <= _VERSION:
                 self._in_code = True
             elif (at := _end_of_code(self._text, at)) < 0:
-                raise syntax_problem(self._text, start)
+                raise syntax_error(self._text, start)
         elif value == "}":
             self._clauses -= 1
             if self._clauses < 0 or not tokens:
-                raise syntax_problem(self._text, start)
+                raise syntax_error(self._text, start)
             tokens[-1].end = start
         else:
             self._clauses += 1
@@ -417,7 +417,7 @@ class _Markup:
         blanks = _BLANKS.match(self._text, at)
         end = at if blanks is None else blanks.end()
         if end < len(self._text) or self._in_code or self._clauses:
-            raise syntax_problem(self._text, end)
+            raise syntax_error(self._text, end)
         return self.hints
 
 
@@ -444,8 +444,8 @@ def _lex(text: str, modes: Set[str]) -> tuple[list[Token], list[str]]:
                 type_, value, at = T.DOT, ".", start + 1
             case "number":
                 type_ = T.NUMBER
-                if len(value) > NUMBER_MAX or ("e" in value.lower() and not isfinite(float(value))):
-                    raise mysql_error(1367, value[:_NEAR_MAX])
+                if len(value) > MAX_NUMBER or ("e" in value.lower() and not isfinite(float(value))):
+                    raise mysql_error(1367, value[:_MAX_NEAR])
             case "string" | "double" if kind == "string" or not ansi_quotes:
                 type_, value = T.STRING, unescape(value[1:-1], value[0], backslashes=backslashes)
             case "quoted" | "double":
@@ -461,8 +461,8 @@ def _lex(text: str, modes: Set[str]) -> tuple[list[Token], list[str]]:
             start, markup.opened = start if type_ is T.PLACEHOLDER else markup.opened, -1
         tokens.append(Token(type_, value, 1, start, start, at - 1))
         before, behind = type_, at
-        if len(tokens) > TOKENS_MAX:
-            message = f"The statement exceeds the limit of {TOKENS_MAX} tokens; shorten its lists"
+        if len(tokens) > MAX_TOKENS:
+            message = f"The statement exceeds the limit of {MAX_TOKENS} tokens; shorten its lists"
             raise SqlError(message, code=3170)
     return tokens, markup.finish(at)
 
@@ -501,7 +501,7 @@ REVOKE TRUNCATE UNINSTALL UPDATE XA
 _WRITES = frozenset(_WRITE_WORDS.split())
 _ADMINISTRATIVE_WORDS = "FLUSH RESET PURGE CHANGE SHUTDOWN RESTART CLONE STOP CACHE BINLOG"
 _ADMINISTRATION = frozenset(_ADMINISTRATIVE_WORDS.split())
-_NOT_BUILT = frozenset({"SIGNAL", "RESIGNAL", "GET"})
+_UNSUPPORTED_WORDS = frozenset({"SIGNAL", "RESIGNAL", "GET"})
 
 
 class Verb(Enum):
@@ -529,7 +529,7 @@ _BY_WORD = {
 }
 
 
-def verb_of(source: Statement) -> Verb:
+def classify_statement(source: Statement) -> Verb:
     """Classify a statement by its leading keywords.
 
     Raises:
@@ -549,11 +549,11 @@ def verb_of(source: Statement) -> Verb:
         return _BY_WORD[word]
     if word == "DROP" and source.word(1) == "PREPARE":
         return Verb.DEALLOCATE
-    refuse(source, 0)
+    reject_unsupported(source, 0)
     return _transactional(source)
 
 
-def refuse(source: Statement, at: int) -> None:
+def reject_unsupported(source: Statement, at: int) -> None:
     """Raise an error if the word at index ``at`` starts a statement that z4 does not run.
 
     Raises:
@@ -566,7 +566,7 @@ def refuse(source: Statement, at: int) -> None:
         raise ReadOnly()
     if word in _ADMINISTRATION or (word == "START" and source.word(at + 1) not in ("", "TRANSACTION")):
         raise access_denied("SUPER, RELOAD, REPLICATION_SLAVE_ADMIN")
-    if word in _NOT_BUILT:
+    if word in _UNSUPPORTED_WORDS:
         raise unsupported(word, by="MySQL")
 
 

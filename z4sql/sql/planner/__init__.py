@@ -2,7 +2,7 @@
 
 `plan.Planner` turns a `BoundQuery` into a `Plan`, from which each table gets a `requests.ScanRequest`. A
 range may be too wide but never too narrow. `fold` evaluates constants, `predicates` and `enclosure` derive
-bounds from conditions, and `refusal` explains which bound is missing.
+bounds from conditions, and `unbounded` explains which bound is missing.
 
 This package may import `binder`, the layers that `binder` may import, and `z4sql.tasks`.
 """

@@ -23,8 +23,8 @@ from typing import Final, TypeVar
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import BoundColumn, TableReference, column_of, origins, standing_alone
-from z4sql.sql.parser.nodes import all_of, bare, call_of, called, is_closed
+from z4sql.sql.binder.bind import BoundColumn, TableReference, build_standalone_query, column_of, origins
+from z4sql.sql.parser.nodes import all_of, build_call, function_name, is_closed, strip_parentheses
 from z4sql.sql.planner.fold import (
     FULL_PERIOD,
     Constant,
@@ -36,7 +36,7 @@ from z4sql.sql.planner.fold import (
     to_expression,
 )
 from z4sql.sql.planner.requests import TimeRange
-from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us, transitions, zone_of
+from z4sql.sql.values.temporal import find_time_zone, fixed_offset_us, from_utc_us, transitions
 
 PERIOD: Final = "period"
 """The name of the relation that has one row per period.
@@ -241,7 +241,7 @@ class _Call:
 
 def _call(node: exp.Expression) -> _Call | None:
     extracted = f"EXTRACT {node.name.upper()}" if isinstance(node, exp.Extract) else ""
-    name = called(node) or extracted or _OPERATORS.get(type(node))
+    name = function_name(node) or extracted or _OPERATORS.get(type(node))
     return None if name is None else _Call(name, node)
 
 
@@ -266,9 +266,9 @@ class Enclosures:
             return Enclosure(node, node)
         if isinstance(node, exp.Paren):
             return self.of(node.this)
-        if called(node) in SELECTING_AGGREGATES:
+        if function_name(node) in SELECTING_AGGREGATES:
             return self.of(node.expressions[0])
-        if called(node) == "TIMESTAMPADD":
+        if function_name(node) == "TIMESTAMPADD":
             unit, amount, timestamp = node.expressions
             return self.of(_after(timestamp, amount, unit.name))
         call = _call(node)
@@ -314,9 +314,9 @@ class Enclosures:
         An example is ``DATE_FORMAT(x, '%d.%m.%Y') = '02.03.2026'``. Other operands are returned unchanged,
         but possibly swapped.
         """
-        if called(left) != "DATE_FORMAT":
+        if function_name(left) != "DATE_FORMAT":
             left, right = right, left
-        format_ = self._folder.fold(left.expressions[1]) if called(left) == "DATE_FORMAT" else None
+        format_ = self._folder.fold(left.expressions[1]) if function_name(left) == "DATE_FORMAT" else None
         if not isinstance(format_, Text) or _SORTED.fullmatch(format_.value) or not is_closed(right):
             return left, right
         if _JOINED.search(format_.value) or any(
@@ -324,7 +324,9 @@ class Enclosures:
         ):
             return left, right
         timestamp, format_node = left.expressions
-        return call_of("DATE", timestamp), call_of("DATE", call_of("STR_TO_DATE", right, format_node))
+        return build_call("DATE", timestamp), build_call(
+            "DATE", build_call("STR_TO_DATE", right, format_node)
+        )
 
     def _is_comparable(self, one: Enclosure, other: Enclosure) -> bool:
         """Return whether SQL compares the two values under an ordering for which their bounds are valid."""
@@ -370,7 +372,9 @@ def _enclose_date_part(_: Enclosures, call: _Call, arguments: Sequence[Enclosure
     (timestamp,) = changing
     if name in _CLOCK_PARTS:
         return Enclosure(_number(0), _number(_CLOCK_PARTS[name]), Order.NUMBER)
-    same_day = exp.EQ(this=call_of("DATE", timestamp.least), expression=call_of("DATE", timestamp.greatest))
+    same_day = exp.EQ(
+        this=build_call("DATE", timestamp.least), expression=build_call("DATE", timestamp.greatest)
+    )
     known = call.of(*(item.least for item in arguments))
     ends = _PARTS[name]
     if ends is None:
@@ -422,9 +426,9 @@ def _widen(enclosure: Enclosure, after: exp.Expression, before: exp.Expression) 
         after: The function's value one day after the period starts.
         before: The function's value one day before the period ends.
     """
-    least = call_of("LEAST", enclosure.least, _days_after(after, -1))
+    least = build_call("LEAST", enclosure.least, _days_after(after, -1))
     return replace(
-        enclosure, least=least, greatest=call_of("GREATEST", enclosure.greatest, _days_after(before, 1))
+        enclosure, least=least, greatest=build_call("GREATEST", enclosure.greatest, _days_after(before, 1))
     )
 
 
@@ -433,7 +437,7 @@ def _enclose_convert_tz(
 ) -> Enclosure | None:
     """Compute the enclosure of CONVERT_TZ(), allowing for every UTC offset that either zone has had."""
     timestamp = arguments[0]
-    zones = [zone_of(str(enclosures.constant(zone))) for zone in arguments[1:]]
+    zones = [find_time_zone(str(enclosures.constant(zone))) for zone in arguments[1:]]
     if timestamp.order not in _TIMES or None in zones:
         return None
     source, target = (_offsets(zone) for zone in zones if zone is not None)
@@ -467,7 +471,7 @@ def _from_unix_time(enclosures: Enclosures, call: _Call, arguments: Sequence[Enc
     if len(arguments) > 1:
         # FROM_UNIXTIME(x, format) is equivalent to DATE_FORMAT(FROM_UNIXTIME(x), format).
         amount, format_ = call.arguments
-        return enclosures.of(call_of("DATE_FORMAT", call_of("FROM_UNIXTIME", amount), format_))
+        return enclosures.of(build_call("DATE_FORMAT", build_call("FROM_UNIXTIME", amount), format_))
     moved = _enclose_monotone(call, arguments, _Monotone(input_orders=_COUNTED))
     if moved is None or not enclosures.max_clock_setback_us:
         return moved
@@ -500,7 +504,7 @@ def _enclose_product(_: Enclosures, call: _Call, arguments: Sequence[Enclosure])
     if not other.is_constant and (call.name == "/" or not one.is_constant):
         return None
     ends = [call.of(one.least, other.least), call.of(one.greatest, other.greatest)]
-    least, greatest = (call_of(name, *ends) for name in ("LEAST", "GREATEST"))
+    least, greatest = (build_call(name, *ends) for name in ("LEAST", "GREATEST"))
     return Enclosure(least, greatest, Order.NUMBER, one.bounds or other.bounds)
 
 
@@ -509,8 +513,8 @@ def _enclose_abs(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> 
     found = _enclose_monotone(call, arguments, _NUMERIC)
     if found is None:
         return None
-    least, greatest = (call_of(name, found.least, found.greatest) for name in ("LEAST", "GREATEST"))
-    signs = [call_of("SIGN", end) for end in (arguments[0].least, arguments[0].greatest)]
+    least, greatest = (build_call(name, found.least, found.greatest) for name in ("LEAST", "GREATEST"))
+    signs = [build_call("SIGN", end) for end in (arguments[0].least, arguments[0].greatest)]
     around_zero = exp.LTE(this=exp.Mul(this=signs[0], expression=signs[1]), expression=_number(0))
     return replace(found, least=_if(around_zero, _number(0), least), greatest=greatest)
 
@@ -614,11 +618,11 @@ def _enclose_str_to_date(
 
 
 _number: Final = exp.Literal.number
-_if: Final = partial(call_of, "IF")
+_if: Final = partial(build_call, "IF")
 
 
 def _after(timestamp: exp.Expression, amount: exp.Expression, unit: str) -> exp.Expression:
-    return call_of("DATE_ADD", timestamp, exp.Interval(this=amount, unit=exp.var(unit)))
+    return build_call("DATE_ADD", timestamp, exp.Interval(this=amount, unit=exp.var(unit)))
 
 
 def _days_after(timestamp: exp.Expression, days: int) -> exp.Expression:
@@ -744,9 +748,9 @@ class Values:
         return [end for end in ends if end is not None] if None not in ends else None
 
     def _texts(self, node: exp.Expression, within: _Within) -> frozenset[str] | None:
-        node = bare(node)
-        if called(node) in SELECTING_AGGREGATES:
-            node = bare(node.expressions[0])
+        node = strip_parentheses(node)
+        if function_name(node) in SELECTING_AGGREGATES:
+            node = strip_parentheses(node.expressions[0])
         if isinstance(node, (exp.Column, exp.Query)):
             return self.names(node, within)
         constant = self.folder.fold(node)
@@ -762,7 +766,7 @@ class Values:
 
         Return an empty list if it reads a table or has more than `_MAX_LIST_VALUES` values.
         """
-        query = None if at else standing_alone(node)
+        query = None if at else build_standalone_query(node)
         if query is None:
             return []
         if isinstance(node, exp.Column):

@@ -19,10 +19,10 @@ from typing import Final, Protocol, assert_never
 from sqlglot import exp
 
 from z4sql.sql.context import StatementContext
-from z4sql.sql.errors import BadTemporal
+from z4sql.sql.errors import InvalidTemporal
 from z4sql.sql.parser.grammar import constant_bytes
 from z4sql.sql.parser.nodes import is_closed
-from z4sql.sql.values.date_parsing import amount_of, datetime_of_number
+from z4sql.sql.values.date_parsing import datetime_of_number, parse_compound_interval
 from z4sql.sql.values.temporal import (
     DAY_US,
     EPOCH,
@@ -216,7 +216,7 @@ class Span:
 def span(quantity: Constant, unit: str) -> Span | None:
     """Return the value of ``INTERVAL quantity unit``, or None if the engine must evaluate it."""
     if "_" in unit and isinstance(quantity, Text):
-        amount = amount_of(unit, quantity.value)
+        amount = parse_compound_interval(unit, quantity.value)
         if amount is None:
             return None
         return Span(amount, 0, True) if unit == "YEAR_MONTH" else Span(0, amount, False)
@@ -258,7 +258,7 @@ _LENGTHS_US: Final = (366 * DAY_US, DAY_US, DAY_US // 288)
 
 The finest is five minutes, because scanning five extra minutes is cheaper than narrowing further.
 """
-_RUNS_MAX: Final = 4
+_MAX_RUNS: Final = 4
 
 FULL_PERIOD: Final[Period] = _STARTS[0], _END
 
@@ -277,13 +277,13 @@ def find_periods(can_hold: PeriodTest) -> list[Period]:
 
 
 def _runs(cells: Iterable[Period]) -> list[list[Period]]:
-    """Group ordered periods into at most `_RUNS_MAX` runs of adjacent periods.
+    """Group ordered periods into at most `_MAX_RUNS` runs of adjacent periods.
 
     Once the limit is reached, all remaining periods are added to the last run.
     """
     runs: list[list[Period]] = []
     for cell in cells:
-        if runs and (runs[-1][-1][1] == cell[0] or len(runs) == _RUNS_MAX):
+        if runs and (runs[-1][-1][1] == cell[0] or len(runs) == _MAX_RUNS):
             runs[-1].append(cell)
         else:
             runs.append([cell])
@@ -427,7 +427,7 @@ class ConstantFolder:
             case Text(text):
                 temporal = try_temporal(text)
                 if temporal is None:
-                    raise BadTemporal(f"Incorrect TIMESTAMP value: '{text}'")
+                    raise InvalidTemporal(f"Incorrect TIMESTAMP value: '{text}'")
                 return DateTime(temporal.local_us(self.zone), temporal.is_date)
             case _:
                 assert_never(constant)
@@ -455,7 +455,7 @@ class ConstantFolder:
             constant = replace(constant, literal=False)
         try:
             return self.naive(constant)
-        except BadTemporal:
+        except InvalidTemporal:
             return None
 
 
@@ -469,7 +469,7 @@ def _number_to_datetime(value: Decimal) -> DateTime | None:
     """
     moment = datetime_of_number(f"{value:f}")
     if moment is None and value:
-        raise BadTemporal(f"Incorrect TIMESTAMP value: '{value:f}'")
+        raise InvalidTemporal(f"Incorrect TIMESTAMP value: '{value:f}'")
     return None if moment is None else _from_datetime(moment)
 
 
@@ -557,7 +557,7 @@ def _cast(folder: ConstantFolder, node: exp.Expression) -> Constant | None:
         return None
     moment = folder.to_datetime(node.this)
     if not isinstance(moment, DateTime):
-        raise BadTemporal(f"Incorrect DATE value: '{node.this.name}'")
+        raise InvalidTemporal(f"Incorrect DATE value: '{node.this.name}'")
     return midnight(moment)
 
 

@@ -29,11 +29,10 @@ from z4sql.sql.binder.bind import (
 from z4sql.sql.binder.expression_types import Types
 from z4sql.sql.catalog.z4_tables import DATABASE, VIEWS
 from z4sql.sql.context import StatementContext
-from z4sql.sql.parser.nodes import bare, called, conjuncts
+from z4sql.sql.parser.nodes import conjuncts, function_name, strip_parentheses
 from z4sql.sql.planner.enclosure import Values
 from z4sql.sql.planner.fold import NO_ENGINE, ConstantFolder, Evaluator
 from z4sql.sql.planner.predicates import DELIVER_AT, ID, NAMESPACE, TRUE, Bounds, Predicates, resolve_pending
-from z4sql.sql.planner.refusal import UnboundedReference, suggest_time_bounds, unbounded
 from z4sql.sql.planner.requests import (
     MAX_TIMESTAMP_US,
     MIN_TIMESTAMP_US,
@@ -42,13 +41,14 @@ from z4sql.sql.planner.requests import (
     TopN,
     member_column,
 )
+from z4sql.sql.planner.unbounded import UnboundedReference, suggest_time_bounds, unbounded
 from z4sql.sql.values.json_paths import path_legs
 from z4sql.sql.values.temporal import from_utc_us, naive_text
 from z4sql.sql.values.types import Collation, Kind, SqlType, TableDefinition
 
 _BATCH_ROWS: Final = 16_384
 _MAX_BRANCH_CHARS: Final = 80
-_PASSES_MAX: Final = 4
+_MAX_PASSES: Final = 4
 
 _Roles: TypeAlias = dict[BoundColumn, str]
 """Maps each column that can bound a table to its role: namespace, deliver_at or id.
@@ -183,7 +183,7 @@ class Planner:
     def _build_plan(self) -> Plan:
         self._read.clear()
         found = {name: self._table_plan(name, *known) for name, known in self._conditions.items()}
-        for _ in range(_PASSES_MAX if len(found) > 1 else 0):
+        for _ in range(_MAX_PASSES if len(found) > 1 else 0):
             # The ranges of one table can bound another table, so repeat until nothing changes.
             before = dict(found)
             for name, table_plan in before.items():
@@ -319,9 +319,11 @@ def _find_key_roles(table: TableReference, table_conditions: list[exp.Expression
     roles = {column: role for column, role in own if column is not None}
     links: list[tuple[BoundColumn, BoundColumn]] = []
     for condition in table_conditions:
-        node = bare(condition)
+        node = strip_parentheses(condition)
         if isinstance(node, exp.EQ):
-            one, other = (table_column(bare(side), table) for side in (node.this, node.expression))
+            one, other = (
+                table_column(strip_parentheses(side), table) for side in (node.this, node.expression)
+            )
             if one is not None and other is not None:
                 links += [(one, other), (other, one)]
     changed = True
@@ -426,7 +428,7 @@ def _format_timestamp(timestamp_us: int, context: StatementContext) -> str:
 # Further scan optimizations: substring filters (needles), skipping the sort, and key-only queries.
 
 METADATA: Final = "metadata"
-_FIRST_ROWS_MIN: Final = 128
+_MIN_FIRST_ROWS: Final = 128
 _PLAIN_KEY: Final = re.compile(r'[^"\\\x00-\x1f]+')
 
 
@@ -458,11 +460,11 @@ def needle(condition: exp.Expression, table: TableReference) -> bytes | None:
     The scan uses this "needle" as a substring prefilter. Return None unless the condition tests a metadata
     member for equality with a string literal.
     """
-    node = bare(condition)
+    node = strip_parentheses(condition)
     if isinstance(node, exp.In) and len(node.expressions) == 1 and not node.args.get("query"):
         left, right = node.this, node.expressions[0]
     elif isinstance(node, exp.EQ):
-        left, right = bare(node.this), bare(node.expression)
+        left, right = strip_parentheses(node.this), strip_parentheses(node.expression)
         if isinstance(left, exp.Literal):
             left, right = right, left
     else:
@@ -482,9 +484,9 @@ def _parse_member(node: exp.Expression, table: TableReference) -> tuple[str | No
 
     Return ``(None, False)`` if ``node`` does not extract a plain top-level key.
     """
-    unquoted = called(node) == "JSON_UNQUOTE"
+    unquoted = function_name(node) == "JSON_UNQUOTE"
     node = node.expressions[0] if unquoted else node
-    if called(node) != "JSON_EXTRACT" or len(node.expressions) != 2:
+    if function_name(node) != "JSON_EXTRACT" or len(node.expressions) != 2:
         return None, False
     document, path = node.expressions
     legs = path_legs(path.name) if isinstance(path, exp.Literal) else ()
@@ -522,7 +524,7 @@ class _SingleTableQuery:
     def first_rows(self) -> int:
         """The size of the first batch in rows: enough for LIMIT and OFFSET, or the default without LIMIT."""
         wanted = _BATCH_ROWS if self._limit is None else self._limit + (self._offset or 0)
-        return min(max(wanted, _FIRST_ROWS_MIN), _BATCH_ROWS)
+        return min(max(wanted, _MIN_FIRST_ROWS), _BATCH_ROWS)
 
     @cached_property
     def key_order(self) -> tuple[bool, bool] | None:
@@ -557,8 +559,8 @@ class _SingleTableQuery:
             return None
         if others and (others[0].args.get("desc") or not self._is_time(others[0].this)):
             return None
-        item, descending = list_item(bare(first.this)), bool(first.args.get("desc"))
-        node = bare(first.this if item is None else item.node)
+        item, descending = list_item(strip_parentheses(first.this)), bool(first.args.get("desc"))
+        node = strip_parentheses(first.this if item is None else item.node)
         if isinstance(node, exp.Column):
             column = table_column(node, self._table)
             known = column is not None and column.table is self._table and column.name in _ORDERED_COLUMNS
@@ -582,7 +584,7 @@ class _SingleTableQuery:
         return known if len(known) == len(facts) else ()
 
     def _fact(self, node: exp.Expression) -> KeyAggregate | None:
-        name, inside = called(node), node.expressions[0] if node.expressions else None
+        name, inside = function_name(node), node.expressions[0] if node.expressions else None
         if name == "COUNT":
             is_constant = isinstance(inside, exp.Literal) and not inside.is_string
             return KeyAggregate.COUNT if is_constant or isinstance(inside, exp.Star) else None

@@ -19,7 +19,15 @@ from typing import Final
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import column_of
-from z4sql.sql.parser.nodes import COMPARISONS, all_of, bare, call_of, called, is_closed, row
+from z4sql.sql.parser.nodes import (
+    COMPARISONS,
+    all_of,
+    build_call,
+    function_name,
+    is_closed,
+    row,
+    strip_parentheses,
+)
 from z4sql.sql.planner.enclosure import (
     PERIOD_ENCLOSURE,
     Enclosure,
@@ -287,9 +295,9 @@ class Predicates:
                 return replace(self.bounds(node.this, negated=not node.expression.this), exact=False)
             case exp.Like():
                 return self._like(node, negated)
-            case exp.Anonymous() if called(node) == "REGEXP_LIKE" and not negated:
+            case exp.Anonymous() if function_name(node) == "REGEXP_LIKE" and not negated:
                 return self._matches(node.expressions)
-            case exp.Anonymous() if called(node) == "FIND_IN_SET" and not negated:
+            case exp.Anonymous() if function_name(node) == "FIND_IN_SET" and not negated:
                 return self._find_in_set(node.expressions)
         operator = COMPARISONS.get(type(node))
         if operator is None:
@@ -331,7 +339,7 @@ class Predicates:
         return self._compare(">=", node, low) & self._compare("<=", node, high)
 
     def _in_query(self, node: exp.Expression, query: exp.Expression) -> Bounds:
-        items = row(bare(node)) or [node]
+        items = row(strip_parentheses(node)) or [node]
         found = [self._in_column(item, query, at, len(items)) for at, item in enumerate(items)]
         return replace(_reduce_balanced([TRUE, *found], and_), exact=False)
 
@@ -379,7 +387,7 @@ class Predicates:
 
     def _find_in_set(self, arguments: Sequence[exp.Expression]) -> Bounds:
         """Return the bounds for ``FIND_IN_SET(namespace, 'a,b')``, which are the listed namespaces."""
-        subject = self._subject(bare(arguments[0])) if len(arguments) == 2 else None
+        subject = self._subject(strip_parentheses(arguments[0])) if len(arguments) == 2 else None
         listed = self._folder.fold(arguments[1]) if subject is not None and subject[0] == NAMESPACE else None
         return self._named(frozenset(listed.value.split(","))) if isinstance(listed, Text) else UNKNOWN
 
@@ -401,11 +409,11 @@ class Predicates:
     def _starts_with(self, node: exp.Expression, prefix: str) -> Bounds:
         if not prefix:
             return UNKNOWN
-        left = call_of("LEFT", node, exp.Literal.number(len(prefix)))
+        left = build_call("LEFT", node, exp.Literal.number(len(prefix)))
         return self._can_hold("=", left, exp.Literal.string(prefix))
 
     def _compare(self, operator: str, left: exp.Expression, right: exp.Expression) -> Bounds:
-        left, right = bare(left), bare(right)
+        left, right = strip_parentheses(left), strip_parentheses(right)
         rows = row(left), row(right)
         if rows[0] is not None or rows[1] is not None:
             return self._compare_rows(operator, *rows)
@@ -490,8 +498,8 @@ class Predicates:
         kind, inside = "", node
         if isinstance(node, exp.Cast) and not node.args["to"].expressions:
             kind, inside = node.args["to"].this.name, node.this
-        elif called(node) in ("DATE", "UNIX_TIMESTAMP") and node.expressions:
-            kind, inside = called(node), node.expressions[0]
+        elif function_name(node) in ("DATE", "UNIX_TIMESTAMP") and node.expressions:
+            kind, inside = function_name(node), node.expressions[0]
         role = self._role(inside) if isinstance(inside, exp.Column) else None
         if role is None or not kind:
             return role
@@ -545,7 +553,7 @@ class Predicates:
 
 def _choices(node: exp.Expression) -> list[Choice]:
     """Return the branches of IF(), CASE, IFNULL() or COALESCE(), or [] for any other expression."""
-    match called(node), node.expressions:
+    match function_name(node), node.expressions:
         case "IF", [condition, then, otherwise]:
             return [(condition, then), (None, otherwise)]
         case (("IFNULL" | "COALESCE"), arguments):
@@ -577,7 +585,7 @@ def _truth_choices(node: exp.Expression) -> list[Choice]:
 
     The condition is either TRUE or 0. NULL is omitted because no comparison with it is TRUE.
     """
-    if isinstance(node, (exp.Predicate, exp.Connector, exp.Not)) or called(node) == "FIND_IN_SET":
+    if isinstance(node, (exp.Predicate, exp.Connector, exp.Not)) or function_name(node) == "FIND_IN_SET":
         return [(node, None), (None, exp.Literal.number(0))]
     return []
 

@@ -33,8 +33,8 @@ _STOP_TIMEOUT_S: Final = 1.0
 _ERROR_PAUSE_S: Final = 10.0
 _POLL_INTERVAL_S: Final = 0.01
 """The interval, in seconds, at which a paused builder checks whether queries are still running."""
-_RANGES_MAX: Final = 16
-_NAMESPACES_MAX: Final = 1_000
+_MAX_RANGES: Final = 16
+_MAX_NAMESPACES: Final = 1_000
 _MIN_FREE_DISK_DIVISOR: Final = 10
 """Segments are saved only while at least 1/N of the disk is free."""
 _MAX_INDEX_CHUNKS: Final = 16
@@ -236,7 +236,7 @@ class SegmentBuilder:
             self._sized_at = cache.changes
             counts = TaskReader(store).counts_of_namespaces()
             sizes = [(name, sum(states.values())) for name, states in counts.items()]
-            self._sizes = dict(sorted(sizes, key=lambda size: -size[1])[:_NAMESPACES_MAX])
+            self._sizes = dict(sorted(sizes, key=lambda size: -size[1])[:_MAX_NAMESPACES])
         is_queried = [space[1:].decode() for space in cache.accesses.spaces()]
         min_rows = cache.settings.min_cached_rows
         for name in dict.fromkeys((*is_queried, *(() if busy else self._sizes))):
@@ -288,7 +288,7 @@ class SegmentBuilder:
 def _find_idle_ranges(namespace: str, unsettled: list[tuple[int, int]]) -> tuple[TimeRange, ...]:
     """Return the time ranges of `namespace` that are outside the sorted `unsettled` intervals.
 
-    Only the latest `_RANGES_MAX` ranges are returned.
+    Only the latest `_MAX_RANGES` ranges are returned.
     """
     ranges = []
     at_us = MIN_TIMESTAMP_US
@@ -296,7 +296,7 @@ def _find_idle_ranges(namespace: str, unsettled: list[tuple[int, int]]) -> tuple
         if at_us < from_us:
             ranges.append(TimeRange(namespace, at_us, from_us))
         at_us = max(at_us, to_us)
-    return tuple(ranges[-_RANGES_MAX:])
+    return tuple(ranges[-_MAX_RANGES:])
 
 
 class QueryActivity:

@@ -390,7 +390,7 @@ def find_uncached_pieces(scan_state: ScanState, segments: list[Segment], lo: byt
 
 _MAX_ITERATORS: Final = 48
 """The maximum number of open iterators per range. A query that needs more reads the whole range."""
-_RANGES_MAX: Final = 16
+_MAX_RANGES: Final = 16
 """The maximum number of ranges per scan that use the cache. Further ranges are read from the store."""
 _MAX_FETCH_ROWS: Final = 1_024
 _MAX_OUTSIDE_ROWS: Final = 1_024
@@ -438,7 +438,7 @@ class CachedSource(TaskSource):
             SqlError: If a query limit is reached or the store cannot be read.
         """
         ranges = request.ranges[::-1] if request.descending else request.ranges
-        first, others = ranges[:_RANGES_MAX], ranges[_RANGES_MAX:]
+        first, others = ranges[:_MAX_RANGES], ranges[_MAX_RANGES:]
         with self.translate_errors(), self._cache.reading():
             scan_state = ScanState(request, self._cache.settings, read_clock(self._store))
             counts_states = scan_state.grouping == _BY_STATE and not request.needles
@@ -461,7 +461,7 @@ class CachedSource(TaskSource):
         Raises:
             SqlError: If a query limit is reached or the store cannot be read.
         """
-        if len(request.ranges) > _RANGES_MAX:
+        if len(request.ranges) > _MAX_RANGES:
             return super().count(request)
         total: int = 0
         scanned_ranges = []

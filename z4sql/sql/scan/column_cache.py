@@ -39,7 +39,7 @@ from z4sql.sql.scan.state_index import Gap, StateIndex
 from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES, namespace_prefix
 
 _MAX_ACCESS_RECORDS: Final = 512
-_COLUMNS_MAX: Final = 8
+_MAX_COLUMNS: Final = 8
 OWNING_TYPES: Final = {pa.string_view(): pa.string(), pa.binary_view(): pa.binary()}
 """A mapping from Arrow view types, which point into records, to the types that own their values."""
 _KEYS_ONLY: Final = ""
@@ -75,9 +75,9 @@ class AccessStatistics:
         return list(dict.fromkeys(space for space, _ in self._recent_accesses()))
 
     def columns(self, space: bytes) -> list[str]:
-        """Return up to `_COLUMNS_MAX` recently requested columns of a namespace, most recent first."""
+        """Return up to `_MAX_COLUMNS` recently requested columns of a namespace, most recent first."""
         recent = (name for known, name in self._recent_accesses() if known == space and name != _KEYS_ONLY)
-        return list(islice(recent, _COLUMNS_MAX))
+        return list(islice(recent, _MAX_COLUMNS))
 
     def _recent_accesses(self) -> list[tuple[bytes, str]]:
         since_s = self._clock_s() - _RECENT_S
@@ -95,7 +95,7 @@ _SEGMENT_BYTES: Final = 1_000
 """The approximate memory overhead of a segment, in bytes, excluding its rows."""
 _BUCKET_BYTES: Final = 4
 """The number of leading timestamp bytes that identify a bucket, which spans 2**32 us (71 minutes)."""
-_TALLIES_MAX: Final = 4
+_MAX_TALLIES: Final = 4
 """The maximum number of grouped row counts cached per segment. Each is smaller than a column."""
 _MAX_CHANGED_BUCKETS: Final = 4_096
 _PAUSE_S: Final = 0.0001
@@ -160,7 +160,7 @@ class Segment:
         The result is cached.
         """
         if grouping not in self._tallies:
-            if len(self._tallies) == _TALLIES_MAX:
+            if len(self._tallies) == _MAX_TALLIES:
                 del self._tallies[next(iter(self._tallies))]
             self._tallies[grouping] = grouping.of(instants(self.places), self.columns)
         return self._tallies[grouping]

@@ -25,7 +25,7 @@ A key holds the start of the time interval, if rows are grouped by time, followe
 
 MAX_GROUPS: Final = 512
 """The maximum number of groups per segment. With more, counting is no faster than returning rows."""
-_CODES_MAX: Final = 1 << 16
+_MAX_CODES: Final = 1 << 16
 
 
 @dataclass(slots=True, frozen=True)
@@ -88,7 +88,7 @@ def _counted(parts: Sequence[_Part], rows: int) -> GroupCounts | None:
     combined, codes_max = np.zeros(rows, np.int64), 1
     for codes, values in parts:
         codes_max *= len(values)
-        if codes_max > _CODES_MAX:
+        if codes_max > _MAX_CODES:
             return None
         combined = combined * len(values) + codes
     counts = np.bincount(combined, minlength=1)

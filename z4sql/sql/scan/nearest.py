@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow as pa
 
 from raftcore import Item, StoreCursor
-from z4sql.sql.catalog.z4_tables import VIEW_ROWS_MAX, View
+from z4sql.sql.catalog.z4_tables import MAX_VIEW_ROWS, View
 from z4sql.sql.context import StatementContext
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest
 from z4sql.sql.scan.column_cache import CopyView
@@ -101,7 +101,7 @@ class NearestSource:
             clock, states = read_clock(self._store), self._segments.states
             suffixes, done = states.nearest(self._view, self._now_us, clock, self._spaces)
             known = self._records(iter(suffixes)) | self._records(done)
-            is_short = len(known) < min(VIEW_ROWS_MAX, sum(self._spaces.values()))
+            is_short = len(known) < min(MAX_VIEW_ROWS, sum(self._spaces.values()))
             is_partly_known = states.is_truncated or State.DONE in self._view.states
             needs_store_search = (
                 self._view.time == "next_attempt_at"
@@ -139,11 +139,11 @@ class NearestSource:
     def _records(self, suffixes: Iterator[bytes]) -> dict[bytes, bytes]:
         """Fetch the records for `suffixes`, and return by key those that are still in the view's states.
 
-        Fetching stops once at least `VIEW_ROWS_MAX` records have been found.
+        Fetching stops once at least `MAX_VIEW_ROWS` records have been found.
         """
         found: dict[bytes, bytes] = {}
-        while len(found) < VIEW_ROWS_MAX and (
-            keys := [TASK + one for one in islice(suffixes, VIEW_ROWS_MAX)]
+        while len(found) < MAX_VIEW_ROWS and (
+            keys := [TASK + one for one in islice(suffixes, MAX_VIEW_ROWS)]
         ):
             records = zip(keys, self._store.get_many(keys), strict=True)
             found |= {
@@ -152,10 +152,10 @@ class NearestSource:
         return found
 
     def _sorted(self, items: Mapping[bytes, bytes], clock: ClockSteps) -> tuple[list[Item], list[int]]:
-        """Return up to `VIEW_ROWS_MAX` items closest to now, and their distances in microseconds."""
+        """Return up to `MAX_VIEW_ROWS` items closest to now, and their distances in microseconds."""
         headers = decode_headers([record[:HEADER_BYTES] for record in items.values()])
         distances = compute_distances(self._view, headers, self._now_us, clock)
-        order = np.argsort(distances, kind="stable")[:VIEW_ROWS_MAX]
+        order = np.argsort(distances, kind="stable")[:MAX_VIEW_ROWS]
         order = order[distances[order] < NEVER]
         all_items = list(items.items())
         return [all_items[row] for row in order.tolist()], distances[order].tolist()
@@ -228,8 +228,8 @@ class NearestSearch:
 
     @property
     def is_full(self) -> bool:
-        """Whether `VIEW_ROWS_MAX` tasks have been found."""
-        return len(self._nearest) == VIEW_ROWS_MAX
+        """Whether `MAX_VIEW_ROWS` tasks have been found."""
+        return len(self._nearest) == MAX_VIEW_ROWS
 
     @property
     def farthest_us(self) -> int:

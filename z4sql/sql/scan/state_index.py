@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftcore import Item, Store
-from z4sql.sql.catalog.z4_tables import VIEW_ROWS_MAX, View
+from z4sql.sql.catalog.z4_tables import MAX_VIEW_ROWS, View
 from z4sql.sql.scan.record_columns import instants
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.keys import SUFFIX_BYTES, TASK, decode_suffix
@@ -35,7 +35,7 @@ _READ_CHUNK_ROWS: Final = 4_096
 """The number of tasks to load per chunk. No log entries are applied while a chunk is loaded."""
 _MAX_DONE_TASKS: Final = 16_384
 """The number of most recently completed tasks to index. The limit exists as most tasks end up done."""
-_HEADERS_MAX: Final = 200_000
+_MAX_HEADERS: Final = 200_000
 """The maximum number of indexed tasks that are not done. Above it, about the older half is evicted.
 
 Leased tasks are never evicted.
@@ -113,7 +113,7 @@ class StateIndex:
                 headers[key] = record[:HEADER_BYTES]
             else:
                 headers.pop(key, None)
-        if len(headers) > _HEADERS_MAX:
+        if len(headers) > _MAX_HEADERS:
             self._evict_older_half()
 
     def read(self, store: Store) -> bool:
@@ -140,7 +140,7 @@ class StateIndex:
             spaces: The key-encoded namespaces to include.
 
         Returns:
-            A list of up to `VIEW_ROWS_MAX` tasks that are not done, closest to now first, and an iterator
+            A list of up to `MAX_VIEW_ROWS` tasks that are not done, closest to now first, and an iterator
             over completed tasks, most recent first. The iterator is empty unless the view includes done
             tasks. The caller must recheck its tasks, as they may have changed or been deleted.
         """
@@ -149,7 +149,7 @@ class StateIndex:
         wanted = np.flatnonzero(distances < NEVER)
         order = wanted[np.argsort(distances[wanted], kind="stable")]
         ordered = (places[row] for row in order.tolist())
-        found = list(islice((entry for entry in ordered if entry[:-SUFFIX_BYTES] in spaces), VIEW_ROWS_MAX))
+        found = list(islice((entry for entry in ordered if entry[:-SUFFIX_BYTES] in spaces), MAX_VIEW_ROWS))
         if State.DONE not in view.states:
             return found, iter(())
         before = (key for _, key in sorted(self._done_before, reverse=True))
@@ -174,7 +174,7 @@ class StateIndex:
                 heappush(before, entry)
             else:
                 heappushpop(before, entry)
-        if len(self._headers) > _HEADERS_MAX:
+        if len(self._headers) > _MAX_HEADERS:
             self._evict_older_half()
 
     def _is_due_at_key_time(self, key: bytes, record: bytes) -> bool:

@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from raftcore import Keys, RaftError, Scan, Store, StoreCursor, require
-from z4sql.sql.catalog.z4_tables import LANES_MAX
+from z4sql.sql.catalog.z4_tables import MAX_LANES
 from z4sql.sql.errors import mysql_error
 from z4sql.sql.planner.requests import ScanRequest, TimeRange, TopN
 from z4sql.sql.scan.limits import QueryLimits
@@ -469,7 +469,7 @@ def build_lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
     reader = TaskReader(store)
     clock, settings = reader.clock(), reader.namespaces()
     rows: list[Row] = []
-    for lane in islice((lane for lane in all_lanes(store) if lane.name), LANES_MAX):
+    for lane in islice((lane for lane in all_lanes(store) if lane.name), MAX_LANES):
         name = lane.ns_prefix[1:].decode()
         namespace_settings = settings.get(name)
         if namespace_settings is None:

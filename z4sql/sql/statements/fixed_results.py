@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 
 import pyarrow as pa
 
-from z4sql.sql.executor.result import ResultSet, batch_of
+from z4sql.sql.executor.result import ResultSet, build_batch
 from z4sql.sql.values.types import Kind, ResultColumn, SqlType, TableDefinition
 
 TEXT = SqlType(Kind.STRING, 512)
@@ -24,7 +24,7 @@ async def _one_batch(batch: pa.RecordBatch | None) -> AsyncIterator[pa.RecordBat
 
 def result_set(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> ResultSet:
     """Return a result set that holds `rows`. Each value must match the type of its column."""
-    return ResultSet(tuple(columns), _one_batch(batch_of(columns, rows) if rows else None))
+    return ResultSet(tuple(columns), _one_batch(build_batch(columns, rows) if rows else None))
 
 
 def text_columns(*names: str, nullable: bool = True) -> tuple[ResultColumn, ...]:

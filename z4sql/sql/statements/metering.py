@@ -12,7 +12,7 @@ from typing import Final
 import pyarrow as pa
 
 from z4sql.sql.errors import Interrupted, ReadOnly, SqlError, TimedOut, Unbounded
-from z4sql.sql.executor.result import Passing, Result, ResultSet
+from z4sql.sql.executor.result import ObservedBatches, Result, ResultSet
 
 _FIRST_WORD: Final = re.compile(r"(?:\s+|/\*.{0,500}?\*/)*([a-zA-Z]{2,8})", re.DOTALL)
 _WORDS: Final = frozenset({"select", "with", "show", "set", "explain", "describe", "use", "kill", "values"})
@@ -54,7 +54,7 @@ class Meter:
             ended(error)
             raise
         if isinstance(result, ResultSet):
-            result.batches = Passing(result.batches, passed, ended)
+            result.batches = ObservedBatches(result.batches, passed, ended)
         else:
             ended(None)
         return result

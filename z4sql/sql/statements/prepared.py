@@ -15,7 +15,7 @@ from sqlglot.tokenizer_core import TokenType as T
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.parser.grammar import parse_query
 from z4sql.sql.parser.nodes import column_header
-from z4sql.sql.parser.tokens import TEXT_BYTES_MAX, Cursor, Statement
+from z4sql.sql.parser.tokens import MAX_TEXT_BYTES, Cursor, Statement
 from z4sql.sql.values.temporal import MICROSECOND
 from z4sql.sql.values.types import ResultColumn, time_text
 
@@ -35,11 +35,11 @@ class Prepared:
     columns: tuple[ResultColumn, ...]
 
 
-TEXTS_MAX: Final = 8 << 20
+MAX_TOTAL_TEXT_BYTES: Final = 8 << 20
 """The maximum total length of the SQL text of a session's prepared statements."""
 
 
-_TEXT_MAX: Final = 4 << 10
+_MAX_TEXT: Final = 4 << 10
 _ESCAPED = str.maketrans({"\\": "\\\\", "'": "\\'", "\0": "\\0", "\n": "\\n", "\r": "\\r", "\x1a": "\\Z"})
 
 
@@ -65,9 +65,9 @@ class PreparedStatement(Prepared):
         offsets = placeholders(source)
         names = prepared_names(source) if offsets else {}
         # Drop the tokens of a long statement, because they take many times as much memory as its text.
-        kept = source if len(source.text) <= _TEXT_MAX else replace(source, tokens=[])
+        kept = source if len(source.text) <= _MAX_TEXT else replace(source, tokens=[])
         shown = as_prepared(columns, names)
-        return cls(sql, len(offsets), shown, kept, offsets, counting(source), names)
+        return cls(sql, len(offsets), shown, kept, offsets, find_limit_placeholders(source), names)
 
     def text(self, values: Sequence[Parameter]) -> str:
         """Return the statement's SQL text with `values` substituted for the placeholders.
@@ -83,7 +83,7 @@ def placeholders(source: Statement) -> tuple[int, ...]:
     return tuple(token.start for token in source.tokens if token.token_type is T.PLACEHOLDER)
 
 
-def counting(source: Statement) -> tuple[bool, ...]:
+def find_limit_placeholders(source: Statement) -> tuple[bool, ...]:
     """Return, for each ``?``, whether it is in a LIMIT clause and must therefore be an integer."""
     pieces = [index for index, piece in enumerate(source.tokens) if piece.token_type is T.PLACEHOLDER]
     return tuple(
@@ -100,7 +100,8 @@ def bind(
 
     Args:
         offsets: The character offset of each placeholder.
-        counts: For each placeholder, whether it is in a LIMIT clause, as returned by `counting`.
+        counts: For each placeholder, whether it is in a LIMIT clause, as returned by
+            `find_limit_placeholders`.
 
     Raises:
         SqlError: If the number or type of the values is wrong (1210), a value has no SQL literal (1367), or
@@ -109,20 +110,20 @@ def bind(
     if len(offsets) != len(parameters):
         raise mysql_error(1210, "EXECUTE")
     # Checked first because EXECUTE can pass the same long variable for every placeholder.
-    if sum(len(value) for value in parameters if isinstance(value, (str, bytes))) > TEXT_BYTES_MAX:
-        raise mysql_error(1153, TEXT_BYTES_MAX)
+    if sum(len(value) for value in parameters if isinstance(value, (str, bytes))) > MAX_TEXT_BYTES:
+        raise mysql_error(1153, MAX_TEXT_BYTES)
     parts: list[str] = []
     after = 0
     for index, (offset, value) in enumerate(zip(offsets, parameters, strict=True)):
         written = _count(value) if counts is not None and counts[index] else literal(value)
-        parts += [text[after:offset], _apart(written, text, offset)]
+        parts += [text[after:offset], _pad_literal(written, text, offset)]
         after = offset + 1
     return "".join(parts) + text[after:]
 
 
-def bound_to_nothing(source: Statement) -> str:
+def bind_defaults(source: Statement) -> str:
     """Return the statement's text with NULL for each placeholder, or 1 for those in a LIMIT clause."""
-    counts = counting(source)
+    counts = find_limit_placeholders(source)
     return bind(source.text, placeholders(source), [1 if counted else None for counted in counts], counts)
 
 
@@ -142,7 +143,7 @@ def _count(value: Parameter) -> str:
             raise mysql_error(1210, "EXECUTE")
 
 
-def _apart(written: str, text: str, offset: int) -> str:
+def _pad_literal(written: str, text: str, offset: int) -> str:
     """Pad the literal `written` with spaces if it would merge with the text around its placeholder.
 
     For example, ``-?`` with the value -1 would otherwise produce ``--``, which can start a comment.
@@ -277,7 +278,7 @@ def _value(cursor: Cursor, variables: Mapping[str, Parameter]) -> Parameter:
     return variables.get((cursor.string() if cursor.is_string else cursor.name()).lower())
 
 
-def require_room(texts_bytes: Sequence[int], text_bytes: int, statements_max: int) -> None:
+def require_capacity(texts_bytes: Sequence[int], text_bytes: int, statements_max: int) -> None:
     """Check that a session is allowed to prepare one more statement.
 
     Args:
@@ -291,6 +292,8 @@ def require_room(texts_bytes: Sequence[int], text_bytes: int, statements_max: in
     """
     if len(texts_bytes) >= statements_max:
         raise mysql_error(1461, statements_max)
-    if text_bytes + sum(texts_bytes) > TEXTS_MAX:
-        message = f"The session's prepared statements exceed {TEXTS_MAX} bytes; close unused statements"
+    if text_bytes + sum(texts_bytes) > MAX_TOTAL_TEXT_BYTES:
+        message = (
+            f"The session's prepared statements exceed {MAX_TOTAL_TEXT_BYTES} bytes; close unused statements"
+        )
         raise SqlError(message, code=3170)

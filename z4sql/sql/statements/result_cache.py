@@ -10,19 +10,19 @@ from typing import Final
 import pyarrow as pa
 
 from z4sql.sql.context import StatementContext
-from z4sql.sql.executor.result import Packets, Passing, ResultSet, size_bytes
+from z4sql.sql.executor.result import ObservedBatches, Packets, ResultSet, size_bytes
 from z4sql.sql.scan.column_cache import OWNING_TYPES, Dependencies
 from z4sql.sql.values.types import ResultColumn
 
-_TEXT_MAX: Final = 2 << 10
-_ANSWER_BYTES_MAX: Final = 32 << 10
+_MAX_TEXT: Final = 2 << 10
+_MAX_RESULT_BYTES: Final = 32 << 10
 """The maximum size of a cached result, in bytes. Larger results gain little from caching."""
-_HELD_BYTES_MAX: Final = 32 << 20
+_MAX_CACHE_BYTES: Final = 32 << 20
 _WRITTEN_SHARE: Final = 4
 """The assumed number of copies of a cached result: its columns, and its packets per client encoding."""
-_ANSWER_BYTES: Final = 4 << 10
+_ENTRY_OVERHEAD_BYTES: Final = 4 << 10
 """The approximate memory overhead of a cached result, in bytes, excluding its rows."""
-_SIGHTED_MAX: Final = 4_096
+_MAX_SEEN_QUERIES: Final = 4_096
 """The number of recent query texts to remember. A query that repeats less often is not worth caching."""
 _SETTINGS: Final = ("character_set_results", "group_concat_max_len")
 """The variables that affect a query's rows but not its plan (`z4sql.sql.executor.statement_cache`)."""
@@ -48,11 +48,11 @@ class CachedResult:
     @property
     def held_bytes(self) -> int:
         """The estimated memory usage in bytes, including the encoded packets that may be added later."""
-        return _ANSWER_BYTES + _WRITTEN_SHARE * sum(size_bytes(batch) for batch in self.batches)
+        return _ENTRY_OVERHEAD_BYTES + _WRITTEN_SHARE * sum(size_bytes(batch) for batch in self.batches)
 
     def result(self) -> ResultSet:
         """Return a new result set that replays the cached rows."""
-        return ResultSet(self.columns, _given(self.batches), packets=self.packets)
+        return ResultSet(self.columns, _replay(self.batches), packets=self.packets)
 
 
 class ResultCache:
@@ -62,17 +62,17 @@ class ResultCache:
     """
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[Hashable, CachedResult] = OrderedDict()
-        self._sighted: OrderedDict[str, bool] = OrderedDict()
+        self._entries: OrderedDict[Hashable, CachedResult] = OrderedDict()
+        self._seen: OrderedDict[str, bool] = OrderedDict()
         """Recently seen cacheable query texts, and for each whether a result has been cached."""
-        self._held_bytes = 0
+        self._size_bytes = 0
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._entries)
 
     def knows(self, text: str) -> bool:
         """Return True if a result for the query `text` may be cached under any session's settings."""
-        return self._sighted.get(text, False)
+        return self._seen.get(text, False)
 
     async def find(self, text: str, context: StatementContext, is_current: IsCurrent) -> CachedResult | None:
         """Return the cached result of the query `text`, or None if there is no valid one.
@@ -80,15 +80,15 @@ class ResultCache:
         An entry that `is_current` rejects is evicted.
         """
         key = _key(text, context)
-        found = self._kept.get(key)
+        found = self._entries.get(key)
         if found is None:
             return None
         holds = await is_current(found.dependencies, context)
         # The entry may have been evicted or replaced during the await.
-        if self._kept.get(key) is found:
-            self._kept.move_to_end(key)
+        if self._entries.get(key) is found:
+            self._entries.move_to_end(key)
             if not holds:
-                self._forget(key)
+                self._evict(key)
         return found if holds else None
 
     def watch(self, text: str, context: StatementContext, result: ResultSet) -> None:
@@ -99,12 +99,12 @@ class ResultCache:
         """
         # Capture the columns now, because the caller renames them later for a prepared statement.
         dependencies, columns = result.dependencies, result.columns
-        if dependencies is None or len(text) > _TEXT_MAX:
+        if dependencies is None or len(text) > _MAX_TEXT:
             return
-        if text not in self._sighted:
-            self._sighted[text] = False
-            if len(self._sighted) > _SIGHTED_MAX:
-                self._sighted.popitem(last=False)
+        if text not in self._seen:
+            self._seen[text] = False
+            if len(self._seen) > _MAX_SEEN_QUERIES:
+                self._seen.popitem(last=False)
             return
         rows: list[pa.RecordBatch] = []
         rows_bytes = 0
@@ -112,36 +112,36 @@ class ResultCache:
         def passed(batch: pa.RecordBatch) -> pa.RecordBatch:
             nonlocal rows_bytes
             rows_bytes += size_bytes(batch)
-            if rows_bytes <= _ANSWER_BYTES_MAX:
+            if rows_bytes <= _MAX_RESULT_BYTES:
                 rows.append(batch)
             else:
                 rows.clear()
             return batch
 
         def ended(error: BaseException | None) -> None:
-            is_whole = error is None and rows_bytes <= _ANSWER_BYTES_MAX and not result.warnings.count
+            is_whole = error is None and rows_bytes <= _MAX_RESULT_BYTES and not result.warnings.count
             if is_whole and dependencies.unchanged:
-                batches = tuple(_apart(batch) for batch in rows if batch.num_rows)
+                batches = tuple(_detach(batch) for batch in rows if batch.num_rows)
                 self.keep(text, context, CachedResult(columns, batches, dependencies))
 
-        result.batches = Passing(result.batches, passed, ended)
+        result.batches = ObservedBatches(result.batches, passed, ended)
 
     def keep(self, text: str, context: StatementContext, answer: CachedResult) -> None:
         """Cache `answer` for the query `text`, replacing any entry for the same session settings."""
         key = _key(text, context)
-        self._forget(key)
-        self._kept[key] = answer
-        self._sighted[text] = True
-        self._sighted.move_to_end(text)
-        self._held_bytes += answer.held_bytes
-        while self._held_bytes > _HELD_BYTES_MAX:
-            _, dropped = self._kept.popitem(last=False)
-            self._held_bytes -= dropped.held_bytes
+        self._evict(key)
+        self._entries[key] = answer
+        self._seen[text] = True
+        self._seen.move_to_end(text)
+        self._size_bytes += answer.held_bytes
+        while self._size_bytes > _MAX_CACHE_BYTES:
+            _, dropped = self._entries.popitem(last=False)
+            self._size_bytes -= dropped.held_bytes
 
-    def _forget(self, key: Hashable) -> None:
-        found = self._kept.pop(key, None)
+    def _evict(self, key: Hashable) -> None:
+        found = self._entries.pop(key, None)
         if found is not None:
-            self._held_bytes -= found.held_bytes
+            self._size_bytes -= found.held_bytes
 
 
 def _key(text: str, context: StatementContext) -> Hashable:
@@ -158,12 +158,12 @@ def _key(text: str, context: StatementContext) -> Hashable:
     )
 
 
-async def _given(batches: tuple[pa.RecordBatch, ...]) -> AsyncIterator[pa.RecordBatch]:
+async def _replay(batches: tuple[pa.RecordBatch, ...]) -> AsyncIterator[pa.RecordBatch]:
     for batch in batches:
         yield batch
 
 
-def _apart(batch: pa.RecordBatch) -> pa.RecordBatch:
+def _detach(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Return a copy of `batch` that does not reference the records or cache segment it came from."""
     everyone = pa.array(range(batch.num_rows), pa.int64())
     # Arrow's `take` does not support view types, so cast them first.

@@ -18,20 +18,20 @@ from z4sql.access.users import EVERYTHING, Grant, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.system_variables import Value
 from z4sql.sql.context import NO_COPY, CopyPosition, ResourceLimits, StatementContext
-from z4sql.sql.errors import SqlError, SyntaxProblem, UnknownDatabase, UnknownTable, mysql_error
-from z4sql.sql.executor.executor import QueryService, unhurried
+from z4sql.sql.errors import SqlError, SqlSyntaxError, UnknownDatabase, UnknownTable, mysql_error
+from z4sql.sql.executor.executor import QueryService, run_off_loop_if_long
 from z4sql.sql.executor.result import (
     ENCODINGS,
-    BriefResult,
+    ObservedBatches,
     Ok,
-    Passing,
     Result,
     ResultSet,
+    SmallResult,
     encode_for_client,
 )
 from z4sql.sql.lowering.user_variables import assigned_columns, split_initial
-from z4sql.sql.parser.grammar import INTO, parse_query, too_deep
-from z4sql.sql.parser.tokens import Cursor, Statement, Verb, read_statement, verb_of
+from z4sql.sql.parser.grammar import INTO, nesting_error, parse_query
+from z4sql.sql.parser.tokens import Cursor, Statement, Verb, classify_statement, read_statement
 from z4sql.sql.statements.fixed_results import result_set, table_columns, text_columns
 from z4sql.sql.statements.metering import Meter
 from z4sql.sql.statements.prepared import (
@@ -39,7 +39,7 @@ from z4sql.sql.statements.prepared import (
     Prepared,
     PreparedStatement,
     as_prepared,
-    bound_to_nothing,
+    bind_defaults,
     placeholders,
     read_deallocate,
     read_execute,
@@ -54,18 +54,23 @@ from z4sql.sql.statements.session import (
     Session,
     SessionView,
     UserDirectory,
-    asks_for_diagnostics,
+    reads_diagnostics,
 )
-from z4sql.sql.statements.set import only_for, set_statement
-from z4sql.sql.statements.show import PlanFormat, Show, condition_of, read_explain, rewritten, shown_plan
+from z4sql.sql.statements.set import set_statement, split_set_statement
+from z4sql.sql.statements.show import (
+    PlanFormat,
+    Show,
+    condition_of,
+    format_plan,
+    read_explain,
+    rewritten_query_note,
+)
 from z4sql.sql.statements.system_rows import ServerState, static_rows
 from z4sql.sql.statements.user_variables import assign_row, cell_value
 from z4sql.sql.values.types import ResultColumn, Scalar
 
 _TIME_HINT = re.compile(r"MAX_EXECUTION_TIME\s*\(\s*(\d{1,10})\s*\)", re.IGNORECASE)
-_REFUSED_AT_PREPARE = frozenset(
-    {1064, 1146, 1054, 1049, 1046, 1290, 1235, 1295, 1305, 1116, 1117, 1436, 3170}
-)
+_NOT_PREPARABLE = frozenset({1064, 1146, 1054, 1049, 1046, 1290, 1235, 1295, 1305, 1116, 1117, 1436, 3170})
 """The error codes that no parameter values can fix, and that are therefore reported at prepare time."""
 
 
@@ -102,7 +107,7 @@ class Front:
         self._users = users
         self._position = position
         self._facts = facts
-        self._answers = ResultCache()
+        self._result_cache = ResultCache()
         self.meter = Meter()
         self._started_us = now_us()
         self._statements = 0
@@ -119,10 +124,10 @@ class Front:
         return Session(connection_id, user, host, known, attributes, limits=self._limits, facts=self._facts)
 
     def reset_session(self, session: SessionView) -> None:
-        _own(session).reset()
+        _as_session(session).reset()
 
     def close_session(self, session: SessionView) -> None:
-        _own(session).reset()
+        _as_session(session).reset()
 
     def use_database(self, session: SessionView, name: str) -> None:
         """Set the session's default database.
@@ -130,15 +135,15 @@ class Front:
         Raises:
             UnknownDatabase: If the database does not exist (1049).
         """
-        _own(session).database = self._known_database(name)
+        _as_session(session).database = self._known_database(name)
 
-    def execute_at_once(self, session: SessionView, sql: str) -> BriefResult | None:
+    def execute_at_once(self, session: SessionView, sql: str) -> SmallResult | None:
         """Run a small query synchronously if the same query, possibly with other values, has run before.
 
         Returns:
             The result, or None if this fast path does not apply and the caller must use `execute`.
         """
-        own = _own(session)
+        own = _as_session(session)
         known = self._runner.known(sql, own.reading_modes)
         if known is None or own.variable("character_set_results") in ENCODINGS:
             return None
@@ -160,8 +165,8 @@ class Front:
         Raises:
             SqlError: If the statement is invalid, is not permitted or fails.
         """
-        own = _own(session)
-        return await self.meter.counted(sql, self._answered(own, self._of_text(own, sql)))
+        own = _as_session(session)
+        return await self.meter.counted(sql, self._finish_statement(own, self._execute_text(own, sql)))
 
     async def prepare(self, session: SessionView, sql: str) -> Prepared:
         """Parse and validate `sql`, and return it as a prepared statement.
@@ -171,9 +176,9 @@ class Front:
         Raises:
             SqlError: If the statement has an error that no parameter values can fix.
         """
-        own = _own(session)
+        own = _as_session(session)
         own.began_s = time.monotonic()
-        with _noted(own):
+        with _record_errors(own):
             return await self._prepared(own, sql)
 
     async def execute_prepared(
@@ -186,15 +191,15 @@ class Front:
         """
         if not isinstance(statement, PreparedStatement):
             raise TypeError("the statement was not prepared by this front end")
-        own = _own(session)
-        result = self._shown_as_prepared(own, statement, parameters)
-        return await self.meter.counted(statement.sql, self._answered(own, result))
+        own = _as_session(session)
+        result = self._with_prepared_names(own, statement, parameters)
+        return await self.meter.counted(statement.sql, self._finish_statement(own, result))
 
-    async def _answered(self, session: Session, result: Awaitable[Result]) -> Result:
+    async def _finish_statement(self, session: Session, result: Awaitable[Result]) -> Result:
         """Await a statement's `result`, update the session, and convert it to the client's character set."""
         self._statements += 1
         session.began_s = time.monotonic()
-        with _noted(session):
+        with _record_errors(session):
             found = await result
             session.row_count = 0 if isinstance(found, Ok) else -1
             encode_for_client(found, session.variable("character_set_results"))
@@ -206,7 +211,7 @@ class Front:
         Raises:
             UnknownTable: If the table does not exist (1146).
         """
-        database = _own(session).database or "z4"
+        database = _as_session(session).database or "z4"
         found = self._catalog.table(database, table)
         if found is None:
             raise UnknownTable(f"Table '{database}.{table}' doesn't exist")
@@ -214,7 +219,7 @@ class Front:
 
     def statistics(self, session: SessionView) -> str:
         """Return the response to COM_STATISTICS, with the counters that SHOW STATUS reports to `session`."""
-        status = dict(self.server_state(_own(session)).status(of_session=False))
+        status = dict(self.server_state(_as_session(session)).status(of_session=False))
         uptime_s, statements = int(status["Uptime"]), int(status["Questions"])
         rate = statements / max(1, uptime_s)
         return (
@@ -222,8 +227,8 @@ class Front:
             f"Slow queries: 0  Opens: 0  Flush tables: 0  Open tables: 0  Queries per second avg: {rate:.3f}"
         )
 
-    async def _of_text(self, session: Session, sql: str) -> Result:
-        repeated = await self._repeated(session, sql)
+    async def _execute_text(self, session: Session, sql: str) -> Result:
+        repeated = await self._serve_cached(session, sql)
         return repeated or await self._execute(session, await self._read(session, sql))
 
     async def _read(self, session: Session, sql: str) -> Statement:
@@ -234,7 +239,7 @@ class Front:
             raise
 
     async def _execute(self, session: Session, source: Statement) -> Result:
-        asks = asks_for_diagnostics(session.named_statements.meant(source))
+        asks = reads_diagnostics(session.named_statements.meant(source))
         if not asks:
             session.diagnostics = NO_DIAGNOSTICS
         try:
@@ -243,18 +248,18 @@ class Front:
             session.diagnostics = NO_DIAGNOSTICS if asks else session.diagnostics
             raise
         except RecursionError:
-            raise too_deep() from None
+            raise nesting_error() from None
 
     async def _prepared(self, session: Session, sql: str) -> PreparedStatement:
         source = await read(sql, session)
         return PreparedStatement.of(sql, source, await self._describe(session, source, placeholders(source)))
 
-    async def _shown_as_prepared(
+    async def _with_prepared_names(
         self, session: Session, statement: PreparedStatement, parameters: Sequence[Parameter]
     ) -> Result:
         text = statement.text(parameters)
         # The text is empty if the statement consists only of a comment.
-        result = await self._of_text(session, text) if text else Ok()
+        result = await self._execute_text(session, text) if text else Ok()
         if isinstance(result, ResultSet) and statement.names:
             result.columns = as_prepared(result.columns, statement.names)
             # The cached packets have the column names of the unprepared query, so they cannot be reused.
@@ -273,26 +278,26 @@ class Front:
         statements.add(name, await self._prepared(session, text))
 
     async def _dispatch(self, session: Session, source: Statement) -> Result:
-        verb = verb_of(source)
+        verb = classify_statement(source)
         match verb:
             case Verb.QUERY:
                 return await self._select(session, source)
             case Verb.EXPLAIN:
                 return await self._explain(session, source)
             case Verb.SHOW:
-                return await self._listed(session, source, self._show(session, source).show())
+                return await self._run_listing(session, source, self._show(session, source).show())
             case Verb.CHECK:
                 return self._show(session, source).check()
             case Verb.SET if source.word(1) == "STATEMENT":
-                return await self._set_for_one(session, source)
+                return await self._set_for_statement(session, source)
             case Verb.SET:
                 return Ok(await self._set(session, source))
             case Verb.USE:
-                self.use_database(session, named_database(source))
+                self.use_database(session, parse_use(source))
             case Verb.KILL:
                 await self._kill(session, source)
             case Verb.DO:
-                await self._carry_out(session, "SELECT " + Cursor(source, 1).rest())
+                await self._execute_command(session, "SELECT " + Cursor(source, 1).rest())
                 return Ok(session.diagnostics.count)
             case Verb.HELP:
                 return help_statement(source)
@@ -300,7 +305,7 @@ class Front:
                 await self._prepare_named(session, source)
             case Verb.EXECUTE:
                 name, values = read_execute(source, session.user_variables)
-                return await self._shown_as_prepared(
+                return await self._with_prepared_names(
                     session, session.named_statements.get(name, "EXECUTE"), values
                 )
             case Verb.DEALLOCATE:
@@ -315,7 +320,7 @@ class Front:
 
     async def _select(self, session: Session, source: Statement) -> Result:
         """Run a query and return its rows, or store its row in the variables of its INTO clause."""
-        query = await self._parsed(session, source)
+        query = await self._parse_query(session, source)
         result = await self._query(session, source, query)
         if (variables := query.meta.get(INTO)) is None:
             return result
@@ -323,19 +328,19 @@ class Front:
         session.diagnostics = Diagnostics.of(result.warnings)
         return Ok(session.diagnostics.count)
 
-    async def _repeated(self, session: Session, text: str) -> ResultSet | None:
+    async def _serve_cached(self, session: Session, text: str) -> ResultSet | None:
         """Serve a repeated query from the result cache or the statement cache, without parsing it.
 
         The statement cache also matches a query that differs only in its values. Return None if `text` must
         be parsed.
         """
-        has_result = self._answers.knows(text)
+        has_result = self._result_cache.knows(text)
         known = None if has_result else self._runner.known(text, session.reading_modes)
         if not has_result and known is None:
             return None
         context = self._context(session)
         if has_result:
-            answer = await self._answers.find(text, context, self._runner.is_current)
+            answer = await self._result_cache.find(text, context, self._runner.is_current)
             if answer is not None:
                 session.diagnostics, session.found_rows = NO_DIAGNOSTICS, answer.rows
                 return answer.result()
@@ -345,19 +350,19 @@ class Front:
         session.diagnostics = NO_DIAGNOSTICS
         result = await self._runner.run_again(known, context)
         if result is not None:
-            result.batches = self._watched(session, result)
-            self._answers.watch(text, context, result)
+            result.batches = self._track_result(session, result)
+            self._result_cache.watch(text, context, result)
         return result
 
     async def _query(
         self, session: Session, source: Statement, parsed: exp.Expression | None = None
     ) -> ResultSet:
         """Run a query on any kind of table. SHOW, SET, DO and KILL also run their internal queries here."""
-        parsed = parsed or await self._parsed(session, source)
+        parsed = parsed or await self._parse_query(session, source)
         query, initial = split_initial(parsed)
         for select in initial:
-            await self._carry_out(session, select)
-        query, window = with_all_counted(query, source)
+            await self._execute_command(session, select)
+        query, window = without_limit(query, source)
         context = self._context(session, source.hints)
         view = self.server_state(session)
         as_it_stands = (
@@ -372,12 +377,12 @@ class Front:
             for at, name in set_by:
                 session.user_variables[name] = cell_value(batch.column(at), result.columns[at])
 
-        result.batches = self._watched(session, result, window, last_of if set_by else None)
+        result.batches = self._track_result(session, result, window, last_of if set_by else None)
         if as_it_stands:
-            self._answers.watch(source.text, context, result)
+            self._result_cache.watch(source.text, context, result)
         return result
 
-    async def _listed(self, session: Session, source: Statement, shown: str | ResultSet) -> ResultSet:
+    async def _run_listing(self, session: Session, source: Statement, shown: str | ResultSet) -> ResultSet:
         """Return the result of SHOW or DESCRIBE, given either a SELECT to run or a finished result.
 
         Raises:
@@ -387,7 +392,7 @@ class Front:
             return shown
         try:
             return await self._query(session, await read(shown, session))
-        except SyntaxProblem:
+        except SqlSyntaxError:
             raise source.problem(condition_of(source)) from None
 
     async def _values(self, session: Session, expressions: Sequence[str]) -> list[Scalar]:
@@ -407,13 +412,13 @@ class Front:
         session.found_rows = found_rows
         return values
 
-    def _watched(
+    def _track_result(
         self,
         session: Session,
         result: ResultSet,
         window: tuple[int, int] | None = None,
         last_of: Callable[[pa.RecordBatch], None] | None = None,
-    ) -> Passing:
+    ) -> ObservedBatches:
         """Wrap the batches of `result` to update the session's row count and diagnostics when they end.
 
         Args:
@@ -444,9 +449,9 @@ class Front:
             if error is not None:
                 session.diagnostics = session.diagnostics.ended_by(error)
 
-        return Passing(result.batches, passed, ended)
+        return ObservedBatches(result.batches, passed, ended)
 
-    async def _carry_out(self, session: Session, query: str) -> None:
+    async def _execute_command(self, session: Session, query: str) -> None:
         result = await self._query(session, await read(query, session))
         async for _ in result.batches:
             continue
@@ -457,12 +462,12 @@ class Front:
         session.diagnostics = session.diagnostics.followed_by(warned)
         return session.diagnostics.count
 
-    async def _set_for_one(self, session: Session, source: Statement) -> Result:
+    async def _set_for_statement(self, session: Session, source: Statement) -> Result:
         """Execute ``SET STATEMENT ... FOR ...``, which sets variables for a single statement.
 
         See "SET STATEMENT" in the MariaDB manual.
         """
-        settings, statement = only_for(source)
+        settings, statement = split_set_statement(source)
         saved = session.saved()
         try:
             await self._set(session, settings)
@@ -473,14 +478,14 @@ class Front:
     async def _explain(self, session: Session, source: Statement) -> ResultSet:
         explain = read_explain(source)
         if explain is None:
-            return await self._listed(session, source, self._show(session, source).describe())
-        query = await self._parsed(session, explain.query)
+            return await self._run_listing(session, source, self._show(session, source).describe())
+        query = await self._parse_query(session, explain.query)
         await self._query_columns(session, explain.query)
         context = self._context(session, explain.query.hints)
         steps = await self._runner.explain(query, explain.query.text, context, explain.analyze)
-        shown = shown_plan(steps, explain.format)
+        shown = format_plan(steps, explain.format)
         if explain.format is not PlanFormat.TREE:
-            shown.warnings.precede([rewritten(query)])
+            shown.warnings.precede([rewritten_query_note(query)])
             session.diagnostics = Diagnostics.of(shown.warnings)
         return shown
 
@@ -506,20 +511,20 @@ class Front:
         Raises:
             SqlError: If the statement has an error that no parameter values can fix.
         """
-        verb_of(source)
-        bound = read_statement(bound_to_nothing(source), source.modes) if source.tokens else source
+        classify_statement(source)
+        bound = read_statement(bind_defaults(source), source.modes) if source.tokens else source
         try:
             return await self._columns(session, bound)
         except SqlError as error:
-            if error.code in _REFUSED_AT_PREPARE and (not offsets or error.code != 1235):
+            if error.code in _NOT_PREPARABLE and (not offsets or error.code != 1235):
                 raise
         except RecursionError:
-            raise too_deep() from None
+            raise nesting_error() from None
         return ()
 
     async def _columns(self, session: Session, source: Statement) -> tuple[ResultColumn, ...]:
         """Return the result columns of a statement that has no placeholders, without executing it."""
-        match verb_of(source):
+        match classify_statement(source):
             case Verb.QUERY:
                 return await self._query_columns(session, source)
             case Verb.SHOW:
@@ -529,11 +534,11 @@ class Front:
             case Verb.HELP:
                 return help_statement(source).columns
             case Verb.SET if source.word(1) == "STATEMENT":
-                return await self._columns(session, only_for(source)[1])
+                return await self._columns(session, split_set_statement(source)[1])
             case Verb.EXPLAIN:
                 explain = read_explain(source)
                 if explain is not None:
-                    return shown_plan([], explain.format).columns
+                    return format_plan([], explain.format).columns
                 return await self._listed_columns(session, self._show(session, source).describe())
             case Verb.PREPARE | Verb.EXECUTE | Verb.DEALLOCATE:
                 raise mysql_error(1295)
@@ -546,11 +551,11 @@ class Front:
         return await self._query_columns(session, await read(shown, session))
 
     async def _query_columns(self, session: Session, source: Statement) -> tuple[ResultColumn, ...]:
-        query, _ = split_initial(await self._parsed(session, source))
+        query, _ = split_initial(await self._parse_query(session, source))
         context = self._context(session, source.hints)
         return await self._runner.describe(query, source.text, context)
 
-    async def _parsed(self, session: Session, source: Statement) -> exp.Expression:
+    async def _parse_query(self, session: Session, source: Statement) -> exp.Expression:
         """Parse and validate a query, and return its syntax tree.
 
         Raises:
@@ -559,7 +564,7 @@ class Front:
         for at, token in enumerate(source.tokens):
             if token.token_type is T.PLACEHOLDER:
                 raise source.problem(at)
-        return await unhurried(source.text, session, parse_query, source)
+        return await run_off_loop_if_long(source.text, session, parse_query, source)
 
     def _context(self, session: Session, hints: Sequence[str] = ()) -> StatementContext:
         hinted_ms = 0
@@ -614,11 +619,11 @@ async def read(sql: str, session: Session) -> Statement:
     Raises:
         SqlError: If the text is not a valid statement. See `read_statement`.
     """
-    return await unhurried(sql, session, read_statement, sql, session.reading_modes)
+    return await run_off_loop_if_long(sql, session, read_statement, sql, session.reading_modes)
 
 
 @contextmanager
-def _noted(session: Session) -> Iterator[None]:
+def _record_errors(session: Session) -> Iterator[None]:
     """Record any `SqlError` raised in the `with` block for SHOW WARNINGS, and re-raise it."""
     try:
         yield
@@ -627,7 +632,7 @@ def _noted(session: Session) -> Iterator[None]:
         raise
 
 
-def _own(session: SessionView) -> Session:
+def _as_session(session: SessionView) -> Session:
     if not isinstance(session, Session):
         raise TypeError("the session was not opened by this front end")
     return session
@@ -636,9 +641,7 @@ def _own(session: SessionView) -> Session:
 # Helpers for SQL_CALC_FOUND_ROWS, HELP and USE.
 
 
-def with_all_counted(
-    query: exp.Expression, source: Statement
-) -> tuple[exp.Expression, tuple[int, int] | None]:
+def without_limit(query: exp.Expression, source: Statement) -> tuple[exp.Expression, tuple[int, int] | None]:
     """Remove LIMIT and OFFSET from a SQL_CALC_FOUND_ROWS query, so that all its rows can be counted.
 
     Returns:
@@ -667,7 +670,7 @@ def help_statement(source: Statement) -> ResultSet:
     return result_set(text_columns("name", "is_it_category"), [])
 
 
-def named_database(source: Statement) -> str:
+def parse_use(source: Statement) -> str:
     """Parse a USE statement and return the database name."""
     cursor = Cursor(source, 1)
     name = cursor.name()

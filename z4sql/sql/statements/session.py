@@ -18,10 +18,10 @@ from z4sql.sql.catalog.system_variables import (
 from z4sql.sql.context import Consistency, ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.parser.tokens import MODES, Statement
-from z4sql.sql.statements.prepared import PreparedStatement, require_room
+from z4sql.sql.statements.prepared import PreparedStatement, require_capacity
 from z4sql.sql.statements.user_variables import UserVariables
 from z4sql.sql.statements.variables import time_zone
-from z4sql.sql.values.types import Collation, collation_called
+from z4sql.sql.values.types import Collation, find_collation
 from z4sql.sql.values.warnings import RaisedCondition, Warnings
 
 
@@ -101,7 +101,7 @@ class Diagnostics:
 NO_DIAGNOSTICS = Diagnostics()
 
 
-def asks_for_diagnostics(source: Statement) -> bool:
+def reads_diagnostics(source: Statement) -> bool:
     """Return True if the statement reads the previous diagnostics, and so must not clear them."""
     match source.word(0):
         case "SHOW":
@@ -116,7 +116,7 @@ _READ_SOON_MS = 20
 """The parsing time, in milliseconds, up to which nothing is deducted from a statement's time limit."""
 
 
-STATEMENTS_MAX: Final = 1024
+MAX_STATEMENTS: Final = 1024
 """The maximum number of named prepared statements per session, the same as for the binary protocol."""
 
 
@@ -137,7 +137,7 @@ class NamedStatements:
             SqlError: If there would be too many statements (1461) or their total length would be too large
                 (3170).
         """
-        require_room([len(one.sql) for one in self._statements.values()], len(text), STATEMENTS_MAX)
+        require_capacity([len(one.sql) for one in self._statements.values()], len(text), MAX_STATEMENTS)
 
     def add(self, name: str, statement: PreparedStatement) -> None:
         self._statements[name.lower()] = statement
@@ -203,12 +203,12 @@ class Session:
         self._facts: Mapping[str, Value] = {} if facts is None else facts
         self._limits = limits
         self._set: dict[str, Value] = {}
-        self._follow()
+        self._update_settings()
 
-    def _follow(self) -> None:
+    def _update_settings(self) -> None:
         """Recompute the settings that are derived from system variables."""
         self._time_zone = time_zone(str(self.variable("time_zone")))
-        self._collation = collation_called(str(self.variable("collation_connection"))) or Collation.AI_CI
+        self._collation = find_collation(str(self.variable("collation_connection"))) or Collation.AI_CI
         self.reading_modes = MODES.intersection(str(self.variable("sql_mode")).split(","))
         """The enabled `sql_mode` flags that affect how SQL text is parsed."""
         self._settings: StatementContext | None = None
@@ -257,12 +257,12 @@ class Session:
     def set_variable(self, name: str, value: Value) -> None:
         """Set a system variable for this session. The caller must have validated the name and value."""
         self._set[name] = value
-        self._follow()
+        self._update_settings()
 
     def unset_variable(self, name: str) -> None:
         """Reset a system variable to its default for this session."""
         self._set.pop(name, None)
-        self._follow()
+        self._update_settings()
 
     def saved(self) -> dict[str, Value]:
         """Return a snapshot of the system variables that this session has set, for use with `restore`."""
@@ -271,7 +271,7 @@ class Session:
     def restore(self, saved: dict[str, Value]) -> None:
         """Replace the session's system variables with a snapshot that the `saved` method returned."""
         self._set = dict(saved)
-        self._follow()
+        self._update_settings()
 
     def shown_variables(self) -> list[tuple[str, str]]:
         """Return the name and display value of every system variable, sorted by name."""
@@ -321,7 +321,7 @@ class Session:
             user_variables=dict(self.user_variables),
             found_rows=self.found_rows,
             row_count=self.row_count,
-            limits=self._limits_now(hinted_time_ms),
+            limits=self._current_limits(hinted_time_ms),
             consistency=Consistency(self.variable("z4_consistency")),
             grant=grant,
         )
@@ -349,7 +349,7 @@ class Session:
         longest_ms = self._limits.execution_time_ms
         return min(wanted_ms, longest_ms) if wanted_ms and longest_ms else wanted_ms or longest_ms
 
-    def _limits_now(self, hinted_time_ms: int) -> ResourceLimits:
+    def _current_limits(self, hinted_time_ms: int) -> ResourceLimits:
         server = self._limits
         time_ms = self._time_ms(hinted_time_ms)
         spent_ms = int((time.monotonic() - self.began_s) * 1000)

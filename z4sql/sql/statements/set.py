@@ -15,10 +15,15 @@ from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.sql.catalog.charsets import default_collation
 from z4sql.sql.catalog.system_variables import system_variable, unknown_variable
-from z4sql.sql.errors import ReadOnly, SyntaxProblem, access_denied, mysql_error
-from z4sql.sql.parser.tokens import Cursor, Statement, read_statement, syntax_problem
+from z4sql.sql.errors import ReadOnly, SqlSyntaxError, access_denied, mysql_error
+from z4sql.sql.parser.tokens import Cursor, Statement, read_statement, syntax_error
 from z4sql.sql.statements.session import Session
-from z4sql.sql.statements.variables import brought_in, checked, known_character_set, known_collation
+from z4sql.sql.statements.variables import (
+    clamp_warning,
+    resolve_character_set,
+    resolve_collation,
+    validate_variable,
+)
 from z4sql.sql.values.types import Scalar
 from z4sql.sql.values.warnings import RaisedCondition
 
@@ -48,7 +53,7 @@ class _Assignment:
         expression: The SQL text of the expression to evaluate.
     """
 
-    checked: Callable[[Scalar], Callable[[], None]]
+    validate_variable: Callable[[Scalar], Callable[[], None]]
     value: Scalar = None
     expression: str = ""
 
@@ -76,15 +81,15 @@ async def set_statement(source: Statement, session: Session, evaluate: Evaluate)
     expressions = [one.expression for one in assignments if one.expression]
     try:
         values = iter(await evaluate(expressions) if expressions else ())
-    except SyntaxProblem:
-        raise syntax_problem(source.text, source.text.index(expressions[0])) from None
+    except SqlSyntaxError:
+        raise syntax_error(source.text, source.text.index(expressions[0])) from None
     prepared = [one.checked(next(values) if one.expression else one.value) for one in assignments]
     for assign in prepared:
         assign()
     return reader.warned
 
 
-def only_for(source: Statement) -> tuple[Statement, Statement]:
+def split_set_statement(source: Statement) -> tuple[Statement, Statement]:
     """Split ``SET STATEMENT settings FOR statement`` into a SET SESSION and the inner statement.
 
     Raises:
@@ -170,8 +175,8 @@ class _Reader:
         variable.require_settable()
 
         def check(asked: Scalar) -> Callable[[], None]:
-            value = checked(variable, asked)
-            self.warned.extend(brought_in(variable, asked, value))
+            value = validate_variable(variable, asked)
+            self.warned.extend(clamp_warning(variable, asked, value))
             return lambda: self._session.set_variable(variable.name, value)
 
         word = self._source.name(value[0]) if len(value) == 1 else ""
@@ -225,7 +230,7 @@ class _Reader:
         chosen = self._character_set()
         collation = default_collation(chosen)
         if self._cursor.accept("COLLATE"):
-            collation, of = known_collation(self._text())
+            collation, of = resolve_collation(self._text())
             if of != chosen:
                 raise mysql_error(1253, collation, chosen)
         names = ("character_set_client", "character_set_connection", "character_set_results")
@@ -236,7 +241,7 @@ class _Reader:
 
     def _character_set(self) -> str:
         wanted = self._text()
-        return "utf8mb4" if wanted == "default" else known_character_set(wanted)
+        return "utf8mb4" if wanted == "default" else resolve_character_set(wanted)
 
     def _keep(self, name: str, value: str) -> _Assignment:
         return _Assignment(lambda _: lambda: self._session.set_variable(name, value))

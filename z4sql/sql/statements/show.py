@@ -32,7 +32,7 @@ from z4sql.sql.errors import (
     mysql_error,
 )
 from z4sql.sql.executor.result import ResultSet
-from z4sql.sql.parser.tokens import QUERY_WORDS, Cursor, Statement, read_statement, refuse
+from z4sql.sql.parser.tokens import QUERY_WORDS, Cursor, Statement, read_statement, reject_unsupported
 from z4sql.sql.statements.fixed_results import (
     INT,
     LONG_TEXT,
@@ -147,7 +147,7 @@ class Show:
             case "TABLES":
                 cursor.accept("TABLES")
                 database = self._from_database()
-                return self._listed(
+                return self._filter_listing(
                     _LISTINGS["FULL TABLES" if full else "TABLES"],
                     {"TABLE_SCHEMA": database},
                     f"Tables_in_{database}",
@@ -179,7 +179,7 @@ class Show:
             case "PROCEDURE" | "FUNCTION":
                 raise self._code()
             case _:
-                raise _administration(cursor) if word in _ADMINISTRATION_WORDS else cursor.problem()
+                raise _administration_error(cursor) if word in _ADMINISTRATION_WORDS else cursor.problem()
 
     def describe(self) -> str:
         """Parse ``DESCRIBE table [column | 'pattern']``, and return an equivalent SELECT."""
@@ -253,7 +253,7 @@ class Show:
             # No table is ever open, so use a condition that matches nothing.
             self._database(self._cursor.name() if self._cursor.accept_any("FROM", "IN") else DATABASE)
             equal["TABLE_NAME"] = ""
-        return self._listed(listing, equal, "Database" if listing is _LISTINGS["DATABASES"] else "")
+        return self._filter_listing(listing, equal, "Database" if listing is _LISTINGS["DATABASES"] else "")
 
     def _of_table(self, listing: _Listing) -> str:
         cursor = self._cursor
@@ -262,9 +262,9 @@ class Show:
             raise self._cursor.problem()
         database, name = cursor.table_name()
         table = self.table(cursor.name() if cursor.accept_any("FROM", "IN") else database, name)
-        return self._listed(listing, {"TABLE_SCHEMA": table.database, "TABLE_NAME": table.name})
+        return self._filter_listing(listing, {"TABLE_SCHEMA": table.database, "TABLE_NAME": table.name})
 
-    def _listed(self, listing: _Listing, equal: dict[str, str], first_header: str = "") -> str:
+    def _filter_listing(self, listing: _Listing, equal: dict[str, str], first_header: str = "") -> str:
         """Parse an optional LIKE or WHERE clause, and return the filtered SELECT for `listing`.
 
         Args:
@@ -303,7 +303,7 @@ class Show:
         if not kind:
             raise self._source.problem(self._cursor.at)
         table = f"performance_schema.{'global' if scope == 'GLOBAL' else 'session'}_{kind.lower()}"
-        return self._listed(_Listing(table, ("Variable_name", "Value=VARIABLE_VALUE")), {})
+        return self._filter_listing(_Listing(table, ("Variable_name", "Value=VARIABLE_VALUE")), {})
 
     def _diagnostics(self) -> ResultSet:
         cursor = self._cursor
@@ -394,7 +394,7 @@ def _privileges() -> ResultSet:
     return result_set(text_columns("Privilege", "Context", "Comment", nullable=False), rows)
 
 
-def _administration(cursor: Cursor) -> SqlError:
+def _administration_error(cursor: Cursor) -> SqlError:
     """Return the error for an administrative SHOW statement, such as SHOW BINARY LOGS.
 
     This is access denied (1227), unless MySQL would not recognize the statement (1064) or the engine (1286).
@@ -595,7 +595,7 @@ def read_explain(source: Statement) -> Explain | None:
         default = PlanFormat.TREE if analyze else PlanFormat.TRADITIONAL
         return Explain(read_statement(cursor.rest(), source.modes), chosen or default, analyze)
     if source.word(cursor.at + 1) not in ("", "LIKE") or cursor.at > 1:
-        refuse(source, cursor.at)
+        reject_unsupported(source, cursor.at)
     if cursor.accept("FOR", "CONNECTION"):
         raise Unsupported("This version of MySQL doesn't yet support 'EXPLAIN FOR CONNECTION'")
     if cursor.at > 1:
@@ -610,7 +610,7 @@ def _format(name: str) -> PlanFormat:
         raise mysql_error(1791, name) from None
 
 
-def rewritten(query: exp.Expression) -> RaisedCondition:
+def rewritten_query_note(query: exp.Expression) -> RaisedCondition:
     """Return the EXPLAIN note (1003) that shows the query as it was parsed.
 
     See "Extended EXPLAIN Output Format" in the MySQL manual.
@@ -618,7 +618,7 @@ def rewritten(query: exp.Expression) -> RaisedCondition:
     return RaisedCondition(1003, "/* select#1 */ " + query.sql("mysql", identify=True), "Note")
 
 
-def shown_plan(steps: Sequence[tuple[str, str]], asked: PlanFormat) -> ResultSet:
+def format_plan(steps: Sequence[tuple[str, str]], asked: PlanFormat) -> ResultSet:
     """Return the result of EXPLAIN for the plan's (step, detail) pairs, in the format `asked`.
 
     The traditional format has one row per table and per other step, with the details in the Extra column.

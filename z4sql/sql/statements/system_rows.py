@@ -41,7 +41,7 @@ def static_rows(definition: TableDefinition, view: ServerState) -> pa.Table:
     """
     if definition.database == DATABASE:
         raise KeyError(definition.name)
-    if (definition.database, definition.name.lower()) in _OF_THE_SERVER:
+    if (definition.database, definition.name.lower()) in _SERVER_STATE_TABLES:
         return _rows(definition, view)
     return _fixed_rows(definition)
 
@@ -55,7 +55,7 @@ def _rows(definition: TableDefinition, view: ServerState | None) -> pa.Table:
     generate = _FIXED.get((definition.database, definition.name.lower()))
     rows = list(generate()) if generate is not None else []
     if view is not None:
-        rows = list(_OF_THE_SERVER[definition.database, definition.name.lower()](view))
+        rows = list(_SERVER_STATE_TABLES[definition.database, definition.name.lower()](view))
     columns = [
         pa.array([row[index] if index < len(row) else None for row in rows], arrow_type(column.type))
         for index, column in enumerate(definition.columns)
@@ -70,7 +70,7 @@ def collation_of(column: ColumnDefinition, table: TableDefinition) -> str | None
     return column.type.collation.value if table.database in _WITH_UTF8MB4 else _SYSTEM_COLLATION
 
 
-def _every_table() -> Iterator[TableDefinition]:
+def _all_tables() -> Iterator[TableDefinition]:
     for database in _CATALOG.databases():
         yield from _CATALOG.tables(database)
 
@@ -89,7 +89,7 @@ _NO_VOLUME = (0, 0, 0, 0, 0, 0)
 
 
 def _tables() -> Iterator[Row]:
-    for table in _every_table():
+    for table in _all_tables():
         named = ("def", table.database, table.name)
         if table.view and table.database != "information_schema":
             yield *named, "VIEW", *(None,) * 10, _CREATED, *(None,) * 5, "VIEW"
@@ -104,7 +104,7 @@ def _tables() -> Iterator[Row]:
 
 def _partitions() -> Iterator[Row]:
     """Yield the rows of INFORMATION_SCHEMA.PARTITIONS. As in MySQL, an unpartitioned table has one row."""
-    for table in _every_table():
+    for table in _all_tables():
         if not table.view:
             times = (_CREATED, None, None)
             yield "def", table.database, table.name, *(None,) * 10, *_NO_VOLUME, *times, None, "", "", None
@@ -225,7 +225,7 @@ _FIXED: dict[tuple[str, str], Callable[[], Iterable[Row]]] = {
     ("information_schema", "collation_character_set_applicability"): lambda: (row[:2] for row in COLLATIONS),
     ("information_schema", "columns"): lambda: (
         _column_row(table, column, position)
-        for table in _every_table()
+        for table in _all_tables()
         for position, column in enumerate(table.columns, 1)
     ),
     ("information_schema", "engines"): lambda: [
@@ -242,14 +242,14 @@ _FIXED: dict[tuple[str, str], Callable[[], Iterable[Row]]] = {
     ("information_schema", "tables"): _tables,
     ("information_schema", "columns_extensions"): lambda: (
         ("def", table.database, table.name, column.name)
-        for table in _every_table()
+        for table in _all_tables()
         for column in table.columns
     ),
     ("information_schema", "schemata_extensions"): lambda: (
         ("def", database, "") for database in _CATALOG.databases()
     ),
     ("information_schema", "tables_extensions"): lambda: (
-        ("def", table.database, table.name) for table in _every_table()
+        ("def", table.database, table.name) for table in _all_tables()
     ),
     ("information_schema", "table_constraints"): _table_constraints,
     ("information_schema", "table_constraints_extensions"): lambda: (
@@ -262,7 +262,7 @@ _FIXED: dict[tuple[str, str], Callable[[], Iterable[Row]]] = {
         (name, number) for number, name in enumerate(sorted(available_timezones()), 1)
     ),
 }
-_OF_THE_SERVER: dict[tuple[str, str], Callable[[ServerState], Iterable[Row]]] = {
+_SERVER_STATE_TABLES: dict[tuple[str, str], Callable[[ServerState], Iterable[Row]]] = {
     ("information_schema", "processlist"): _processlist,
     ("information_schema", "schema_privileges"): lambda view: [
         (grantee(view.user), "def", DATABASE, "SELECT", "NO")

@@ -14,7 +14,7 @@ from z4sql.sql.values.text_encoding import render_text
 from z4sql.sql.values.types import Kind, ResultColumn, Scalar
 from z4sql.sql.values.warnings import RaisedCondition
 
-BYTES_MAX: Final = 16 << 20
+MAX_BYTES: Final = 16 << 20
 """The maximum total size of one session's user variable names and values, in bytes.
 
 MySQL has no such limit. z4 needs one because all sessions share the memory of one process.
@@ -24,7 +24,7 @@ _VARIABLE_BYTES: Final = 100
 
 
 class UserVariables(UserDict[str, Scalar]):
-    """The user variables of one session, keyed by lowercase name and limited to `BYTES_MAX` in total."""
+    """The user variables of one session, keyed by lowercase name and limited to `MAX_BYTES` in total."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -34,11 +34,11 @@ class UserVariables(UserDict[str, Scalar]):
         """Set a user variable.
 
         Raises:
-            SqlError: If the total size would exceed `BYTES_MAX` (3170). The variables are left unchanged.
+            SqlError: If the total size would exceed `MAX_BYTES` (3170). The variables are left unchanged.
         """
         added = _size(name, value) - (_size(name, self.data[name]) if name in self.data else 0)
-        if added > 0 and self._bytes + added > BYTES_MAX:
-            raise mysql_error(3170, BYTES_MAX, name)
+        if added > 0 and self._bytes + added > MAX_BYTES:
+            raise mysql_error(3170, MAX_BYTES, name)
         self._bytes += added
         self.data[name] = value
 

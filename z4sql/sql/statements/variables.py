@@ -11,12 +11,12 @@ from decimal import Decimal
 from z4sql.sql.catalog.charsets import character_set, collation
 from z4sql.sql.catalog.system_variables import RANGES, WORDS, Value, Variable
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.values.temporal import zone_of
+from z4sql.sql.values.temporal import find_time_zone
 from z4sql.sql.values.types import Scalar
 from z4sql.sql.values.warnings import RaisedCondition
 
 _ANY = (0, 2**64 - 1)
-_TIMESTAMP_MAX = 2**31 - 1
+_MAX_TIMESTAMP = 2**31 - 1
 _SWITCH = {"ON": 1, "OFF": 0}
 _MODES = (
     *("REAL_AS_FLOAT", "PIPES_AS_CONCAT", "ANSI_QUOTES", "IGNORE_SPACE", "", "ONLY_FULL_GROUP_BY"),
@@ -26,7 +26,7 @@ _MODES = (
     *("HIGH_NOT_PRECEDENCE", "NO_ENGINE_SUBSTITUTION", "PAD_CHAR_TO_FULL_LENGTH", "TIME_TRUNCATE_FRACTIONAL"),
 )
 """The `sql_mode` flags, indexed by their bit position in the numeric form."""
-_REFUSED_MODES = frozenset(
+_UNSUPPORTED_MODES = frozenset(
     {
         *("NO_BACKSLASH_ESCAPES", "HIGH_NOT_PRECEDENCE", "ALLOW_INVALID_DATES", "NO_UNSIGNED_SUBTRACTION"),
         "TIME_TRUNCATE_FRACTIONAL",
@@ -45,7 +45,7 @@ _FIXED = frozenset({"default_week_format", "div_precision_increment"})
 """The variables that accept only their default value, because z4 always computes results with it."""
 
 
-def checked(variable: Variable, value: Scalar) -> Value:
+def validate_variable(variable: Variable, value: Scalar) -> Value:
     """Validate `value` for a system variable, and return it in the form in which it is stored.
 
     A number outside the variable's range is clamped.
@@ -76,10 +76,10 @@ def checked(variable: Variable, value: Scalar) -> Value:
             # Only English month and day names are supported.
             raise mysql_error(1649, value)
         case _:
-            return _by_default(variable, value)
+            return _default_value(variable, value)
 
 
-def brought_in(variable: Variable, asked: Scalar, kept: Value) -> list[RaisedCondition]:
+def clamp_warning(variable: Variable, asked: Scalar, kept: Value) -> list[RaisedCondition]:
     """Return a truncation warning if the requested number `asked` was clamped to `kept`, or an empty list."""
     if not isinstance(asked, (int, float, Decimal)) or not isinstance(kept, (int, float)):
         return []
@@ -88,7 +88,7 @@ def brought_in(variable: Variable, asked: Scalar, kept: Value) -> list[RaisedCon
     return [RaisedCondition(1292, f"Truncated incorrect {variable.name} value: '{asked}'")]
 
 
-def _by_default(variable: Variable, value: Scalar) -> Value:
+def _default_value(variable: Variable, value: Scalar) -> Value:
     least, greatest = RANGES.get(variable.name, _ANY)
     match variable.default:
         case int():
@@ -106,7 +106,7 @@ def _by_default(variable: Variable, value: Scalar) -> Value:
 def _timestamp(value: Scalar) -> Value:
     if not isinstance(value, (int, float, Decimal)):
         raise mysql_error(1232, "timestamp")
-    if not 0 <= value <= _TIMESTAMP_MAX:
+    if not 0 <= value <= _MAX_TIMESTAMP:
         raise _wrong_value("timestamp", value)
     return float(value)
 
@@ -148,7 +148,7 @@ def _time_zone(value: Scalar) -> Value:
     return "SYSTEM" if value.upper() == "SYSTEM" else value
 
 
-def known_character_set(value: Scalar) -> str:
+def resolve_character_set(value: Scalar) -> str:
     """Return the canonical name of the character set called `value`.
 
     Raises:
@@ -160,7 +160,7 @@ def known_character_set(value: Scalar) -> str:
     return known
 
 
-def known_collation(value: Scalar) -> tuple[str, str]:
+def resolve_collation(value: Scalar) -> tuple[str, str]:
     """Return the canonical name of the collation called `value`, and the name of its character set.
 
     Raises:
@@ -177,13 +177,13 @@ def _character_set(name: str, value: Scalar) -> Value:
         return None
     if value is None:
         raise _wrong_value(name, value)
-    return known_character_set(value)
+    return resolve_character_set(value)
 
 
 def _collation(name: str, value: Scalar) -> Value:
     if value is None:
         raise _wrong_value(name, value)
-    return known_collation(value)[0]
+    return resolve_collation(value)[0]
 
 
 def _sql_mode(value: Scalar) -> Value:
@@ -202,7 +202,7 @@ def _sql_mode(value: Scalar) -> Value:
     chosen: set[str] = set()
     for written in wanted:
         mode = written.upper()
-        if mode in _REFUSED_MODES or mode not in _MODES:
+        if mode in _UNSUPPORTED_MODES or mode not in _MODES:
             raise _wrong_value("sql_mode", written)
         chosen |= {mode, *_COMBINED.get(mode, ())}
     return ",".join(mode for mode in _MODES if mode in chosen)
@@ -214,7 +214,7 @@ def time_zone(name: str) -> tzinfo:
     Raises:
         SqlError: If the time zone is unknown (1298).
     """
-    zone = zone_of(name)
+    zone = find_time_zone(name)
     if zone is None:
         raise mysql_error(1298, name)
     return zone

@@ -19,7 +19,7 @@ from z4sql.sql.values.temporal import (
     read_temporal,
 )
 
-TIME_MAX_US: Final = (838 * 3600 + 59 * 60 + 59) * 1_000_000
+MAX_TIME_US: Final = (838 * 3600 + 59 * 60 + 59) * 1_000_000
 _FULL: Final = re.compile(r"\d{2,4}\D(\d{1,2})\D(\d{1,2})[T ]+(\d+)", re.ASCII)
 _LONG: Final = re.compile(r"\d{14}", re.ASCII)
 _TIME: Final = re.compile(r"(?:(\d+) +(?=\d))?(\d+)(?::(\d+)(?::(\d+))?)?(?:\.(\d*))?", re.ASCII)
@@ -31,7 +31,7 @@ def read_time(text: str) -> tuple[int | None, bool]:
 
     Returns:
         The time in microseconds (None if it is invalid), and whether the whole string was parsed and the
-        value was in range. A value out of range is clamped to `TIME_MAX_US`.
+        value was in range. A value out of range is clamped to `MAX_TIME_US`.
     """
     stripped = text.strip()
     dated = _FULL.match(stripped)
@@ -49,8 +49,8 @@ def read_time(text: str) -> tuple[int | None, bool]:
     total, end = _unsigned_time(stripped)
     if total is None:
         return None, False
-    whole = end == len(stripped) and total <= TIME_MAX_US
-    total = min(total, TIME_MAX_US)
+    whole = end == len(stripped) and total <= MAX_TIME_US
+    total = min(total, MAX_TIME_US)
     return -total if negative else total, whole
 
 
@@ -82,7 +82,7 @@ def _micros(fraction: str | None) -> int:
     return (int((fraction or "")[:7].ljust(7, "0")) + 5) // 10
 
 
-def written_number(text: str) -> str:
+def pad_date_number(text: str) -> str:
     """Pad a decimal number with leading zeros to the length of YYMMDD[HHMMSS] or YYYYMMDD[HHMMSS]."""
     whole, point, fraction = text.partition(".")
     return (
@@ -92,7 +92,7 @@ def written_number(text: str) -> str:
 
 def datetime_of_number(text: str) -> datetime | None:
     """Parse a decimal number such as ``20240131`` as a datetime, or return None if it is invalid."""
-    found = read_temporal(written_number(text)) if text.partition(".")[0].isdecimal() else None
+    found = read_temporal(pad_date_number(text)) if text.partition(".")[0].isdecimal() else None
     return None if found is None else found.moment
 
 
@@ -108,19 +108,19 @@ def time_of_number(text: str) -> int | None:
         moment = datetime_of_number(text)
         return None if moment is None else (moment - EPOCH) // MICROSECOND % DAY_US
     total = _packed(int(whole), _micros(fraction))
-    if total is None or total > TIME_MAX_US:
+    if total is None or total > MAX_TIME_US:
         return None
     return -total if text.startswith("-") else total
 
 
 # Intervals.
 
-MICROSECONDS_MAX: Final = 320_000_000_000_000_000
-MONTHS_MAX: Final = 120_000
+MAX_MICROSECONDS: Final = 320_000_000_000_000_000
+MAX_MONTHS: Final = 120_000
 """Maximum interval in months. A longer one would move any date out of the supported range."""
 
 
-def amount_of(unit: str, text: str) -> int | None:
+def parse_compound_interval(unit: str, text: str) -> int | None:
     """Parse an interval with a compound unit, such as ``'1:30'`` for HOUR_MINUTE.
 
     Returns:
@@ -136,6 +136,6 @@ def amount_of(unit: str, text: str) -> int | None:
         # Microseconds are written as a decimal fraction, so "5" means 500000.
         count = int(digits.ljust(6, "0") if each == "MICROSECOND" else digits)
         total += count * (UNIT_MONTHS.get(each) or UNIT_US[each])
-    if total > (MONTHS_MAX if unit == "YEAR_MONTH" else MICROSECONDS_MAX):
+    if total > (MAX_MONTHS if unit == "YEAR_MONTH" else MAX_MICROSECONDS):
         return None
     return -total if text.lstrip().startswith("-") else total

@@ -6,7 +6,7 @@ import json
 import re
 from typing import Any, Final
 
-from z4sql.sql.errors import refused
+from z4sql.sql.errors import udf_error
 from z4sql.sql.memory import cache_patterns
 
 Leg = str | int | tuple[Any, ...]
@@ -46,7 +46,7 @@ def path_legs(text: str) -> JsonPath:
         if found is not None:
             legs.append(_leg(found))
     if found is None:
-        raise refused(3143, at)
+        raise udf_error(3143, at)
     return tuple(legs)
 
 
@@ -57,16 +57,16 @@ def _leg(found: re.Match[str]) -> Leg:
         case "name" if is_identifier(found["name"]):
             return found["name"]
         case "name":
-            raise refused(3143, found.end("name"))
+            raise udf_error(3143, found.end("name"))
         case "quoted":
             return str(json.loads(found["quoted"], strict=False))
     first, last = (_position(found[each] or "0") for each in ("first", "last"))
     if max(abs(first), abs(last)) >= _POSITION_END:
-        raise refused(3143, found.start("first"))
+        raise udf_error(3143, found.start("first"))
     if found["last"] is None:
         return first
     if (first < 0) == (last < 0) and first > last:
-        raise refused(3143, found.start("last"))
+        raise udf_error(3143, found.start("last"))
     return ("to", first, last)
 
 
@@ -94,12 +94,12 @@ def read_paths(encoded: str) -> tuple[JsonPath, ...]:
     return tuple(map(path_legs, json.loads(encoded)))
 
 
-def require_one_place(legs: JsonPath) -> JsonPath:
+def require_single_match(legs: JsonPath) -> JsonPath:
     """Check that a JSON path matches at most one value, and return the path.
 
     Raises:
         Rejected: If the path contains a wildcard or an array range (3149).
     """
     if any(isinstance(leg, tuple) for leg in legs):
-        raise refused(3149)
+        raise udf_error(3149)
     return legs

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-_ARGUMENTS_MAX: Final = 4096
+_MAX_ARGUMENTS: Final = 4096
 
 
 class Signature(NamedTuple):
@@ -28,7 +28,7 @@ def _read_signatures() -> Iterator[Signature]:
     for line in Path(__file__).with_name("signatures.txt").read_text().splitlines():
         if line and not line.startswith("#"):
             kind, count, error, *names = line.split()
-            least, most = count.split("-")[0], count.split("-")[-1] or _ARGUMENTS_MAX
+            least, most = count.split("-")[0], count.split("-")[-1] or _MAX_ARGUMENTS
             yield from (Signature(name, kind, int(least), int(most), error == "1582") for name in names)
 
 

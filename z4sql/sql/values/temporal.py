@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
-from z4sql.sql.errors import BadTemporal
+from z4sql.sql.errors import InvalidTemporal
 
 EPOCH: Final = datetime(1970, 1, 1)
 MICROSECOND: Final = timedelta(microseconds=1)
@@ -93,7 +93,7 @@ def parse_temporal(text: str) -> Temporal:
     """
     parsed = try_temporal(text)
     if parsed is None:
-        raise BadTemporal(f"Incorrect DATETIME value: '{text}'")
+        raise InvalidTemporal(f"Incorrect DATETIME value: '{text}'")
     return parsed
 
 
@@ -103,7 +103,7 @@ def try_temporal(text: str) -> Temporal | None:
     return None if found is None or found.goes_on else found
 
 
-class Written(NamedTuple):
+class TemporalFields(NamedTuple):
     """The parts of a date or datetime string, before validation.
 
     ``fields`` holds the year, month, day, hour, minute and second. ``goes_on`` is true if the string has
@@ -119,7 +119,7 @@ class Written(NamedTuple):
 
 def read_temporal(text: str) -> Temporal | None:
     """Parse the date or datetime at the start of ``text``, or return None if there is no valid one."""
-    found = read_written(text)
+    found = split_temporal(text)
     if found is None:
         return None
     micros = (int(found.fraction[:7].ljust(7, "0")) + 5) // 10
@@ -131,7 +131,7 @@ def read_temporal(text: str) -> Temporal | None:
     return Temporal(naive_us, fsp, found.is_date, _offset_us(found.zone), found.goes_on)
 
 
-def read_written(text: str) -> Written | None:
+def split_temporal(text: str) -> TemporalFields | None:
     """Split the date or datetime at the start of ``text`` into fields, without checking their ranges.
 
     Returns:
@@ -153,7 +153,7 @@ def read_written(text: str) -> Written | None:
     year, month, day, hour, minute, second = [*(int(part or 0) for part in parts), 0, 0, 0][:6]
     year += 0 if len(parts[0]) > 2 else 2000 if year < 70 else 1900
     fields, is_date = (year, month, day, hour, minute, second), len(parts) == 3 or parts[3] is None
-    return Written(fields, fraction or "", is_date, zone, bool(text[found.end() :].strip()))
+    return TemporalFields(fields, fraction or "", is_date, zone, bool(text[found.end() :].strip()))
 
 
 def _offset_us(zone: str | None) -> int | None:
@@ -165,11 +165,11 @@ def _offset_us(zone: str | None) -> int | None:
     return (-minutes if zone[0] == "-" else minutes) * 60_000_000
 
 
-_OFFSET_MIN, _OFFSET_MAX = -(13 * 60 + 59), 14 * 60
+_MIN_OFFSET, _OFFSET_MAX = -(13 * 60 + 59), 14 * 60
 """The range of valid UTC offsets, in minutes. MySQL manual: MySQL Server Time Zone Support."""
 
 
-def zone_of(text: str) -> tzinfo | None:
+def find_time_zone(text: str) -> tzinfo | None:
     """Return the time zone for a name or an offset such as ``+02:00``, or None if it is unknown."""
     # The cache must not retain long strings. MySQL's zone names have at most 64 characters.
     return _find_zone(text) if len(text) <= 64 else None
@@ -180,7 +180,7 @@ def _find_zone(text: str) -> tzinfo | None:
     match = re.fullmatch(r"([+-])(\d{1,2}):([0-5]\d)", text)
     if match:
         minutes = (int(match[2]) * 60 + int(match[3])) * (-1 if match[1] == "-" else 1)
-        if not _OFFSET_MIN <= minutes <= _OFFSET_MAX:
+        if not _MIN_OFFSET <= minutes <= _OFFSET_MAX:
             return None
         return timezone(timedelta(minutes=minutes)) if minutes else UTC
     if text.upper() in ("SYSTEM", "UTC"):

@@ -26,7 +26,7 @@ def render_text(column: pa.Array, type: SqlType) -> pa.Array:
         case Kind.STRING | Kind.JSON | Kind.BINARY:
             return _bytes(column)
         case Kind.DATETIME | Kind.TIMESTAMP:
-            return _instants(column, type.scale)
+            return _timestamps(column, type.scale)
         case Kind.DOUBLE:
             return _doubles(column)
         case Kind.TIME:
@@ -41,7 +41,7 @@ def render_text(column: pa.Array, type: SqlType) -> pa.Array:
             return _bytes(column.cast(pa.string()))
 
 
-def few_texts(column: pa.Array, type: SqlType) -> list[bytes | None]:
+def encode_short_column(column: pa.Array, type: SqlType) -> list[bytes | None]:
     """Encode a short column for MySQL's text protocol, and return the values as a list.
 
     For a few rows, encoding each value in Python is faster than the vectorized `render_text`.
@@ -50,27 +50,27 @@ def few_texts(column: pa.Array, type: SqlType) -> list[bytes | None]:
         return [None] * len(column)
     match type.kind:
         case Kind.STRING | Kind.JSON | Kind.BINARY:
-            return value_texts(column.to_pylist(), type)
+            return encode_values(column.to_pylist(), type)
         case Kind.INT | Kind.UINT if pa.types.is_integer(column.type):
-            return value_texts(column.to_pylist(), type)
+            return encode_values(column.to_pylist(), type)
         case Kind.DATETIME | Kind.TIMESTAMP if column.type == _MICROSECONDS:
-            return value_texts(column.view(pa.int64()).to_pylist(), type)
+            return encode_values(column.view(pa.int64()).to_pylist(), type)
     cells: list[bytes | None] = render_text(column, type).to_pylist()
     return cells
 
 
-def value_texts(values: Sequence[Any], type: SqlType) -> list[bytes | None]:
+def encode_values(values: Sequence[Any], type: SqlType) -> list[bytes | None]:
     """Encode integers, strings, bytes or timestamps (in microseconds) for MySQL's text protocol."""
     if values.count(None) == len(values):
         return [None] * len(values)
     if type.kind in (Kind.DATETIME, Kind.TIMESTAMP):
-        return [None if us is None else instant_text(us, type.scale) for us in values]
+        return [None if us is None else format_timestamp_us(us, type.scale) for us in values]
     if type.kind in (Kind.INT, Kind.UINT):
         return [None if value is None else b"%d" % value for value in values]
     return [value.encode() if isinstance(value, str) else value for value in values]
 
 
-def instant_text(instant_us: int, fsp: int) -> bytes:
+def format_timestamp_us(instant_us: int, fsp: int) -> bytes:
     """Format microseconds since 1970 as ``YYYY-MM-DD HH:MM:SS``, with ``fsp`` fractional digits."""
     seconds, micros = divmod(instant_us, _SECOND_US)
     text = _second_text(seconds)
@@ -99,7 +99,7 @@ def _bytes(column: pa.Array) -> pa.Array:
     return column if pa.types.is_binary(type_) else column.cast(pa.binary())
 
 
-def _instants(column: pa.Array, fsp: int) -> pa.Array:
+def _timestamps(column: pa.Array, fsp: int) -> pa.Array:
     # Arrow formats timestamps as `YYYY-MM-DD HH:MM:SS.ffffff`, which matches MySQL with 6 fractional digits.
     text = column.cast(pa.timestamp("us")).cast(pa.string())
     if fsp < 6:

@@ -53,7 +53,7 @@ class Collation(Enum):
     BINARY = "binary"
 
 
-def collation_called(name: str) -> Collation | None:
+def find_collation(name: str) -> Collation | None:
     """Return the `Collation` that implements MySQL's collation ``name``, or None if it is unsupported."""
     if name.endswith("0900_bin") or name == "binary":
         return Collation.BIN_0900

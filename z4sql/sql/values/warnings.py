@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
-CONDITIONS_MAX: Final = 1_024
+MAX_CONDITIONS: Final = 1_024
 """The default number of warnings stored per query (MySQL's ``max_error_count``)."""
-CONCAT_BYTES_MAX: Final = 1_024
+MAX_CONCAT_BYTES: Final = 1_024
 """The default maximum length of a GROUP_CONCAT result, in bytes (``group_concat_max_len``)."""
-_VALUE_MAX: Final = 128
+_MAX_VALUE: Final = 128
 """Maximum characters of a value quoted in a message. MySQL's messages use ``'%-.128s'``."""
 
 
@@ -34,10 +34,10 @@ class Warnings:
     the query's thread may modify this object.
     """
 
-    __slots__ = ("_kept_max", "_once", "concat_bytes_max", "conditions", "count", "kept")
+    __slots__ = ("_max_stored", "_once", "concat_bytes_max", "conditions", "count", "kept")
 
-    def __init__(self, kept_max: int = CONDITIONS_MAX, concat_bytes_max: int = CONCAT_BYTES_MAX) -> None:
-        self._kept_max = kept_max
+    def __init__(self, kept_max: int = MAX_CONDITIONS, concat_bytes_max: int = MAX_CONCAT_BYTES) -> None:
+        self._max_stored = kept_max
         self.concat_bytes_max = concat_bytes_max
         self.conditions: list[RaisedCondition] = []
         self.count = 0
@@ -48,14 +48,14 @@ class Warnings:
     def add(self, code: int, messages: Iterable[str], count: int) -> None:
         """Record ``count`` warnings, consuming only as many ``messages`` as can still be stored."""
         self.count += count
-        room = self._kept_max - len(self.conditions)
+        room = self._max_stored - len(self.conditions)
         for _, message in zip(range(min(room, count)), messages, strict=False):
             self.conditions.append(RaisedCondition(code, message))
 
     def precede(self, conditions: Sequence[RaisedCondition]) -> None:
         """Insert ``conditions`` before all warnings recorded so far."""
         self.count += len(conditions)
-        self.conditions = [*conditions, *self.conditions][: self._kept_max]
+        self.conditions = [*conditions, *self.conditions][: self._max_stored]
 
     def add_once(self, code: int, message: str) -> None:
         """Record a warning, unless this method has already recorded the same message."""
@@ -72,7 +72,7 @@ _current = _Current()
 
 
 @contextmanager
-def collecting(warnings: Warnings) -> Iterator[None]:
+def collect_warnings(warnings: Warnings) -> Iterator[None]:
     """Record the warnings that this thread raises in ``warnings``, until the block exits."""
     before, _current.warnings = _current.warnings, warnings
     try:
@@ -101,7 +101,7 @@ def warn_once(code: int, message: str) -> None:
         _current.warnings.add_once(code, message)
 
 
-def kept(place: int, begin: Callable[[], Iterator[float]]) -> Iterator[float]:
+def query_sequence(place: int, begin: Callable[[], Iterator[float]]) -> Iterator[float]:
     """Return a number sequence that persists across the rows of this thread's query.
 
     Args:
@@ -112,6 +112,6 @@ def kept(place: int, begin: Callable[[], Iterator[float]]) -> Iterator[float]:
     return found[place] if place in found else found.setdefault(place, begin())
 
 
-def shown(value: str) -> str:
+def truncate_for_message(value: str) -> str:
     """Truncate a value to the 128 characters that MySQL includes in a message."""
-    return value[:_VALUE_MAX]
+    return value[:_MAX_VALUE]

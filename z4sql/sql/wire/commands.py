@@ -20,7 +20,7 @@ from z4sql.sql.wire.resultset import (
     CURSOR_EXISTS,
     LAST_ROW_SENT,
     PARAMETER,
-    Replies,
+    ResponseWriter,
     encode_binary_rows,
     encode_text_rows,
 )
@@ -55,7 +55,7 @@ class Commands:
         self.codec = codec
         self.text: str | None = None
         """The SQL text of the current or most recent command, or None if that command has no SQL text."""
-        self.replies = Replies(stream, capabilities, session)
+        self.replies = ResponseWriter(stream, capabilities, session)
         self._front = front
         self._statements = Statements(prepared_statements_max)
 

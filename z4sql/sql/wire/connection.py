@@ -38,7 +38,7 @@ from z4sql.sql.wire.stream import ClientLost, PacketStream, WireSettings
 log = structlog.get_logger(__name__)
 
 _IDLE: Final = "Sleep"
-_DISCARDED_BYTES_MAX: Final = 16 << 20
+_MAX_DISCARDED_BYTES: Final = 16 << 20
 _NO_REPLY: Final = frozenset(
     bytes((command.value,)) for command in (Command.COM_STMT_SEND_LONG_DATA, Command.COM_STMT_CLOSE)
 )
@@ -55,7 +55,7 @@ _COMMAND_NAMES: Final = {
 _request_numbers = itertools.count(1)
 
 
-class _Ending(Enum):
+class _StopReason(Enum):
     """The reason why a command was canceled or the connection must close."""
 
     NONE = auto()
@@ -109,11 +109,11 @@ class Connection:
         self._settings = settings
         self._registry = registry
         self._nonce = b""
-        self._own_attributes: dict[str, str] = {}
+        self._server_attributes: dict[str, str] = {}
         self._stream: PacketStream | None = None
         self._commands: Commands | None = None
         self._running: asyncio.Task[None] | None = None
-        self._ending = _Ending.NONE
+        self._stop_reason = _StopReason.NONE
         self._draining = False
         self._command = _IDLE
         self._since = time.monotonic()
@@ -149,12 +149,12 @@ class Connection:
         if self._running is not None and self._running is asyncio.current_task():
             # Raise instead of canceling, or the KILL would report success before the cancellation arrived.
             if not query_only:
-                self._ending = _Ending.CONNECTION
+                self._stop_reason = _StopReason.CONNECTION
             raise Interrupted
         if self._running is not None:
-            self._cancel(_Ending.QUERY if query_only else _Ending.CONNECTION)
+            self._cancel(_StopReason.QUERY if query_only else _StopReason.CONNECTION)
         elif not query_only:
-            self._ending = _Ending.CONNECTION
+            self._stop_reason = _StopReason.CONNECTION
             self.abort()
 
     def begin_shutdown(self) -> None:
@@ -172,7 +172,7 @@ class Connection:
 
     def end_command(self) -> None:
         """Cancel the running command because the shutdown grace period has expired."""
-        self._cancel(_Ending.SHUTDOWN)
+        self._cancel(_StopReason.SHUTDOWN)
 
     def abort(self) -> None:
         """Disconnect the client immediately, without sending an error."""
@@ -184,15 +184,15 @@ class Connection:
             with contextlib.suppress(OSError):
                 self._accepted.shutdown(socket.SHUT_RDWR)
 
-    def _cancel(self, ending: _Ending) -> None:
-        if self._running is None or self._ending is _Ending.GONE:
+    def _cancel(self, ending: _StopReason) -> None:
+        if self._running is None or self._stop_reason is _StopReason.GONE:
             return
-        if self._ending is not _Ending.CONNECTION:
-            self._ending = ending
+        if self._stop_reason is not _StopReason.CONNECTION:
+            self._stop_reason = ending
         self._running.cancel()
 
-    def _client_gone(self) -> None:
-        self._ending = _Ending.GONE
+    def _on_disconnect(self) -> None:
+        self._stop_reason = _StopReason.GONE
         if self._authenticating is not None and not self._authenticating.expired():
             self._authenticating.reschedule(0)
         if self._running is not None:
@@ -208,23 +208,23 @@ class Connection:
                 stream = await self._log_in()
             await self._serve(stream)
         except SqlError as refusal:
-            await self._refuse(refusal)
+            await self._reject(refusal)
         except (ClientLost, OSError):
             # The client disconnected, timed out or failed TLS (ssl.SSLError and TimeoutError are OSErrors).
             pass
         except Exception as error:
-            await self._refuse(internal_error(error, self.connection_id))
+            await self._reject(internal_error(error, self.connection_id))
         finally:
             await self._close()
 
     async def _log_in(self) -> PacketStream:
-        opened = await open_stream(self._accepted, self.connection_id, self._settings, self._client_gone)
+        opened = await open_stream(self._accepted, self.connection_id, self._settings, self._on_disconnect)
         self._stream = stream = opened.stream
         self._nonce = opened.nonce
         login = read_login(opened.login_packet, encrypted=opened.cipher is not None)
         if opened.cipher is None and self._settings.requires_tls(self.host):
             raise mysql_error(3159)
-        self._own_attributes = _own_attributes(opened, login)
+        self._server_attributes = _server_attributes(opened, login)
         user = await self._authenticate(stream, login.credentials, login.capabilities)
         session = self._open_session(login.credentials.user, user, login.database, login.attributes)
         self._serve_as(stream, session, login).replies.ok()
@@ -239,9 +239,11 @@ class Connection:
         *,
         ask_again: bool = False,
     ) -> User | None:
-        # The timeout lets `_client_gone` interrupt an attempt that is waiting for the throttle.
+        # The timeout lets `_on_disconnect` interrupt an attempt that is waiting for the throttle.
         try:
-            async with asyncio.timeout(0 if self._ending is _Ending.GONE else None) as self._authenticating:
+            async with asyncio.timeout(
+                0 if self._stop_reason is _StopReason.GONE else None
+            ) as self._authenticating:
                 return await authenticate(
                     stream,
                     self._accounts,
@@ -266,7 +268,7 @@ class Connection:
             raise mysql_error(1226, name, held)
         said = {name: value for name, value in attributes.items() if not name.startswith(OWN_ATTRIBUTES)}
         return self._front.open_session(
-            self.connection_id, name, self.host, database, said | self._own_attributes
+            self.connection_id, name, self.host, database, said | self._server_attributes
         )
 
     def _serve_as(self, stream: PacketStream, session: SessionView, login: LoginRequest) -> Commands:
@@ -281,7 +283,7 @@ class Connection:
         return self._commands
 
     async def _serve(self, stream: PacketStream) -> None:
-        while self._ending is _Ending.NONE and self._commands is not None:
+        while self._stop_reason is _StopReason.NONE and self._commands is not None:
             stream.sequence = 0
             session = self._commands.session
             try:
@@ -293,24 +295,24 @@ class Connection:
             if command == Command.COM_QUIT:
                 return
             if self._commands.run_at_once(payload):
-                self._note(_IDLE)
+                self._record_command(_IDLE)
                 await stream.flush()
                 continue
-            self._note(_COMMAND_NAMES.get(command or 0, "Processing"))
+            self._record_command(_COMMAND_NAMES.get(command or 0, "Processing"))
             if command == Command.COM_CHANGE_USER:
                 await self._change_user(stream, payload[1:])
             else:
-                await self._carry_out(stream, self._commands, payload)
-            self._note(_IDLE)
+                await self._execute_command(stream, self._commands, payload)
+            self._record_command(_IDLE)
             if self._draining:
                 stream.say_last(error_packet(mysql_error(1053)))
                 return
 
-    def _note(self, command: str) -> None:
+    def _record_command(self, command: str) -> None:
         self._command = command
         self._since = time.monotonic()
 
-    async def _carry_out(self, stream: PacketStream, commands: Commands, payload: bytes) -> None:
+    async def _execute_command(self, stream: PacketStream, commands: Commands, payload: bytes) -> None:
         task = asyncio.create_task(commands.run(payload))
         self._running = task
         try:
@@ -326,14 +328,14 @@ class Connection:
             self._accounts.log.record_denial(commands.session.user, self.host, self._command)
         if error is not None and payload[:1] not in _NO_REPLY:
             commands.replies.error(error)
-        if self._ending in (_Ending.CONNECTION, _Ending.SHUTDOWN):
+        if self._stop_reason in (_StopReason.CONNECTION, _StopReason.SHUTDOWN):
             # Limit the flush, so that a client that is not reading cannot delay a KILL or a shutdown.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._settings.linger_s):
                     await stream.flush()
             return
-        if self._ending is _Ending.QUERY:
-            self._ending = _Ending.NONE
+        if self._stop_reason is _StopReason.QUERY:
+            self._stop_reason = _StopReason.NONE
         await stream.flush()
 
     def _error_of(self, task: asyncio.Task[None]) -> SqlError | None:
@@ -342,12 +344,12 @@ class Connection:
         Raises:
             ClientLost: If the client has disconnected.
         """
-        if self._ending is _Ending.GONE:
+        if self._stop_reason is _StopReason.GONE:
             if not task.cancelled():
                 task.exception()  # Retrieve the exception, so that asyncio does not log it as unhandled.
             raise ClientLost
         if task.cancelled():
-            return mysql_error(1053) if self._ending is _Ending.SHUTDOWN else Interrupted()
+            return mysql_error(1053) if self._stop_reason is _StopReason.SHUTDOWN else Interrupted()
         match task.exception():
             case None:
                 return None
@@ -386,13 +388,13 @@ class Connection:
         finally:
             self._front.close_session(commands.session)
 
-    async def _refuse(self, error: SqlError) -> None:
+    async def _reject(self, error: SqlError) -> None:
         """Send `error` to the client, close the session, and wait briefly so that the error is delivered."""
         stream = self._stream
         with contextlib.suppress(ClientLost, OSError):
             async with asyncio.timeout(self._settings.linger_s):
                 if stream is None:
-                    await _refuse_raw(self._accepted, error)
+                    await _reject_raw(self._accepted, error)
                 else:
                     stream.put(error_packet(error))
                     await stream.flush()
@@ -408,7 +410,7 @@ class Connection:
         await self._end_session()
 
 
-def _own_attributes(opened: OpenedStream, login: LoginRequest) -> dict[str, str]:
+def _server_attributes(opened: OpenedStream, login: LoginRequest) -> dict[str, str]:
     """Return the session attributes that the server sets: TLS cipher and version, and interactive mode."""
     attributes = {}
     if opened.cipher is not None:
@@ -418,10 +420,10 @@ def _own_attributes(opened: OpenedStream, login: LoginRequest) -> dict[str, str]
     return attributes
 
 
-async def _refuse_raw(accepted: socket.socket, error: SqlError) -> None:
+async def _reject_raw(accepted: socket.socket, error: SqlError) -> None:
     loop = asyncio.get_running_loop()
     await loop.sock_sendall(accepted, frame(error_packet(error), 2).data)
     accepted.shutdown(socket.SHUT_WR)
     discarded = 0
-    while discarded < _DISCARDED_BYTES_MAX and (piece := await loop.sock_recv(accepted, 1 << 16)):
+    while discarded < _MAX_DISCARDED_BYTES and (piece := await loop.sock_recv(accepted, 1 << 16)):
         discarded += len(piece)

@@ -9,10 +9,10 @@ from typing import Protocol
 from z4sql.sql.errors import mysql_error
 from z4sql.sql.statements.process_list import ConnectionInfo
 
-_ID_MAX = 0xFFFFFFFF
+_MAX_ID = 0xFFFFFFFF
 
 
-class Listed(Protocol):
+class ProcessListEntry(Protocol):
     """An entry that SHOW PROCESSLIST can list and KILL can stop: a MySQL connection or an HTTP query."""
 
     connection_id: int
@@ -27,7 +27,7 @@ class Listed(Protocol):
     def kill(self, *, query_only: bool) -> None: ...
 
 
-class LiveConnection(Listed, Protocol):
+class LiveConnection(ProcessListEntry, Protocol):
     """A registered MySQL connection, with the methods that the server calls during shutdown."""
 
     def begin_shutdown(self) -> None: ...
@@ -46,7 +46,7 @@ class ConnectionRegistry:
 
     def __init__(self) -> None:
         self._live: dict[int, LiveConnection] = {}
-        self._queries: dict[int, Listed] = {}
+        self._queries: dict[int, ProcessListEntry] = {}
         self._last_id = 0
 
     def __len__(self) -> int:
@@ -58,7 +58,7 @@ class ConnectionRegistry:
     def new_id(self) -> int:
         """Return a nonzero ID that no open connection or running HTTP query is using."""
         while True:
-            self._last_id = self._last_id % _ID_MAX + 1
+            self._last_id = self._last_id % _MAX_ID + 1
             if self._last_id not in self._live and self._last_id not in self._queries:
                 return self._last_id
 
@@ -69,7 +69,7 @@ class ConnectionRegistry:
         self._live.pop(connection.connection_id, None)
 
     @contextmanager
-    def listed(self, query: Listed) -> Iterator[None]:
+    def listed(self, query: ProcessListEntry) -> Iterator[None]:
         """Include an HTTP query in the process list for the duration of the `with` block."""
         self._queries[query.connection_id] = query
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from z4sql.sql.executor.result import BriefResult, Result
+from z4sql.sql.executor.result import Result, SmallResult
 from z4sql.sql.statements.prepared import Parameter, Prepared
 from z4sql.sql.statements.session import SessionView
 from z4sql.sql.values.types import ResultColumn
@@ -33,7 +33,7 @@ class FrontEnd(Protocol):
 
     def use_database(self, session: SessionView, name: str) -> None: ...
 
-    def execute_at_once(self, session: SessionView, sql: str) -> BriefResult | None:
+    def execute_at_once(self, session: SessionView, sql: str) -> SmallResult | None:
         """Run a query synchronously if it is known to be small. Return None if it requires `execute`."""
         ...
 

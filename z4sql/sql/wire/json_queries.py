@@ -32,27 +32,27 @@ from z4sql.sql.errors import Interrupted, SqlError, Unbounded, mysql_error
 from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
 from z4sql.sql.statements.process_list import ConnectionInfo
 from z4sql.sql.statements.session import SessionView
-from z4sql.sql.values.text_encoding import few_texts
+from z4sql.sql.values.text_encoding import encode_short_column
 from z4sql.sql.values.types import Kind, SqlType
 from z4sql.sql.wire.connection import internal_error
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.front_end import FrontEnd
 from z4sql.sql.wire.resultset import closing_batches
 
-ROWS_MAX: Final = 10_000
+MAX_ROWS: Final = 10_000
 _ROWS: Final = 1_000
 _TIMEOUT_MS: Final = 30_000
-_ANSWER_BYTES_MAX: Final = 16 << 20
-_ON_THE_LOOP_BYTES_MAX: Final = 64 << 10
-_SESSIONS_MAX: Final = 64
-_AGE_MAX_MS: Final = 60_000
-_KEPT_MAX: Final = 256
-_KEPT_BYTES_MAX: Final = 256 << 10
+_MAX_RESPONSE_BYTES: Final = 16 << 20
+_MAX_INLINE_BYTES: Final = 64 << 10
+_MAX_SESSIONS: Final = 64
+_MAX_AGE_MS: Final = 60_000
+_MAX_CACHED_RESPONSES: Final = 256
+_MAX_CACHED_BYTES: Final = 256 << 10
 """The maximum size of a response that is cached, in bytes."""
-_EXACT_MAX: Final = 1 << 53
+_MAX_EXACT: Final = 1 << 53
 """The magnitude up to which JSON parsers that use doubles represent every integer exactly."""
 _EXACT_DIGITS: Final = 15
-_BOUNDS: Final = {"max_rows": (1, ROWS_MAX), "timeout_ms": (1, _TIMEOUT_MS), "max_age_ms": (0, _AGE_MAX_MS)}
+_BOUNDS: Final = {"max_rows": (1, MAX_ROWS), "timeout_ms": (1, _TIMEOUT_MS), "max_age_ms": (0, _MAX_AGE_MS)}
 _CONSISTENCIES: Final = ("local", "linearizable")
 
 
@@ -69,7 +69,7 @@ class _Request:
 _FIELDS: Final = tuple(field.name for field in fields(_Request))
 
 
-def _wrong(field: str, problem: str) -> SqlError:
+def _invalid_field(field: str, problem: str) -> SqlError:
     """Return MySQL's "incorrect arguments" error (1210) for an invalid request field."""
     return SqlError(f"{field}: {problem}", code=1210)
 
@@ -85,27 +85,27 @@ def _read(body: bytes) -> _Request:
     except (ValueError, RecursionError):
         given = None
     if not isinstance(given, dict):
-        raise _wrong("body", 'must be a JSON object, such as {"query": "SELECT 1"}')
+        raise _invalid_field("body", 'must be a JSON object, such as {"query": "SELECT 1"}')
     unknown = next((name for name in given if name not in _FIELDS), None)
     if unknown is not None:
-        raise _wrong(unknown[:64], f"is unknown; known: {', '.join(_FIELDS)}")
+        raise _invalid_field(unknown[:64], f"is unknown; known: {', '.join(_FIELDS)}")
     request = _Request(**{**given, "params": given.get("params") or []})
     if not isinstance(request.query, str) or not request.query.strip():
-        raise _wrong("query", "is required and must be a string with one SQL statement")
+        raise _invalid_field("query", "is required and must be a string with one SQL statement")
     if not isinstance(request.params, list) or not all(
         one is None or isinstance(one, str | int | float) for one in request.params
     ):
-        raise _wrong("params", "must be a list with one string, number, boolean or null for each `?`")
+        raise _invalid_field("params", "must be a list with one string, number, boolean or null for each `?`")
     if request.consistency not in _CONSISTENCIES:
-        raise _wrong("consistency", f"must be one of {', '.join(_CONSISTENCIES)}")
+        raise _invalid_field("consistency", f"must be one of {', '.join(_CONSISTENCIES)}")
     for name, (smallest, largest) in _BOUNDS.items():
         value = getattr(request, name)
         if not isinstance(value, int) or isinstance(value, bool) or not smallest <= value <= largest:
-            raise _wrong(name, f"must be an integer from {smallest} to {largest}")
+            raise _invalid_field(name, f"must be an integer from {smallest} to {largest}")
     return request
 
 
-class _Kept(NamedTuple):
+class _CachedResponse(NamedTuple):
     begun_s: float
     answer: asyncio.Task[bytes]
 
@@ -119,11 +119,11 @@ class _Query:
         self.killed = False
         self._host = host or "localhost"
         self._text = text
-        self._begun_s = time.monotonic()
+        self._started_s = time.monotonic()
         self._task = asyncio.current_task()
 
     def describe(self) -> ConnectionInfo:
-        time_s = time.monotonic() - self._begun_s
+        time_s = time.monotonic() - self._started_s
         return ConnectionInfo(
             self.connection_id, self.user, self._host, DATABASE, "Query", time_s, self._text, {}
         )
@@ -168,7 +168,7 @@ class JsonQueries:
         self._server: asyncio.Server | None = None
         self._running: set[asyncio.Task[None]] = set()
         self._sessions: Counter[str] = Counter()
-        self._kept: dict[tuple[str, bytes], _Kept] = {}
+        self._cache: dict[tuple[str, bytes], _CachedResponse] = {}
         """Cached responses by user and request body, oldest first, for requests that set `max_age_ms`."""
 
     async def start(self, path: Path) -> None:
@@ -184,7 +184,7 @@ class JsonQueries:
         """Stop listening, cancel all running queries and wait for them to exit."""
         if self._server is not None:
             self._server.close()
-        running = [*self._running, *(kept.answer for kept in self._kept.values())]
+        running = [*self._running, *(kept.answer for kept in self._cache.values())]
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
@@ -197,7 +197,7 @@ class JsonQueries:
         try:
             user, host, size = json.loads(await reader.readline())
             body = await reader.readexactly(size)
-            answering = asyncio.create_task(self._answer(user, host, body))
+            answering = asyncio.create_task(self._respond(user, host, body))
             leaving = asyncio.create_task(reader.read(1))
             try:
                 await asyncio.wait((answering, leaving), return_when=asyncio.FIRST_COMPLETED)
@@ -218,22 +218,22 @@ class JsonQueries:
             self._running.discard(task)
             writer.close()
 
-    async def _answer(self, user: str, host: str, body: bytes) -> tuple[int, bytes]:
+    async def _respond(self, user: str, host: str, body: bytes) -> tuple[int, bytes]:
         """Run the request `body` as `user`, and return the HTTP status and the JSON response."""
         connection_id = self._connections.new_id()
         try:
             request = _read(body)
             if request.max_age_ms:
-                return 200, await self._shared((user, body), request, connection_id, host)
+                return 200, await self._run_shared((user, body), request, connection_id, host)
             return 200, await self._run(user, host, connection_id, request)
         except SqlError as error:
             if error.is_permission_denial and self._book is not None:
                 self._access_log.record_denial(user, host, "/v1/sql")
-            return 400, _told(error)
+            return 400, _error_body(error)
         except Exception as error:
-            return 500, _told(internal_error(error, connection_id))
+            return 500, _error_body(internal_error(error, connection_id))
 
-    async def _shared(
+    async def _run_shared(
         self, key: tuple[str, bytes], request: _Request, connection_id: int, host: str
     ) -> bytes:
         """Return the response to `request`, sharing one execution among a user's identical requests.
@@ -242,25 +242,25 @@ class JsonQueries:
         disconnects.
         """
         now_s = time.monotonic()
-        kept = self._kept.get(key)
+        kept = self._cache.get(key)
         if kept is None or (now_s - kept.begun_s) * 1000 > request.max_age_ms:
-            self._kept.pop(key, None)
+            self._cache.pop(key, None)
             answer = asyncio.create_task(self._run(key[0], host, connection_id, request))
-            kept = self._kept[key] = _Kept(now_s, answer)
-            answer.add_done_callback(partial(self._keep, key))
-            while len(self._kept) > _KEPT_MAX:
-                del self._kept[next(iter(self._kept))]
+            kept = self._cache[key] = _CachedResponse(now_s, answer)
+            answer.add_done_callback(partial(self._on_query_done, key))
+            while len(self._cache) > _MAX_CACHED_RESPONSES:
+                del self._cache[next(iter(self._cache))]
         return await asyncio.shield(kept.answer)
 
-    def _keep(self, key: tuple[str, bytes], answer: asyncio.Task[bytes]) -> None:
+    def _on_query_done(self, key: tuple[str, bytes], answer: asyncio.Task[bytes]) -> None:
         """Evict a finished query from the cache if it failed or its response is too large."""
         failed = answer.cancelled() or answer.exception() is not None
-        kept = self._kept.get(key)
-        if kept and kept.answer is answer and (failed or len(answer.result()) > _KEPT_BYTES_MAX):
-            del self._kept[key]
+        kept = self._cache.get(key)
+        if kept and kept.answer is answer and (failed or len(answer.result()) > _MAX_CACHED_BYTES):
+            del self._cache[key]
 
     async def _run(self, user: str, host: str, connection_id: int, request: _Request) -> bytes:
-        free = _SESSIONS_MAX - self._sessions.total()
+        free = _MAX_SESSIONS - self._sessions.total()
         account = None if self._book is None else self._book.by_name(user)
         if free <= 0 or not is_within_share(account, self._sessions[user], free):
             raise mysql_error(1040, "connections")
@@ -269,7 +269,7 @@ class JsonQueries:
         query = _Query(connection_id, user, host, request.query)
         try:
             with self._connections.listed(query):
-                return await self._answered(session, request)
+                return await self._execute(session, request)
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if not query.killed or task is None:
@@ -280,7 +280,7 @@ class JsonQueries:
             self._sessions[user] -= 1
             self._front.close_session(session)
 
-    async def _answered(self, session: SessionView, request: _Request) -> bytes:
+    async def _execute(self, session: SessionView, request: _Request) -> bytes:
         begun_s = time.perf_counter()
         await self._front.execute(
             session,
@@ -290,7 +290,7 @@ class JsonQueries:
         if request.params:
             statement = await self._front.prepare(session, request.query)
             if statement.parameter_count != len(request.params):
-                raise _wrong(
+                raise _invalid_field(
                     "params",
                     f"has {len(request.params)} values for {statement.parameter_count} placeholders",
                 )
@@ -318,7 +318,7 @@ async def _rows(result: Result, rows_max: int) -> tuple[list[list[object]], bool
     rows: list[list[object]] = []
     if isinstance(result, ResultSet):
         types = [column.type for column in result.columns]
-        left_bytes = _ANSWER_BYTES_MAX
+        left_bytes = _MAX_RESPONSE_BYTES
         async with closing_batches(result):
             async for batch in result.batches:
                 batch_bytes = size_bytes(batch)
@@ -327,17 +327,17 @@ async def _rows(result: Result, rows_max: int) -> tuple[list[list[object]], bool
                     fitting = fitting * left_bytes // batch_bytes
                 fitting = min(fitting, rows_max - len(rows))
                 taken = batch.slice(0, fitting)
-                if batch_bytes <= _ON_THE_LOOP_BYTES_MAX:
-                    rows += _of_batch(taken, types)
+                if batch_bytes <= _MAX_INLINE_BYTES:
+                    rows += _batch_rows(taken, types)
                 else:
-                    rows += await asyncio.to_thread(_of_batch, taken, types)
+                    rows += await asyncio.to_thread(_batch_rows, taken, types)
                 if fitting < batch.num_rows:
                     return rows, True
                 left_bytes -= batch_bytes
     return rows, False
 
 
-def _of_batch(batch: pa.RecordBatch, types: Sequence[SqlType]) -> list[list[object]]:
+def _batch_rows(batch: pa.RecordBatch, types: Sequence[SqlType]) -> list[list[object]]:
     columns = [_cells(column, sql_type) for column, sql_type in zip(batch.columns, types, strict=True)]
     return [list(row) for row in zip(*columns, strict=True)]
 
@@ -350,32 +350,33 @@ def _cells(column: pa.Array, sql_type: SqlType) -> list[object]:
     """
     match sql_type.kind:
         case Kind.BOOL | Kind.INT | Kind.UINT | Kind.DOUBLE:
-            return [_shown(value) for value in column.to_pylist()]
+            return [_json_value(value) for value in column.to_pylist()]
         case Kind.BINARY:
             return [
-                None if text is None else b64encode(text).decode() for text in few_texts(column, sql_type)
+                None if text is None else b64encode(text).decode()
+                for text in encode_short_column(column, sql_type)
             ]
         case Kind.DECIMAL:
-            texts = few_texts(column, sql_type)
-            return [None if text is None else _shown(Decimal(text.decode())) for text in texts]
+            texts = encode_short_column(column, sql_type)
+            return [None if text is None else _json_value(Decimal(text.decode())) for text in texts]
         case _:
             return [
                 None if text is None else text.decode(errors="replace")
-                for text in few_texts(column, sql_type)
+                for text in encode_short_column(column, sql_type)
             ]
 
 
-def _shown(value: float | Decimal | None) -> object:
+def _json_value(value: float | Decimal | None) -> object:
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Decimal) and value != value.to_integral_value():
         return float(value) if len(value.as_tuple().digits) <= _EXACT_DIGITS else str(value)
     if value is None:
         return None
-    return int(value) if abs(value) <= _EXACT_MAX else str(int(value))
+    return int(value) if abs(value) <= _MAX_EXACT else str(int(value))
 
 
-def _told(error: SqlError) -> bytes:
+def _error_body(error: SqlError) -> bytes:
     told: dict[str, object] = {"code": error.code, "state": error.state, "message": error.message}
     if isinstance(error, Unbounded) and error.corrected:
         told["corrected"] = error.corrected

@@ -40,7 +40,7 @@ from z4sql.sql.wire.stream import (
 
 SHA2_PLUGIN: Final = "caching_sha2_password"
 NATIVE_PLUGIN: Final = "mysql_native_password"
-LOGIN_PACKET_BYTES_MAX: Final = 64 * 1024
+MAX_LOGIN_PACKET_BYTES: Final = 64 * 1024
 _FAST_AUTH_SUCCESS: Final = b"\x01\x03"
 
 
@@ -54,7 +54,7 @@ class AccessDenied(SqlError):
 Users = Callable[[str], User | None]
 """A function that returns the user with the given name, or None if there is no such user."""
 
-_NOBODY: Final = User("", frozenset(), passwords=(PasswordHashes(token_bytes(32), token_bytes(20)),))
+_DUMMY_USER: Final = User("", frozenset(), passwords=(PasswordHashes(token_bytes(32), token_bytes(20)),))
 """A dummy user, so that a login with an unknown name takes the same steps as one with a wrong password."""
 
 
@@ -108,9 +108,9 @@ class Accounts:
         user = self._users(name)
         is_known = user is not None
         if user is None or not user.passwords or not user.has(UserRole.READ):
-            user = _NOBODY
-        matches = [_proves(answer, password, plugin, nonce) for password in user.passwords]
-        if user is _NOBODY or not any(matches):
+            user = _DUMMY_USER
+        matches = [_is_valid_response(answer, password, plugin, nonce) for password in user.passwords]
+        if user is _DUMMY_USER or not any(matches):
             self._throttle.record_failure(name, host, is_known=is_known)
             self.log.record_failure(name, host, "WRONG_PASSWORD", is_known=is_known)
             raise AccessDenied(name, host, "YES" if answer else "NO")
@@ -153,7 +153,7 @@ async def authenticate(
             nonce = new_nonce()
             stream.put(b"\xfe" + plugin.encode() + b"\0" + nonce + b"\0")
             await stream.flush()
-            answer = await stream.read(LOGIN_PACKET_BYTES_MAX)
+            answer = await stream.read(MAX_LOGIN_PACKET_BYTES)
     if answer == b"\0":
         answer = b""  # Some clients send a single NUL to mean "no password".
     user = None if accounts is None else await accounts.verify(credentials.user, host, answer, plugin, nonce)
@@ -162,7 +162,7 @@ async def authenticate(
     return user
 
 
-def _proves(answer: bytes, password: PasswordHashes, plugin: str, nonce: bytes) -> bool:
+def _is_valid_response(answer: bytes, password: PasswordHashes, plugin: str, nonce: bytes) -> bool:
     """Return True if `answer` is the correct response to the challenge `nonce` for this password."""
     if plugin == SHA2_PLUGIN:
         hashed = _xor(answer, _sha256(password.sha2 + nonce), 32)
@@ -191,9 +191,9 @@ def _xor(answer: bytes, mask: bytes, length: int) -> bytes:
 # Parsing of login packets. Every field is checked against the bounds of its packet.
 
 SSL_REQUEST_BYTES: Final = 32
-_ATTRIBUTES_MAX: Final = 256
+_MAX_ATTRIBUTES: Final = 256
 
-OFFERED: Final = (
+SERVER_CAPABILITIES: Final = (
     Capabilities.CLIENT_LONG_PASSWORD
     | Capabilities.CLIENT_FOUND_ROWS
     | Capabilities.CLIENT_LONG_FLAG
@@ -253,7 +253,7 @@ def _read_login(reader: PacketReader, *, encrypted: bool) -> LoginRequest:
         raise mysql_error(1043)
     if said & Capabilities.CLIENT_SSL and not encrypted:
         raise mysql_error(1043)
-    capabilities = said & OFFERED
+    capabilities = said & SERVER_CAPABILITIES
     reader.uint(4)
     codec = text_codec(reader.uint(1))
     reader.take(23)
@@ -306,7 +306,7 @@ def _read_attributes(reader: PacketReader, codec: str, capabilities: Capabilitie
     while pairs.remaining:
         name = _text(pairs.bytes_len(), codec)
         value = _text(pairs.bytes_len(), codec)
-        if len(attributes) < _ATTRIBUTES_MAX:
+        if len(attributes) < _MAX_ATTRIBUTES:
             attributes[name] = value
     return attributes
 
@@ -355,7 +355,7 @@ async def open_stream(
         ClientLost: If the client disconnects or TLS fails after the handshake.
     """
     nonce = new_nonce()
-    capabilities = OFFERED
+    capabilities = SERVER_CAPABILITIES
     if settings.tls is not None:
         capabilities |= Capabilities.CLIENT_SSL
     greeting = greeting_packet(capabilities, settings.server_version, connection_id, nonce, SHA2_PLUGIN)
@@ -387,14 +387,14 @@ async def open_stream(
     if encrypt:
         name, version, _ = transport.get_extra_info("cipher")
         cipher = (name, version)
-        packet = await stream.read(LOGIN_PACKET_BYTES_MAX)
+        packet = await stream.read(MAX_LOGIN_PACKET_BYTES)
     return OpenedStream(stream, packet, nonce, cipher)
 
 
 async def _read_packet(accepted: socket.socket, *, sequence: int) -> bytes:
     header = await _read_exactly(accepted, 4)
     length = int.from_bytes(header[:3], "little")
-    if length > LOGIN_PACKET_BYTES_MAX:
+    if length > MAX_LOGIN_PACKET_BYTES:
         raise PacketTooLarge
     if header[3] != sequence:
         raise mysql_error(1156)

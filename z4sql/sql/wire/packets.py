@@ -28,7 +28,7 @@ from z4sql.sql.errors import SqlError
 __all__ = ["Capabilities", "ColumnType", "Commands", "ServerStatus", "str_len", "uint_len"]
 """The mysql-mimic names that this module re-exports."""
 
-PAYLOAD_MAX: Final = 0xFFFFFF
+MAX_PAYLOAD: Final = 0xFFFFFF
 """The maximum payload of one packet, in bytes.
 
 A payload of at least this size continues in the next packet. An exact multiple ends with an empty packet.
@@ -44,7 +44,7 @@ class MalformedPacket(SqlError):
     text = "Malformed communication packet."
 
 
-class BadCharacters(SqlError):
+class InvalidCharacters(SqlError):
     """The error (1300) for text that is not valid in the client's character set."""
 
     code, state = 1300, "HY000"
@@ -63,31 +63,31 @@ class Frames(NamedTuple):
 
 def frame(payload: bytes, sequence: int) -> Frames:
     """Split `payload` into as many packets as it needs, with sequence numbers starting at `sequence`."""
-    if len(payload) < PAYLOAD_MAX:
+    if len(payload) < MAX_PAYLOAD:
         return Frames((len(payload) | sequence << 24).to_bytes(4, "little") + payload, 1)
     parts: list[Buffer] = []
     view = memoryview(payload)
     packets = 0
     while True:
-        piece = view[packets * PAYLOAD_MAX : (packets + 1) * PAYLOAD_MAX]
+        piece = view[packets * MAX_PAYLOAD : (packets + 1) * MAX_PAYLOAD]
         parts += ((len(piece) | (sequence + packets & 0xFF) << 24).to_bytes(4, "little"), piece)
         packets += 1
-        if len(piece) < PAYLOAD_MAX:
+        if len(piece) < MAX_PAYLOAD:
             return Frames(b"".join(parts), packets)
 
 
-def _refuse_to_evaluate(*_: object, **__: object) -> NoReturn:
+def _reject_evaluation(*_: object, **__: object) -> NoReturn:
     raise RuntimeError("sqlglot.executor evaluates generated Python and is never called here")
 
 
 # Disable sqlglot's executor. It generates Python source from the client's SQL, and a quoted identifier can
 # inject code into it.
-sqlglot.executor.execute = _refuse_to_evaluate  # noqa: TID251 - the ban, enforced
-mysql_mimic.session.execute = _refuse_to_evaluate
-mysql_mimic.schema.execute = _refuse_to_evaluate
+sqlglot.executor.execute = _reject_evaluation  # noqa: TID251 - the ban, enforced
+mysql_mimic.session.execute = _reject_evaluation
+mysql_mimic.schema.execute = _reject_evaluation
 
 NONCE_BYTES: Final = 20
-_MESSAGE_BYTES_MAX: Final = 2048
+_MAX_MESSAGE_BYTES: Final = 2048
 _UTF8: Final = "utf-8"
 _MULTIBYTE: Final = frozenset(
     codecs.lookup(name).name
@@ -150,7 +150,7 @@ def error_packet(error: SqlError, *, with_state: bool = True) -> bytes:
     then.
     """
     state = b"#" + error.state.encode("ascii") if with_state else b""
-    message = error.message.encode(errors="replace")[:_MESSAGE_BYTES_MAX]
+    message = error.message.encode(errors="replace")[:_MAX_MESSAGE_BYTES]
     return b"\xff" + struct.pack("<H", error.code) + state + message.decode(errors="ignore").encode()
 
 
@@ -185,11 +185,11 @@ def decode_text(data: bytes, codec: str) -> str:
             return data.decode()
         except UnicodeDecodeError:
             if codec == _UTF8:
-                raise BadCharacters from None
+                raise InvalidCharacters from None
     try:
         return data.decode(codec)
     except UnicodeDecodeError:
-        raise BadCharacters from None
+        raise InvalidCharacters from None
 
 
 class PacketReader:

@@ -13,12 +13,12 @@ import pyarrow as pa
 
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.executor.result import ResultSet
-from z4sql.sql.statements.prepared import Parameter, Prepared, require_room
+from z4sql.sql.statements.prepared import Parameter, Prepared, require_capacity
 from z4sql.sql.values.types import SqlType
 from z4sql.sql.wire.packets import (
-    BadCharacters,
     Capabilities,
     ColumnType,
+    InvalidCharacters,
     MalformedPacket,
     PacketReader,
     decode_text,
@@ -46,8 +46,8 @@ _DATES: Final = _types("DATE NEWDATE DATETIME DATETIME2 TIMESTAMP TIMESTAMP2")
 _DAYS_ONLY: Final = _types("DATE NEWDATE")
 _TIMES: Final = _types("TIME TIME2")
 _UNSIGNED: Final = 0x80
-_MICROSECOND_MAX: Final = 999_999
-_DECIMAL_DIGITS_MAX: Final = 81
+_MAX_MICROSECOND: Final = 999_999
+_MAX_DECIMAL_DIGITS: Final = 81
 """The maximum number of digits that MySQL can parse in a decimal (DECIMAL_MAX_POSSIBLE_PRECISION)."""
 _EXECUTE: Final = "mysqld_stmt_execute"
 
@@ -118,7 +118,7 @@ def _value(reader: PacketReader, parameter: ParameterType, codec: str) -> Parame
     if kind is ColumnType.NULL:
         return None
     if kind in _DATES:
-        return _instant(reader.take(reader.uint(1)), day_only=kind in _DAYS_ONLY)
+        return _datetime(reader.take(reader.uint(1)), day_only=kind in _DAYS_ONLY)
     if kind in _TIMES:
         return _time(reader.take(reader.uint(1)))
     return _bytes_value(reader.bytes_len(), kind, codec)
@@ -138,7 +138,7 @@ def _bytes_value(data: bytes, kind: ColumnType, codec: str) -> Parameter:
     if kind in _TEXTS:
         try:
             return decode_text(data, codec)
-        except BadCharacters:
+        except InvalidCharacters:
             return data  # Drivers without a binary type send bytes as strings.
     if kind in (ColumnType.DECIMAL, ColumnType.NEWDECIMAL):
         return _decimal(data)
@@ -159,12 +159,12 @@ def _decimal(data: bytes) -> Decimal:
     if not value.is_finite():
         raise mysql_error(1210, _EXECUTE)
     _, digits, exponent = value.as_tuple()
-    if max(len(digits), len(digits) + int(exponent), -int(exponent)) > _DECIMAL_DIGITS_MAX:
+    if max(len(digits), len(digits) + int(exponent), -int(exponent)) > _MAX_DECIMAL_DIGITS:
         raise mysql_error(1210, _EXECUTE)
     return value
 
 
-def _instant(data: bytes, *, day_only: bool) -> Parameter:
+def _datetime(data: bytes, *, day_only: bool) -> Parameter:
     """Decode a binary DATE or DATETIME parameter.
 
     A zero or invalid date, or a value with a time zone offset, is returned as a string. The value is 13 bytes
@@ -174,7 +174,7 @@ def _instant(data: bytes, *, day_only: bool) -> Parameter:
         raise MalformedPacket
     fields = struct.unpack("<HBBBBBIh", data.ljust(13, b"\0"))
     year, month, day, hour, minute, second, microsecond, offset_minutes = fields
-    if microsecond > _MICROSECOND_MAX:
+    if microsecond > _MAX_MICROSECOND:
         raise mysql_error(1210, _EXECUTE)
     try:
         value = datetime(year, month, day, hour, minute, second, microsecond)
@@ -196,16 +196,16 @@ def _time(data: bytes) -> timedelta:
     if len(data) not in (0, 8, 12):
         raise MalformedPacket
     negative, days, hours, minutes, seconds, us = struct.unpack("<BIBBBI", data.ljust(12, b"\0"))
-    if days > 10_000 or us > _MICROSECOND_MAX:
+    if days > 10_000 or us > _MAX_MICROSECOND:
         raise mysql_error(1210, _EXECUTE)
     value = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds, microseconds=us)
     return -value if negative else value
 
 
-_PLACEHOLDERS_MAX: Final = 65_535
+_MAX_PLACEHOLDERS: Final = 65_535
 _PARAMETER_COUNT_AVAILABLE: Final = 0x08
 _CURSOR_FLAGS: Final = 0x07
-_ID_MAX: Final = 0xFFFFFFFF
+_MAX_ID: Final = 0xFFFFFFFF
 
 
 class RowCursor:
@@ -344,20 +344,20 @@ class Statements:
             SqlError: If there would be too many statements (1461) or their total length would be too large
                 (3170).
         """
-        require_room([one.text_bytes for one in self], text_bytes, self._statements_max)
+        require_capacity([one.text_bytes for one in self], text_bytes, self._statements_max)
 
     def add(self, prepared: Prepared, text_bytes: int) -> OpenStatement:
         """Register a prepared statement under a new ID and return its state.
 
         Raises:
             SqlError: If the statement has too many placeholders for the response's 16-bit count (1390), or
-                `require_room` rejects it.
+                `require_capacity` rejects it.
         """
         self.require_room(text_bytes)
-        if prepared.parameter_count > _PLACEHOLDERS_MAX:
+        if prepared.parameter_count > _MAX_PLACEHOLDERS:
             raise mysql_error(1390)
         while True:
-            self._last_id = self._last_id % _ID_MAX + 1
+            self._last_id = self._last_id % _MAX_ID + 1
             if self._last_id not in self._statements:
                 break
         statement = OpenStatement(self._last_id, prepared, text_bytes)

@@ -18,12 +18,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from z4sql.sql.errors import SqlError
-from z4sql.sql.executor.result import BriefResult, Ok, Packets, Result, ResultSet, size_bytes
+from z4sql.sql.executor.result import Ok, Packets, Result, ResultSet, SmallResult, size_bytes
 from z4sql.sql.statements.session import SessionView
-from z4sql.sql.values.text_encoding import few_texts, render_text, value_texts
+from z4sql.sql.values.text_encoding import encode_short_column, encode_values, render_text
 from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
 from z4sql.sql.wire.packets import (
-    PAYLOAD_MAX,
+    MAX_PAYLOAD,
     Capabilities,
     ColumnType,
     Frames,
@@ -54,8 +54,8 @@ _PART_KEY: Final = 0x4000
 _KEY_FLAGS: Final = {"PRI": _PRIMARY_KEY | _PART_KEY, "UNI": _UNIQUE_KEY | _PART_KEY, "MUL": _MULTIPLE_KEY}
 
 _LONG_BYTES: Final = 0xFFFFFFFF
-_VARCHAR_CHARACTERS_MAX: Final = 16_383
-_VARBINARY_BYTES_MAX: Final = 65_535
+_MAX_VARCHAR_CHARACTERS: Final = 16_383
+_MAX_VARBINARY_BYTES: Final = 65_535
 _USUAL_CHARACTERS: Final = 1_024
 _DECIMAL_DIGITS: Final = 38
 _NOT_FIXED: Final = 31
@@ -105,7 +105,7 @@ def wire_type(sql_type: SqlType, *, json_as_text: bool = False) -> WireType:
             return WireType(ColumnType.NEWDECIMAL, _BINARY_CHARSET, length, sql_type.scale)
         case Kind.STRING:
             return _string(sql_type)
-        case Kind.BINARY if 0 < sql_type.length <= _VARBINARY_BYTES_MAX:
+        case Kind.BINARY if 0 < sql_type.length <= _MAX_VARBINARY_BYTES:
             return WireType(ColumnType.VAR_STRING, _BINARY_CHARSET, sql_type.length, 0, _BINARY)
         case Kind.BINARY:
             return WireType(ColumnType.BLOB, _BINARY_CHARSET, _LONG_BYTES, 0, _BLOB | _BINARY)
@@ -124,12 +124,12 @@ def _string(sql_type: SqlType) -> WireType:
     # return such values as bytes.
     is_binary = sql_type.collation is Collation.BINARY
     charset, flags = (_BINARY_CHARSET, _BINARY) if is_binary else (_UTF8MB4_0900_AI_CI, 0)
-    if sql_type.length > _VARCHAR_CHARACTERS_MAX:
+    if sql_type.length > _MAX_VARCHAR_CHARACTERS:
         return WireType(ColumnType.BLOB, charset, min(4 * sql_type.length, _LONG_BYTES), 0, _BLOB | flags)
     return WireType(ColumnType.VAR_STRING, charset, 4 * (sql_type.length or _USUAL_CHARACTERS), 0, flags)
 
 
-def _worked_out(kind: Kind, wire: WireType) -> WireType:
+def _for_expression(kind: Kind, wire: WireType) -> WireType:
     """Return `wire` adjusted for a computed expression, which MySQL describes differently from a column."""
     if kind in _NUMERIC_KINDS:
         return replace(wire, flags=wire.flags | _BINARY)
@@ -142,7 +142,7 @@ def column_definition(column: ResultColumn, *, json_as_text: bool = False) -> by
     """Return the payload of the column definition packet (Protocol::ColumnDefinition41) for `column`."""
     wire = wire_type(column.type, json_as_text=json_as_text)
     if not column.original_table:
-        wire = _worked_out(column.type.kind, wire)
+        wire = _for_expression(column.type.kind, wire)
     required = 0 if column.nullable else _NOT_NULL | (_NO_DEFAULT if column.original_table else 0)
     flags = wire.flags | _KEY_FLAGS.get(column.key, 0) | required
     names = (
@@ -184,10 +184,10 @@ FEW_ROWS: Final = 128
 A vectorized pass over a column costs about as much as encoding a hundred values individually.
 """
 
-_CELL_BYTES_MAX: Final = 65_535
-_BATCH_BYTES_MAX: Final = 1 << 30  # The offsets of an Arrow binary array have 31 bits.
+_MAX_CELL_BYTES: Final = 65_535
+_MAX_BATCH_BYTES: Final = 1 << 30  # The offsets of an Arrow binary array have 31 bits.
 _FRAMES_BYTES: Final = 64 * 1024
-_NULL_INDEX: Final = _CELL_BYTES_MAX + 1
+_NULL_INDEX: Final = _MAX_CELL_BYTES + 1
 
 
 @cache
@@ -197,12 +197,12 @@ def _prefixes(null: bytes) -> tuple[pa.Array, Lengths]:
     The last entry is `null`, the encoding of a NULL value.
     """
     short = [bytes((length,)) for length in range(251)]
-    long = [b"\xfc" + length.to_bytes(2, "little") for length in range(251, _CELL_BYTES_MAX + 1)]
+    long = [b"\xfc" + length.to_bytes(2, "little") for length in range(251, _MAX_CELL_BYTES + 1)]
     lengths = np.array([1] * len(short) + [3] * len(long) + [len(null)], np.int64)
     return pa.array([*short, *long, null], pa.binary()), lengths
 
 
-class Parts:
+class RowBuilder:
     """A vectorized builder that assembles the row packets of a batch one column at a time."""
 
     def __init__(self, rows: int) -> None:
@@ -218,7 +218,7 @@ class Parts:
         """
         cells = as_binary(cells)
         lengths = pc.binary_length(cells)
-        if (pc.max(lengths).as_py() or 0) > _CELL_BYTES_MAX:
+        if (pc.max(lengths).as_py() or 0) > _MAX_CELL_BYTES:
             return False
         value_lengths = pc.fill_null(lengths, 0).to_numpy(zero_copy_only=False)
         indexes = value_lengths
@@ -247,7 +247,7 @@ class Parts:
         """
         if not self._rows:
             return []
-        if int(self._lengths.max()) >= PAYLOAD_MAX or int(self._lengths.sum()) > _BATCH_BYTES_MAX:
+        if int(self._lengths.max()) >= MAX_PAYLOAD or int(self._lengths.sum()) > _MAX_BATCH_BYTES:
             return None
         sequences = (np.arange(self._rows) + sequence & 0xFF) << 24
         headers = (self._lengths | sequences).astype("<u4")
@@ -255,7 +255,7 @@ class Parts:
         rows = pc.binary_join_element_wise(_binary_array(header_offsets, headers), *self._arrays, b"")
         _, offsets_buffer, data_buffer = rows.buffers()
         offsets = np.frombuffer(offsets_buffer, np.int32, self._rows + 1, rows.offset * 4)
-        return _cut(memoryview(data_buffer), offsets)
+        return _split_chunks(memoryview(data_buffer), offsets)
 
 
 def as_binary(cells: pa.Array) -> pa.Array:
@@ -267,7 +267,7 @@ def _binary_array(offsets: npt.NDArray[np.int32], data: npt.NDArray[np.generic])
     return pa.Array.from_buffers(pa.binary(), len(offsets) - 1, buffers)
 
 
-def _cut(data: memoryview, offsets: npt.NDArray[np.int32]) -> list[Frames]:
+def _split_chunks(data: memoryview, offsets: npt.NDArray[np.int32]) -> list[Frames]:
     """Split the encoded rows in `data` into chunks of about 64 KiB at the row boundaries in `offsets`."""
     pieces: list[Frames] = []
     row, rows = 0, len(offsets) - 1
@@ -297,7 +297,7 @@ def frame_one_by_one(rows: Iterable[bytes], sequence: int) -> list[Frames]:
     return pieces
 
 
-def _joined(payloads: Sequence[bytes], sequence: int) -> Frames:
+def _join_chunks(payloads: Sequence[bytes], sequence: int) -> Frames:
     pieces = frame_one_by_one(payloads, sequence)
     return Frames(b"".join([piece.data for piece in pieces]), sum(piece.packets for piece in pieces))
 
@@ -317,10 +317,10 @@ def encode_text_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence: 
     """
     columns = list(zip(batch.columns, types, strict=True))
     if batch.num_rows <= _VERY_FEW_ROWS:
-        return frame_one_by_one(_text_rows([few_texts(*column) for column in columns]), sequence)
+        return frame_one_by_one(_text_rows([encode_short_column(*column) for column in columns]), sequence)
     cells = [as_binary(render_text(column, sql_type)) for column, sql_type in columns]
     if batch.num_rows > FEW_ROWS:
-        parts = Parts(batch.num_rows)
+        parts = RowBuilder(batch.num_rows)
         if all(parts.add_cells(column, TEXT_NULL) for column in cells):
             frames = parts.frames(sequence)
             if frames is not None:
@@ -363,10 +363,10 @@ def encode_binary_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence
 
     Large batches are encoded with one vectorized pass per column, unless their values are too long.
     """
-    columns = [_normal(column, sql_type) for column, sql_type in zip(batch.columns, types, strict=True)]
+    columns = [_normalize(column, sql_type) for column, sql_type in zip(batch.columns, types, strict=True)]
     heads = _heads(columns, batch.num_rows)
     if batch.num_rows > FEW_ROWS:
-        parts = Parts(batch.num_rows)
+        parts = RowBuilder(batch.num_rows)
         parts.add_fixed(heads, np.full(batch.num_rows, heads.shape[1], np.int64))
         if all(_add(parts, column, sql_type) for column, sql_type in zip(columns, types, strict=True)):
             frames = parts.frames(sequence)
@@ -375,7 +375,7 @@ def encode_binary_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence
     return frame_one_by_one(_binary_rows(columns, types, heads), sequence)
 
 
-def _normal(column: pa.Array, sql_type: SqlType) -> pa.Array:
+def _normalize(column: pa.Array, sql_type: SqlType) -> pa.Array:
     """Prepare a column for the binary protocol. Types without a binary encoding are converted to text."""
     kind = sql_type.kind
     if kind is Kind.NULL:
@@ -399,7 +399,7 @@ def _heads(columns: Sequence[pa.Array], rows: int) -> Bytes:
     return np.concatenate([np.zeros((rows, 1), np.uint8), bitmap], axis=1)
 
 
-def _add(parts: Parts, column: pa.Array, sql_type: SqlType) -> bool:
+def _add(parts: RowBuilder, column: pa.Array, sql_type: SqlType) -> bool:
     kind = sql_type.kind
     rows = len(column)
     present = np.ones(rows, bool)
@@ -410,7 +410,7 @@ def _add(parts: Parts, column: pa.Array, sql_type: SqlType) -> bool:
         width = values.dtype.itemsize
         parts.add_fixed(values.view(np.uint8).reshape(rows, width), np.where(present, width, 0))
     elif kind in _INSTANTS:
-        parts.add_fixed(*_instants(column, present))
+        parts.add_fixed(*_datetimes(column, present))
     elif kind is Kind.TIME:
         parts.add_fixed(*_times(column, present))
     else:
@@ -425,7 +425,7 @@ def _values(column: pa.Array) -> npt.NDArray[Any]:
     return values
 
 
-def _instants(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes, Lengths]:
+def _datetimes(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes, Lengths]:
     """Encode dates or datetimes for the binary protocol. Return a byte matrix and each row's used length.
 
     The layout is a length byte, year (2 bytes), month, day, hour, minute, second and microseconds (4 bytes).
@@ -497,7 +497,7 @@ def _cell(value: Any, kind: Kind) -> bytes:
         return struct.pack(_PACK[kind], value)
     if isinstance(value, datetime):
         whole = struct.pack("<HBBBBB", *value.timetuple()[:6])
-        return _instant(whole, value.microsecond)
+        return _datetime(whole, value.microsecond)
     if isinstance(value, date):
         return b"\x04" + struct.pack("<HBB", value.year, value.month, value.day)
     if kind is Kind.TIME:
@@ -511,7 +511,7 @@ def _cell(value: Any, kind: Kind) -> bytes:
     return bytes(str_len(value))
 
 
-def _instant(whole: bytes, microsecond: int) -> bytes:
+def _datetime(whole: bytes, microsecond: int) -> bytes:
     if microsecond:
         return b"\x0b" + whole + struct.pack("<I", microsecond)
     return b"\x07" + whole if any(whole[4:]) else b"\x04" + whole[:4]
@@ -521,13 +521,13 @@ def _instant(whole: bytes, microsecond: int) -> bytes:
 
 CURSOR_EXISTS: Final = int(ServerStatus.SERVER_STATUS_CURSOR_EXISTS)
 LAST_ROW_SENT: Final = int(ServerStatus.SERVER_STATUS_LAST_ROW_SENT)
-_MANNERS_MAX: Final = 4
+_MAX_CACHED_ENCODINGS: Final = 4
 """The maximum number of encodings (by protocol and client capabilities) cached for one result."""
 _AUTOCOMMIT: Final = int(ServerStatus.SERVER_STATUS_AUTOCOMMIT)
 
-_SLICE_ROWS_MAX: Final = 16_384
+_MAX_SLICE_ROWS: Final = 16_384
 _SLICE_BYTES: Final = 4 << 20
-_INLINE_BYTES_MAX: Final = 64 * 1024
+_MAX_INLINE_BYTES: Final = 64 * 1024
 """The size, in bytes, up to which rows are encoded on the event loop, as a thread would cost more."""
 
 # Use a dedicated pool. Queries block threads of the loop's default executor until their rows are consumed,
@@ -535,7 +535,7 @@ _INLINE_BYTES_MAX: Final = 64 * 1024
 _ENCODERS: Final = ThreadPoolExecutor(max_workers=2, thread_name_prefix="sql-encode")
 
 
-class Replies:
+class ResponseWriter:
     """A writer of response packets in the format that the client's capabilities require."""
 
     def __init__(self, stream: PacketStream, capabilities: Capabilities, session: SessionView) -> None:
@@ -571,7 +571,7 @@ class Replies:
         Write nothing if there are none.
         """
         if columns:
-            self._stream.put_frames(_joined(self._definitions(columns), self._stream.sequence))
+            self._stream.put_frames(_join_chunks(self._definitions(columns), self._stream.sequence))
 
     def listed_definitions(self, columns: Sequence[ResultColumn]) -> None:
         """Write the COM_FIELD_LIST response: one definition per column, with a NULL default."""
@@ -582,15 +582,17 @@ class Replies:
     def open_cursor(self, columns: Sequence[ResultColumn]) -> None:
         """Write the column definitions of a result whose rows will be fetched through a cursor."""
         self._stream.put(column_count(len(columns)))
-        for definition in self._defined(columns):
+        for definition in self._describe(columns):
             self._stream.put(definition)
         self.end(status=CURSOR_EXISTS)
 
-    def brief_result(self, result: BriefResult) -> None:
+    def brief_result(self, result: SmallResult) -> None:
         """Write a small, fully computed result set in the text protocol."""
         columns = result.columns
         head = self._framed_definitions(columns)
-        texts = [value_texts(cells, column.type) for cells, column in zip(result.cells, columns, strict=True)]
+        texts = [
+            encode_values(cells, column.type) for cells, column in zip(result.cells, columns, strict=True)
+        ]
         rows = _text_rows(texts)
         frames = frame_one_by_one(rows, self._stream.sequence + head.packets & 0xFF)
         self._stream.put_frames(head)
@@ -615,11 +617,11 @@ class Replies:
             return
         async with closing_batches(result):
             if result.packets is not None and self._stream.sequence == 1:
-                await self._repeated(result, result.packets, encode)
+                await self._write_cached(result, result.packets, encode)
             else:
-                await self._rows_of(result, encode)
+                await self._write_batches(result, encode)
 
-    async def _repeated(self, result: ResultSet, packets: Packets, encode: RowEncoder) -> None:
+    async def _write_cached(self, result: ResultSet, packets: Packets, encode: RowEncoder) -> None:
         """Write a cached result, reusing its encoded bytes from `packets` or saving them there."""
         manner = (encode, self._capabilities, self._json_as_text, self._status())
         known = packets.get(manner)
@@ -629,12 +631,12 @@ class Replies:
                 continue
             self._stream.put_frames(Frames(*known))
             return
-        await self._rows_of(result, encode)
+        await self._write_batches(result, encode)
         written = self._stream.reply
-        if written is not None and len(packets) < _MANNERS_MAX:
+        if written is not None and len(packets) < _MAX_CACHED_ENCODINGS:
             packets[manner] = written, self._stream.sequence - 1 & 0xFF
 
-    async def _rows_of(self, result: ResultSet, encode: RowEncoder) -> None:
+    async def _write_batches(self, result: ResultSet, encode: RowEncoder) -> None:
         batch = await anext(result.batches, None)
         self._stream.put_frames(self._framed_definitions(result.columns))
         types = [column.type for column in result.columns]
@@ -647,7 +649,7 @@ class Replies:
     async def rows(self, batch: pa.RecordBatch, types: Sequence[SqlType], encode: RowEncoder) -> None:
         """Encode and write the rows of `batch` in bounded slices, waiting while the client is not reading."""
         for piece, piece_bytes in _slices(batch):
-            if piece_bytes <= _INLINE_BYTES_MAX:
+            if piece_bytes <= _MAX_INLINE_BYTES:
                 encoded = encode(piece, types, self._stream.sequence)
             else:
                 loop = asyncio.get_running_loop()
@@ -657,13 +659,13 @@ class Replies:
                 await self._stream.write_frames(frames)
         self._stream.release_soon()
 
-    def _defined(self, columns: Sequence[ResultColumn]) -> list[bytes]:
+    def _describe(self, columns: Sequence[ResultColumn]) -> list[bytes]:
         return [column_definition(column, json_as_text=self._json_as_text) for column in columns]
 
     def _definitions(self, columns: Sequence[ResultColumn]) -> list[bytes]:
         """Return the column definition payloads, followed by EOF if the client expects it."""
         end = [] if self._eof_deprecated else [eof_packet(self._capabilities, self._status())]
-        return [*self._defined(columns), *end]
+        return [*self._describe(columns), *end]
 
     def _framed_definitions(self, columns: Sequence[ResultColumn]) -> Frames:
         """Return the packets that precede the rows of a result set.
@@ -674,7 +676,7 @@ class Replies:
         known = self._head
         if known is None or known[0] != columns or known[1] != (status, sequence):
             payloads = [column_count(len(columns)), *self._definitions(columns)]
-            known = self._head = columns, (status, sequence), _joined(payloads, sequence)
+            known = self._head = columns, (status, sequence), _join_chunks(payloads, sequence)
         return known[2]
 
     def _status(self) -> int:
@@ -695,10 +697,10 @@ async def closing_batches(result: ResultSet) -> AsyncIterator[None]:
 def _slices(batch: pa.RecordBatch) -> Iterator[tuple[pa.RecordBatch, int]]:
     """Yield slices of `batch` with a bounded size, each with its approximate size in bytes."""
     rows, total_bytes = batch.num_rows, size_bytes(batch)
-    if rows <= _SLICE_ROWS_MAX and total_bytes <= _SLICE_BYTES:
+    if rows <= _MAX_SLICE_ROWS and total_bytes <= _SLICE_BYTES:
         yield batch, total_bytes
         return
-    step = max(1, min(_SLICE_ROWS_MAX, rows * _SLICE_BYTES // max(total_bytes, 1)))
+    step = max(1, min(_MAX_SLICE_ROWS, rows * _SLICE_BYTES // max(total_bytes, 1)))
     for start in range(0, rows, step):
         part = batch.slice(start, step)
         yield part, size_bytes(part)

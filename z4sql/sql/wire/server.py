@@ -109,7 +109,7 @@ class WireServer:
 
     def _admit(self, accepted: socket.socket, address: str, port: int) -> None:
         accepted.setblocking(False)
-        if len(self.connections) >= self._settings.connections_max and not self._dropped_stranger():
+        if len(self.connections) >= self._settings.connections_max and not self._drop_unauthenticated():
             with contextlib.suppress(OSError):
                 accepted.send(frame(error_packet(mysql_error(1040, "connections"), with_state=False), 0).data)
             accepted.close()
@@ -131,7 +131,7 @@ class WireServer:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _dropped_stranger(self) -> bool:
+    def _drop_unauthenticated(self) -> bool:
         """Abort the oldest unauthenticated connection from the address that has the most of them.
 
         Return False if there is no such connection.

@@ -11,7 +11,7 @@ from typing import Final
 from z4sql.access.throttle import FIRST_DELAY_S
 from z4sql.sql.catalog.system_variables import VARIABLES
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.wire.packets import PAYLOAD_MAX, Frames, frame
+from z4sql.sql.wire.packets import MAX_PAYLOAD, Frames, frame
 
 
 @dataclass(slots=True, frozen=True)
@@ -49,7 +49,7 @@ class WireSettings:
 WRITE_BUFFER_BYTES: Final = 64 * 1024
 READ_BUFFER_BYTES: Final = 256 * 1024
 _RELEASE_DELAY_S: Final = 0.02
-_LINGER_BYTES_MAX: Final = 64 << 20
+_MAX_LINGER_BYTES: Final = 64 << 20
 
 
 class PacketTooLarge(SqlError):
@@ -128,7 +128,7 @@ class PacketStream:
             if total > bytes_max:
                 raise PacketTooLarge
             parts.append(await self._soon(length))
-            if length < PAYLOAD_MAX:
+            if length < MAX_PAYLOAD:
                 return parts[0] if len(parts) == 1 else b"".join(parts)
             header = await self._soon(4)
 
@@ -224,7 +224,7 @@ class PacketStream:
             if self._writer.can_write_eof():
                 self._writer.write_eof()
             async with asyncio.timeout(timeout_s):
-                while discarded < _LINGER_BYTES_MAX and (piece := await self._reader.read(1 << 16)):
+                while discarded < _MAX_LINGER_BYTES and (piece := await self._reader.read(1 << 16)):
                     discarded += len(piece)
         except (TimeoutError, OSError):
             return

@@ -14,7 +14,7 @@ STATEMENTS = dict(
 )
 
 
-def tell(name, *values):
+def report(name, *values):
     for value in values:
         value = value.hex() if isinstance(value, bytes) else value
         print(name, "NULL" if value is None else value, sep="\t", flush=True)
@@ -44,36 +44,36 @@ async def main():
         try:
             await rows(STATEMENTS[name])
         except errors.MySQLError as error:
-            tell(told, error.args[0])
+            report(told, error.args[0])
             return error.args[1]
-        tell(told, "no error")
+        report(told, "no error")
         return ""
 
     for name in ("databases", "tables", "columns", "answered"):
-        tell(name, *(row[0] for row in await rows(STATEMENTS[name])))
+        report(name, *(row[0] for row in await rows(STATEMENTS[name])))
     for column in ("deliver_at", "namespace"):
-        tell("refusal", column in await fails("refused_" + column, "refused"))
+        report("refusal", column in await fails("refused_" + column, "refused"))
     for namespace in ("welcome_emails", "x' OR '1'='1"):
         query = STATEMENTS["prepared"].replace("?", "%s")
         found = await rows(query, ("it's \\ ?", namespace, "2022-04-16"))
-        tell("prepared", *(value for row in found for value in row))
+        report("prepared", *(value for row in found for value in row))
     await rows(STATEMENTS["zone"])
     (cells,) = await rows(STATEMENTS["cells"])
     names = ("null", "json", "payload", "deliver_at", "lateness", "decimal", "unsigned", "double")
     for name, value in zip(names, cells, strict=True):
-        tell(name, value)
+        report(name, value)
     async with connection.cursor(library.cursors.SSCursor) as cursor:
         await cursor.execute(STATEMENTS["stream"])
         total = 0
         while row := await cursor.fetchone():
             total += row[0]
-    tell("streamed", total)
+    report("streamed", total)
     await fails("failing", "failed")
-    tell("connection", (await rows("SELECT CONNECTION_ID()"))[0][0])
+    report("connection", (await rows("SELECT CONNECTION_ID()"))[0][0])
     await fails("sleeping", "killed")
     await rows(STATEMENTS["limit"])
     await fails("sleeping", "timeout")
-    tell("after", (await rows("SELECT 1"))[0][0])
+    report("after", (await rows("SELECT 1"))[0][0])
     connection.close()
 
 

@@ -45,7 +45,7 @@ def connect(driver, port, user, password, mode, ca_file):
     return pyodbc.connect(words, autocommit=True), "?", pyodbc.Error
 
 
-def tell(name, *values):
+def report(name, *values):
     for value in values:
         if isinstance(value, bytes | bytearray) and name == "payload":
             value = value.hex()
@@ -76,39 +76,39 @@ def main():
         try:
             rows(name)
         except failures as error:
-            tell(told, code_of(error))
+            report(told, code_of(error))
             return str(error)
-        tell(told, "no error")
+        report(told, "no error")
         return ""
 
     for name in ("databases", "tables", "columns"):
-        tell(name, *(row[0] for row in rows(name)))
-    tell("answered", *(row[0] for row in rows("answered")))
+        report(name, *(row[0] for row in rows(name)))
+    report("answered", *(row[0] for row in rows("answered")))
     for column in ("deliver_at", "namespace"):
-        tell("refusal", column in fails("refused_" + column, "refused"))
+        report("refusal", column in fails("refused_" + column, "refused"))
     if driver.startswith("connector"):
         cursor = connection.cursor(prepared=True)
     query = STATEMENTS["prepared"].replace("?", sign)
     for namespace in ("welcome_emails", "x' OR '1'='1"):
         cursor.execute(query, ("it's \\ ?", namespace, "2022-04-16"))
-        tell("prepared", *(value for row in cursor.fetchall() for value in row))
+        report("prepared", *(value for row in cursor.fetchall() for value in row))
     if driver.startswith("connector"):
         cursor = connection.cursor()
     cursor.execute(STATEMENTS["zone"])
     (cells,) = rows("cells")
     names = ("null", "json", "payload", "deliver_at", "lateness", "decimal", "unsigned", "double")
     for name, value in zip(names, cells, strict=True):
-        tell(name, value)
+        report(name, value)
     cursor.execute(STATEMENTS["stream"])
-    tell("streamed", sum(row[0] for row in cursor.fetchall()))
+    report("streamed", sum(row[0] for row in cursor.fetchall()))
     fails("failing", "failed")
     cursor.execute("SELECT CONNECTION_ID()")
-    tell("connection", cursor.fetchall()[0][0])
+    report("connection", cursor.fetchall()[0][0])
     fails("sleeping", "killed")
     cursor.execute(STATEMENTS["limit"])
     fails("sleeping", "timeout")
     cursor.execute("SELECT 1")
-    tell("after", cursor.fetchall()[0][0])
+    report("after", cursor.fetchall()[0][0])
     connection.close()
 
 

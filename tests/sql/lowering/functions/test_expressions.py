@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.reference.compared_answers import Ours, rows_of_corpus, same
+from tests.sql.reference.comparison import Z4Runner, rows_of_corpus, same
 from z4sql.sql.binder.bind import bind
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
@@ -26,7 +26,7 @@ LINES = [
 ]
 
 
-def _differences(ours: Ours, forms: list[str], answers: dict[str, str | int | None]) -> list[str]:
+def _differences(ours: Z4Runner, forms: list[str], answers: dict[str, str | int | None]) -> list[str]:
     """Return the mismatches with ``answers``. Runs the forms together, and bisects to locate an error."""
     found = ours.answer("SELECT " + ", ".join(f"{form} AS c{at}" for at, form in enumerate(forms)))
     if isinstance(found, str):
@@ -46,7 +46,7 @@ def _differences(ours: Ours, forms: list[str], answers: dict[str, str | int | No
 
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: next(iter(json.loads(line)))[:40])
-def test_expression_matches_recorded_results(ours: Ours, line: str) -> None:
+def test_expression_matches_recorded_results(ours: Z4Runner, line: str) -> None:
     answers = json.loads(line)
     # One error would fail the whole query, so forms that fail are run separately.
     together = [
@@ -65,7 +65,7 @@ def _aggregates(form: str) -> bool:
 @pytest.mark.parametrize(
     "nested", ["CONCAT_WS(ABS({}), 'a')", "LOCATE('a', {}, 2)", "INSTR({}, 'é')", "({} REGEXP '1')"]
 )
-def test_nested_functions_lower_to_short_sql(ours: Ours, nested: str) -> None:
+def test_nested_functions_lower_to_short_sql(ours: Z4Runner, nested: str) -> None:
     """Neither evaluating each level twice nor parsing megabytes in the engine could be interrupted."""
     sql = "namespace"
     for _ in range(20):

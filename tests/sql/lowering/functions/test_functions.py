@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from tests.sql.reference.compared_answers import Ours, same
+from tests.sql.reference.comparison import Z4Runner, same
 from z4sql.sql.errors import SqlError
-from z4sql.sql.lowering.functions.registry import every_function
+from z4sql.sql.lowering.functions.registry import all_functions
 from z4sql.sql.values.signatures import SIGNATURES
 from z4sql.sql.values.types import Kind
 
@@ -25,13 +25,13 @@ LINES = (Path(__file__).resolve().parents[3] / "corpus" / "functions.jsonl").rea
 
 
 @pytest.fixture(scope="module")
-def ours(ours: Ours) -> Ours:
+def ours(ours: Z4Runner) -> Z4Runner:
     mode = frozenset({"ONLY_FULL_GROUP_BY", "ERROR_FOR_DIVISION_BY_ZERO"})
     ours.context = replace(ours.context, sql_mode=mode)
     return ours
 
 
-def answered(ours: Ours, expression: str) -> str | int | None:
+def evaluate(ours: Z4Runner, expression: str) -> str | int | None:
     """Evaluate ``expression`` and return its value as text, or the error code."""
     sql = f"SELECT {expression} AS a"
     try:
@@ -45,7 +45,7 @@ def answered(ours: Ours, expression: str) -> str | int | None:
     return None if cell is None else cell.decode("latin-1")
 
 
-def agree(ours: Ours, found: str | int | None, expected: str | int | None) -> bool:
+def assert_same_result(ours: Z4Runner, found: str | int | None, expected: str | int | None) -> bool:
     """Return True if the results are equal, ignoring the last digits of doubles."""
     if not isinstance(found, str) or not isinstance(expected, str) or ours.types != (Kind.DOUBLE,):
         return found == expected
@@ -53,14 +53,14 @@ def agree(ours: Ours, found: str | int | None, expected: str | int | None) -> bo
 
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: json.loads(line)["form"][:40])
-def test_function_matches_recorded_results_and_warnings(ours: Ours, line: str) -> None:
+def test_function_matches_recorded_results_and_warnings(ours: Z4Runner, line: str) -> None:
     case = json.loads(line)
     wrong = []
     for argument, (expected, *warnings) in case["answers"].items():
         expression = case["form"].replace("{}", argument)
-        found = answered(ours, expression)
+        found = evaluate(ours, expression)
         told = sorted([condition.code, condition.message] for condition in ours.warnings.conditions)
-        if not agree(ours, found, expected) or (warnings and told != warnings[0]):
+        if not assert_same_result(ours, found, expected) or (warnings and told != warnings[0]):
             wrong.append((expression, found, told, "instead of", expected, *warnings))
     assert wrong == []
 
@@ -68,26 +68,26 @@ def test_function_matches_recorded_results_and_warnings(ours: Ours, line: str) -
 NUMBERS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50)"
 
 
-def test_name_const_sets_the_column_name(ours: Ours) -> None:
+def test_name_const_sets_the_column_name(ours: Z4Runner) -> None:
     ours.answer("SELECT NAME_CONST('tries', 5)")
     assert [header.name for header in ours.headers] == ["tries"]
 
 
-def test_make_set_warns_once_for_an_invalid_bit_mask(ours: Ours) -> None:
+def test_make_set_warns_once_for_an_invalid_bit_mask(ours: Z4Runner) -> None:
     assert ours.answer("SELECT MAKE_SET(a, 'x', 'y', 'z') FROM (SELECT CONCAT('1', 'a') AS a) AS t") == [
         (b"x",)
     ]
     assert ours.warnings.count == 1
 
 
-def test_seeded_rand_matches_the_mysql_sequence(ours: Ours) -> None:
+def test_seeded_rand_matches_the_mysql_sequence(ours: Z4Runner) -> None:
     series = ["0.9057697559760601", "0.37307905813034536", "0.14808605345719125"]
     found = ours.answer(f"{NUMBERS} SELECT RAND(3), RAND(3), RAND(i * 0 + 3) FROM n LIMIT 3")
     assert found == [(each.encode(), each.encode(), series[0].encode()) for each in series]
 
 
 @pytest.mark.parametrize("call", ["RAND()", "RAND(7)"])
-def test_order_by_rand_alias_sorts_by_the_returned_values(ours: Ours, call: str) -> None:
+def test_order_by_rand_alias_sorts_by_the_returned_values(ours: Z4Runner, call: str) -> None:
     found = ours.answer(f"{NUMBERS} SELECT 1 - {call} AS a, {call} AS b FROM n ORDER BY b DESC")
     shown = [float(row[1] or b"") for row in found if isinstance(row, tuple)]
     assert len(set(shown)) == 50
@@ -95,4 +95,4 @@ def test_order_by_rand_alias_sorts_by_the_returned_values(ours: Ours, call: str)
 
 
 def test_every_signature_has_a_registered_function() -> None:
-    assert every_function().keys() == SIGNATURES.keys()
+    assert all_functions().keys() == SIGNATURES.keys()

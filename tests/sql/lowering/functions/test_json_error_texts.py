@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.reference.compared_answers import Ours, rows_of_corpus
+from tests.sql.reference.comparison import Z4Runner, rows_of_corpus
 from z4sql.sql.lowering.functions.json_documents import read_json
 
 pytestmark = pytest.mark.fast
@@ -26,7 +26,7 @@ def _words(message: str) -> str:
     return re.sub(r'"[^"]*" at position \d+|position \d+|.* value is out of range.*', "", message)
 
 
-def test_invalid_json_errors_match_mysql(ours: Ours) -> None:
+def test_invalid_json_errors_match_mysql(ours: Z4Runner) -> None:
     told = []
     for line in LINES:
         sql, code, message = json.loads(line)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.reference.compared_answers import Ours, rows_of_corpus
+from tests.sql.reference.comparison import Z4Runner, rows_of_corpus
 
 pytestmark = pytest.mark.fast
 
@@ -19,7 +19,7 @@ LINES = (Path(__file__).resolve().parents[3] / "corpus" / "json_tables.jsonl").r
 
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: json.loads(line)[0][25:90])
-def test_json_table_matches_recorded_results(ours: Ours, line: str) -> None:
+def test_json_table_matches_recorded_results(ours: Z4Runner, line: str) -> None:
     sql, expected = json.loads(line)
     found = ours.answer(sql)
     if isinstance(expected, int):
@@ -31,7 +31,7 @@ def test_json_table_matches_recorded_results(ours: Ours, line: str) -> None:
     assert [[None if cell is None else cell.decode() for cell in row] for row in found] == expected
 
 
-def test_every_task_is_joined_with_the_rows_of_its_own_metadata(ours: Ours) -> None:
+def test_every_task_is_joined_with_the_rows_of_its_own_metadata(ours: Z4Runner) -> None:
     document = "JSON_TABLE(metadata, '$.*' COLUMNS(at FOR ORDINALITY, member TEXT PATH '$')) AS members"
     joined = ours.answer(f"SELECT id, at, member FROM tasks, {document} ORDER BY id, at")
     expected = []

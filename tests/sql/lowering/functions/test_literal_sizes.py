@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sql.service import answer
+from tests.sql.service import run_query
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
 
@@ -36,10 +36,10 @@ async def test_invalid_size_or_precision_is_rejected(
     service: QueryService, expression: str, code: int
 ) -> None:
     with pytest.raises(SqlError) as refused:
-        await answer(service, f"SELECT {expression} FROM namespaces")
+        await run_query(service, f"SELECT {expression} FROM namespaces")
     assert refused.value.code == code
 
 
 async def test_time_functions_return_the_requested_precision(service: QueryService) -> None:
     sql = "SELECT LENGTH(NOW(3)), LENGTH(CURTIME(2)), LENGTH(CURTIME()), LENGTH(CAST(NOW(6) AS DATETIME(1)))"
-    assert await answer(service, sql) == [(23, 11, 8, 21)]
+    assert await run_query(service, sql) == [(23, 11, 8, 21)]

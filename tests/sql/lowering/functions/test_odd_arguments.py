@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sql.front_driver import FrontDriver
-from tests.sql.service import answer
+from tests.sql.service import run_query
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
 
@@ -95,7 +95,7 @@ PARTS = "FROM (SELECT 'a.b.c' AS s, '.' AS d UNION ALL SELECT 'a\\\\', '' UNION 
 async def test_unusual_argument_returns_the_mysql_result(
     service: QueryService, expression: str, answers: str | int | None
 ) -> None:
-    ((found,),) = await answer(service, f"SELECT {expression}")
+    ((found,),) = await run_query(service, f"SELECT {expression}")
     assert found == answers
 
 
@@ -122,17 +122,19 @@ async def test_error_on_error_returns_the_specific_error_code(
         strict=True,
     ):
         with pytest.raises(SqlError) as refused:
-            await answer(service, sql)
+            await run_query(service, sql)
         assert refused.value.code == code
     with pytest.raises(SqlError) as several:
-        await answer(service, """SELECT JSON_VALUE('{"a": [1, 2]}', '$.a[*]' ERROR ON ERROR)""")
+        await run_query(service, """SELECT JSON_VALUE('{"a": [1, 2]}', '$.a[*]' ERROR ON ERROR)""")
     assert several.value.code == 3967
 
 
 async def test_delimiter_and_pattern_can_vary_by_row(
     service: QueryService,
 ) -> None:
-    rows = await answer(service, f"SELECT SUBSTRING_INDEX(s, d, 2), s LIKE CONCAT(d, '%'), s LIKE s {PARTS}")
+    rows = await run_query(
+        service, f"SELECT SUBSTRING_INDEX(s, d, 2), s LIKE CONCAT(d, '%'), s LIKE s {PARTS}"
+    )
     assert rows == [("a.b", 0, 1), ("", 1, 1), ("", 0, 1)]
 
 
@@ -173,7 +175,7 @@ async def test_invalid_regexp_returns_the_mysql_error_code(
     service: QueryService, form: str, pattern: str
 ) -> None:
     with pytest.raises(SqlError) as refused:
-        await answer(service, f"SELECT {form.format(pattern)}")
+        await run_query(service, f"SELECT {form.format(pattern)}")
     assert refused.value.code == PATTERNS[pattern]
 
 
@@ -181,21 +183,21 @@ async def test_replacement_with_unknown_group_is_rejected(
     service: QueryService,
 ) -> None:
     with pytest.raises(SqlError) as refused:
-        await answer(service, "SELECT REGEXP_REPLACE('abc', 'b', '$2')")
+        await run_query(service, "SELECT REGEXP_REPLACE('abc', 'b', '$2')")
     assert refused.value.code == 3686
-    assert await answer(service, "SELECT REGEXP_REPLACE('abc', 'b', '\\\\')") == [("ac",)]
+    assert await run_query(service, "SELECT REGEXP_REPLACE('abc', 'b', '\\\\')") == [("ac",)]
 
 
 async def test_precision_with_thousands_of_digits_is_rejected(service: QueryService) -> None:
     with pytest.raises(SqlError) as refused:
-        await answer(service, "SELECT NOW(" + "9" * 3_999 + ")")
+        await run_query(service, "SELECT NOW(" + "9" * 3_999 + ")")
     assert refused.value.code == 1426
 
 
 @pytest.mark.parametrize("told", ["x", "[1]", '["a", 1, 2]', "{}", "null"])
 async def test_client_text_in_an_error_is_not_parsed_as_a_z4_error(service: QueryService, told: str) -> None:
     with pytest.raises(SqlError) as refused:
-        await answer(service, f"SELECT 'a' REGEXP '(refused by z4: {told}'")
+        await run_query(service, f"SELECT 'a' REGEXP '(refused by z4: {told}'")
     assert refused.value.code == PATTERNS["a{" if "{" in told else "("]
 
 

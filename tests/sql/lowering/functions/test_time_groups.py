@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 
-from tests.sql.reference.compared_answers import Ours, rows_of_corpus
+from tests.sql.reference.comparison import Z4Runner, rows_of_corpus
 
 pytestmark = pytest.mark.fast
 
@@ -23,7 +23,7 @@ ROWS = rows_of_corpus(200)
     ],
 )
 def test_timestamp_is_grouped_by_the_start_of_its_bucket(
-    ours: Ours, form: str, digits: int | None, seconds: int
+    ours: Z4Runner, form: str, digits: int | None, seconds: int
 ) -> None:
     """The quotient is rounded to ``digits``, so the last microsecond of a day counts as the next day."""
     grouped = form.format(seconds, seconds)

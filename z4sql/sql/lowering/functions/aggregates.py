@@ -12,9 +12,9 @@ from sqlglot import exp
 from z4sql.sql.binder.bind import unknown_column, window_name
 from z4sql.sql.binder.expression_types import (
     DOUBLE,
-    INSTANTS,
     INT,
     NUMBERS,
+    TIMESTAMP_KINDS,
     UINT,
     Types,
     common_type,
@@ -26,19 +26,19 @@ from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.functions.dates import interval
 from z4sql.sql.lowering.functions.operators import group_key, order_text
 from z4sql.sql.lowering.functions.python_code import in_python
-from z4sql.sql.lowering.functions.registry import Arguments, Gives, Reader, declare, function
+from z4sql.sql.lowering.functions.registry import Arguments, Reader, TypeRule, declare, function
 from z4sql.sql.lowering.functions.strings import concatenate
-from z4sql.sql.lowering.tree import Constant, Node, Operand, call, clause, joined, listed, sql
+from z4sql.sql.lowering.tree import Constant, Node, Operand, call, clause, comma_list, join_operands, sql
 from z4sql.sql.lowering.typed import (
     DIVISION_DIGITS,
     Typed,
     as_text,
     bits_of,
     convert,
-    divided,
+    divide_exact,
+    evaluate_once,
     integer,
     number,
-    once,
     quotient,
     to_local,
 )
@@ -66,10 +66,10 @@ def _count(lowering: Lowering, arguments: Arguments) -> Node:
     (counted,), over = arguments, lowering.taken_over()
     if isinstance(counted, exp.Distinct):
         values = [argument(lowering, each) for each in counted.expressions]
-        keys = listed(map(group_key, values))
+        keys = comma_list(map(group_key, values))
         if len(values) == 1:
             return clause("count(distinct {})", keys)
-        present = joined(" and ", [sql("{} is not null", value) for value in values])
+        present = join_operands(" and ", [sql("{} is not null", value) for value in values])
         return clause("count(distinct ({})) filter (where {})", keys, present)
     if isinstance(counted, (exp.Star, exp.Literal)):
         return clause(COUNT_ROWS, over)
@@ -97,10 +97,10 @@ def _sum(lowering: Lowering, arguments: Arguments) -> Node:
     value = argument(lowering, node)
     if value.kind is Kind.NULL:
         return clause("sum(null::double){}", over)
-    return _summed(word, number(value), over)
+    return _build_sum(word, number(value), over)
 
 
-def _summed(word: str, value: Typed, over: Operand) -> Node:
+def _build_sum(word: str, value: Typed, over: Operand) -> Node:
     return clause(SUM_OF_WHOLE if value.kind in _WHOLE else SUM, word, value, over)
 
 
@@ -114,9 +114,9 @@ def _avg(lowering: Lowering, arguments: Arguments) -> Typed:
         return Typed(mean, type_)
     # MySQL divides the exact sum.
     count = Typed(clause(COUNT_VALUES, word, value, over), INT)
-    total = Typed(_summed(word, value, over), decimal(value.type.scale))
+    total = Typed(_build_sum(word, value, over), decimal(value.type.scale))
     average = Typed(quotient(total, count).node, type_, mean)
-    average.unrounded = None if over else divided(total, count)
+    average.unrounded = None if over else divide_exact(total, count)
     return average
 
 
@@ -133,7 +133,7 @@ def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node | Type
     if value.kind is Kind.BOOL:
         return clause("{}({}::bigint){}", word, value, over)
     if value.stored is not None:
-        return at_instant(lowering, value, clause("{}({}){}", word, value.stored, over))
+        return as_timestamp(lowering, value, clause("{}({}){}", word, value.stored, over))
     key = order_text(value) if value.kind in (Kind.STRING, Kind.JSON) else value.node
     if key == value.node:
         return clause("{}({}){}", word, value, over)
@@ -152,16 +152,16 @@ def _first_type(types: Types, arguments: Arguments) -> SqlType:
 def _any_value(lowering: Lowering, arguments: Arguments) -> Node | Typed:
     value = argument(lowering, arguments[0])
     if value.stored is not None:
-        return at_instant(lowering, value, call("any_value", value.stored))
+        return as_timestamp(lowering, value, call("any_value", value.stored))
     return call("any_value", value)
 
 
-def at_instant(lowering: Lowering, value: Typed, utc: Node) -> Typed:
+def as_timestamp(lowering: Lowering, value: Typed, utc: Node) -> Typed:
     """Wrap ``utc``, an aggregate over the TIMESTAMP column ``value``, for display in the session's zone."""
     return Typed(to_local(utc, lowering.context.time_zone), value.type, stored=utc)
 
 
-def _over_rows(names: str, gives: Gives, pattern: str, *readers: Reader) -> None:
+def _register_native(names: str, gives: TypeRule, pattern: str, *readers: Reader) -> None:
     """Register aggregate or window functions that DuckDB provides directly.
 
     ``pattern`` has one placeholder for each argument, which is converted by the matching item of ``readers``,
@@ -180,20 +180,20 @@ def _double(value: Typed) -> Node:
     return number(value).double
 
 
-def _as_it_is(value: Typed) -> Typed:
+def _identity(value: Typed) -> Typed:
     return value
 
 
-_over_rows("STD STDDEV STDDEV_POP", DOUBLE, "stddev_pop({}){}", _double)
-_over_rows("STDDEV_SAMP", DOUBLE, "stddev_samp({}){}", _double)
-_over_rows("VARIANCE VAR_POP", DOUBLE, "var_pop({}){}", _double)
-_over_rows("VAR_SAMP", DOUBLE, "var_samp({}){}", _double)
+_register_native("STD STDDEV STDDEV_POP", DOUBLE, "stddev_pop({}){}", _double)
+_register_native("STDDEV_SAMP", DOUBLE, "stddev_samp({}){}", _double)
+_register_native("VARIANCE VAR_POP", DOUBLE, "var_pop({}){}", _double)
+_register_native("VAR_SAMP", DOUBLE, "var_samp({}){}", _double)
 for _name, _empty in (("or", 0), ("xor", 0), ("and", 2**64 - 1)):
     _pattern = f"coalesce(bit_{_name}({{}}){{}}, {_empty}::ubigint)"
-    _over_rows(f"BIT_{_name.upper()}", UINT, _pattern, bits_of)
+    _register_native(f"BIT_{_name.upper()}", UINT, _pattern, bits_of)
 
 
-def _concatenated(node: exp.Expression) -> tuple[bool, Arguments]:
+def _concat_arguments(node: exp.Expression) -> tuple[bool, Arguments]:
     """Return whether a GROUP_CONCAT call has DISTINCT, and the expressions that it concatenates."""
     value = node.this.this if isinstance(node.this, exp.Order) else node.this
     is_distinct = isinstance(value, exp.Distinct)
@@ -206,26 +206,30 @@ def _concatenated(node: exp.Expression) -> tuple[bool, Arguments]:
 @lowers(
     exp.GroupConcat,
     reads="this separator",
-    gives=lambda types, node: common_type(types.each(_concatenated(node)[1])),
+    gives=lambda types, node: common_type(types.each(_concat_arguments(node)[1])),
 )
 def _group_concat(lowering: Lowering, node: exp.Expression) -> Node:
     orders = node.this.expressions if isinstance(node.this, exp.Order) else []
-    is_distinct, nodes = _concatenated(node)
+    is_distinct, nodes = _concat_arguments(node)
     parts = [argument(lowering, part) for part in nodes]
     texts = [as_text(part) for part in parts]
     whole = texts[0].node
     if len(texts) > 1:
         row = Typed(concatenate(texts), texts[0].type)
-        whole = once(parts, lambda _: lowering.long_values.guard_call(node, row, lowering.operands).node)
+        whole = evaluate_once(
+            parts, lambda _: lowering.long_values.guard_call(node, row, lowering.operands).node
+        )
     keys = [_ordered_by(lowering, each, parts) for each in orders]
     separator = node.args.get("separator")
     between = Constant(",") if separator is None else as_text(lowering.expression(separator)).node
     if is_distinct:
-        concatenated = _distinct_texts(
+        concatenated = _distinct_concat(
             parts, whole, keys, [bool(each.args.get("desc")) for each in orders], between
         )
     else:
-        directed = listed(clause("{}{}", *each) for each in zip(keys, map(direction, orders), strict=True))
+        directed = comma_list(
+            clause("{}{}", *each) for each in zip(keys, map(direction, orders), strict=True)
+        )
         order = clause(" order by {}", directed) if orders else ""
         concatenated = clause("string_agg({}, {}{})", whole, between, order)
     return call("my_cut", concatenated, between)
@@ -252,18 +256,18 @@ def _sorted_by(value: Typed) -> Node:
     return sql("lpad(octet_length(encode({0}::varchar))::varchar, 9, '0') || {0}::varchar", value)
 
 
-def _distinct_texts(
+def _distinct_concat(
     parts: Sequence[Typed], whole: Node, keys: Sequence[Node], descending: Sequence[bool], separator: Node
 ) -> Node:
     """Build GROUP_CONCAT(DISTINCT ...), which keeps the first spelling of each distinct string.
 
     The strings are sorted by ``keys``, or by their own values if there are no keys.
     """
-    same = joined(" || chr(0) || ", [sql("{}::varchar", group_key(part)) for part in parts])
+    same = join_operands(" || chr(0) || ", [sql("{}::varchar", group_key(part)) for part in parts])
     text = clause("[{}, {}]", same, whole)
     present = sql("{} is not null", whole)
     if len(set(descending)) > 1:
-        order = listed(
+        order = comma_list(
             clause("{}{}", key, " desc nulls last" if down else " asc nulls first")
             for key, down in zip(keys, descending, strict=True)
         )
@@ -271,7 +275,7 @@ def _distinct_texts(
         return call("my_joined_once", rows, separator)
     # DuckDB sorts NULL last within a row value, but MySQL sorts it first.
     ordered = [sql("({} is not null, {})", key, key) for key in keys or map(_sorted_by, parts)]
-    row = clause("row({}, {})", listed(ordered), text)
+    row = clause("row({}, {})", comma_list(ordered), text)
     towards = "desc" if True in descending else "asc"
     # Sort outside the aggregate, because DuckDB rejects an ORDER BY there if its expression may raise
     # warnings.
@@ -335,12 +339,12 @@ def _grouping(lowering: Lowering, arguments: Arguments) -> Node:
 
 for _name in ("ROW_NUMBER", "RANK", "DENSE_RANK", "PERCENT_RANK", "CUME_DIST"):
     _type = DOUBLE if _name in ("PERCENT_RANK", "CUME_DIST") else INT
-    _over_rows(_name, _type, f"{_name.lower()}(){{}}")
-_over_rows("FIRST_VALUE", _first_type, "first_value({}){}", _as_it_is)
-_over_rows("LAST_VALUE", _first_type, "last_value({}){}", _as_it_is)
+    _register_native(_name, _type, f"{_name.lower()}(){{}}")
+_register_native("FIRST_VALUE", _first_type, "first_value({}){}", _identity)
+_register_native("LAST_VALUE", _first_type, "last_value({}){}", _identity)
 
 
-def _rows_counted(lowering: Lowering, node: exp.Expression, name: str, least: int) -> Node:
+def _row_count_argument(lowering: Lowering, node: exp.Expression, name: str, least: int) -> Node:
     """Translate the row count argument of a window function, an integer literal or a variable.
 
     Raises:
@@ -355,17 +359,20 @@ def _rows_counted(lowering: Lowering, node: exp.Expression, name: str, least: in
 @function("NTILE", INT)
 def _ntile(lowering: Lowering, arguments: Arguments) -> Node:
     over = lowering.taken_over()
-    return clause("ntile({}){}", _rows_counted(lowering, arguments[0], "ntile", 1), over)
+    return clause("ntile({}){}", _row_count_argument(lowering, arguments[0], "ntile", 1), over)
 
 
 @function("NTH_VALUE", _first_type)
 def _nth_value(lowering: Lowering, arguments: Arguments) -> Node:
     over = lowering.taken_over()
-    value, row = lowering.expression(arguments[0]), _rows_counted(lowering, arguments[1], "nth_value", 1)
+    value, row = (
+        lowering.expression(arguments[0]),
+        _row_count_argument(lowering, arguments[1], "nth_value", 1),
+    )
     return clause("nth_value({}, {}){}", value, row, over)
 
 
-def _neighbour(name: str) -> None:
+def _lag_or_lead(name: str) -> None:
     @function(
         name,
         lambda types, arguments: (
@@ -375,16 +382,16 @@ def _neighbour(name: str) -> None:
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         over = lowering.taken_over()
         value = lowering.expression(arguments[0])
-        counts = [_rows_counted(lowering, each, name.lower(), 0) for each in arguments[1:2]]
+        counts = [_row_count_argument(lowering, each, name.lower(), 0) for each in arguments[1:2]]
         given: list[Operand] = [value, *counts]
         if len(arguments) > 2:
             default, type_ = lowering.expression(arguments[2]), lowering.gives
             given = [convert(value, type_), *counts, convert(default, type_)]
-        return clause("{}({}){}", name.lower(), listed(given), over)
+        return clause("{}({}){}", name.lower(), comma_list(given), over)
 
 
-_neighbour("LAG")
-_neighbour("LEAD")
+_lag_or_lead("LAG")
+_lag_or_lead("LEAD")
 
 
 @lowers(
@@ -418,7 +425,7 @@ def window_specification(lowering: Lowering, node: exp.Expression) -> Node:
         SqlError: If it refers to an unknown window (3579), has a circular reference (3580), overrides an
             inherited clause (3581-3583), or uses an integer as a key (3592).
     """
-    window = _resolved(node, lowering.scopes[-1].block.windows if lowering.scopes else {}, ())
+    window = _resolve_window(node, lowering.scopes[-1].block.windows if lowering.scopes else {}, ())
     parts: list[Operand] = []
     ordered = [] if window.order is None else window.order.expressions
     keys = (*window.partition, *(each.this for each in ordered))
@@ -427,16 +434,16 @@ def window_specification(lowering: Lowering, node: exp.Expression) -> Node:
         raise mysql_error(3592, window_name(node))
     if window.partition:
         parted = [group_key(lowering.expression(each)) for each in window.partition]
-        parts.append(clause("partition by {}", listed(parted)))
+        parts.append(clause("partition by {}", comma_list(parted)))
     if ordered:
-        parts.append(clause("order by {}", listed([order_key(lowering, each) for each in ordered])))
+        parts.append(clause("order by {}", comma_list([order_key(lowering, each) for each in ordered])))
     if window.frame is not None:
         values = [lowering.expression(each.this) for each in ordered]
         parts.append(frame_text(lowering, window_name(node), window.frame, values))
-    return joined(" ", parts)
+    return join_operands(" ", parts)
 
 
-def _resolved(
+def _resolve_window(
     node: exp.Expression, defined: Mapping[str, exp.Expression], behind: tuple[str, ...]
 ) -> _Window:
     own = _Window(node.args.get("partition_by") or (), node.args.get("order"), node.args.get("spec"))
@@ -448,7 +455,7 @@ def _resolved(
         raise mysql_error(3579, alias.name)
     if alias.name.lower() in behind:
         raise mysql_error(3580)
-    inherited = _resolved(base, defined, (*behind, alias.name.lower()))
+    inherited = _resolve_window(base, defined, (*behind, alias.name.lower()))
     if own == _Window():
         return inherited
     name = window_name(node)
@@ -463,7 +470,7 @@ def _resolved(
 
 # Window frames. MySQL manual: Window Function Frame Specification.
 
-_DATES: Final = INSTANTS | {Kind.DATE}
+_DATES: Final = TIMESTAMP_KINDS | {Kind.DATE}
 _PLACES: Final = {"PRECEDING": 0, "CURRENT ROW": 1, "FOLLOWING": 2}
 
 

@@ -13,19 +13,19 @@ from z4sql.sql.binder.expression_types import (
     DOUBLE,
     EXPLICIT,
     IMPLICIT,
-    INSTANTS,
     INT,
     JSON,
     TEXT,
+    TIMESTAMP_KINDS,
     UINT,
     Types,
-    collated,
     datetime,
     decimal,
     time,
+    with_collation,
 )
 from z4sql.sql.catalog.charsets import character_set, collation
-from z4sql.sql.errors import SyntaxProblem, mysql_error, unsupported
+from z4sql.sql.errors import SqlSyntaxError, mysql_error, unsupported
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.functions.json_documents import as_json, member
 from z4sql.sql.lowering.tree import Node, call, constant, sql
@@ -33,21 +33,21 @@ from z4sql.sql.lowering.typed import (
     Typed,
     as_bytes,
     as_text,
-    clock_time,
     engine_type,
-    instant,
     integer,
     number,
+    to_datetime,
+    to_time,
     unrounded,
 )
 from z4sql.sql.memory import PACKET_BYTES
 from z4sql.sql.values.temporal import EPOCH, parse_temporal
-from z4sql.sql.values.types import Collation, Kind, SqlType, collation_called
+from z4sql.sql.values.types import Collation, Kind, SqlType, find_collation
 
-_SIZE_MAX = 2**32 - 1
+_MAX_SIZE = 2**32 - 1
 _FLOAT_BITS, _DOUBLE_BITS = 24, 53
-_DIGITS_MAX, _SCALE_MAX = 65, 30
-_ENGINE_DIGITS_MAX = 38
+_MAX_DIGITS, _SCALE_MAX = 65, 30
+_MAX_ENGINE_DIGITS = 38
 _DECIMAL_DIGITS = 10
 """The precision of a DECIMAL that is declared without one."""
 
@@ -64,14 +64,14 @@ def sizes_of(target: exp.Expression) -> list[int]:
             continue
         written = size.this
         if not isinstance(written, exp.Literal) or written.is_string or not written.name.isdecimal():
-            raise SyntaxProblem("The size of a type must be a constant number")
-        if len(written.name) > 10 or int(written.name) > _SIZE_MAX:
-            raise mysql_error(1439, _SIZE_MAX)
+            raise SqlSyntaxError("The size of a type must be a constant number")
+        if len(written.name) > 10 or int(written.name) > _MAX_SIZE:
+            raise mysql_error(1439, _MAX_SIZE)
         sizes.append(int(written.name))
     return sizes
 
 
-def _digits_of_second(kind: str, sizes: list[int]) -> int:
+def _fractional_precision(kind: str, sizes: list[int]) -> int:
     """Return the fractional-second precision of a temporal type, which defaults to 0.
 
     Raises:
@@ -101,7 +101,7 @@ def _charset(target: exp.Expression) -> str:
     return known
 
 
-def _in_charset(value: Typed, name: str) -> Node:
+def _to_charset(value: Typed, name: str) -> Node:
     """Convert ``value`` to the character set ``name``, replacing unsupported characters with ``?``."""
     if name == "binary":
         return as_bytes(value)
@@ -134,8 +134,8 @@ def _precision(sizes: list[int], target: exp.Expression) -> tuple[int, int]:
     precision = precision or max(_DECIMAL_DIGITS, scale)
     if scale > _SCALE_MAX:
         raise mysql_error(1425, scale, name, _SCALE_MAX)
-    if precision > _DIGITS_MAX:
-        raise mysql_error(1426, precision, name, _DIGITS_MAX)
+    if precision > _MAX_DIGITS:
+        raise mysql_error(1426, precision, name, _MAX_DIGITS)
     if scale > precision:
         raise mysql_error(1427)
     return precision, scale
@@ -144,7 +144,7 @@ def _precision(sizes: list[int], target: exp.Expression) -> tuple[int, int]:
 def _to_decimal(value: Typed, sizes: list[int], target: exp.Expression) -> Node:
     precision, scale = _precision(sizes, target)
     # A precision above DuckDB's maximum is accepted. It is an error only if a value needs that many digits.
-    digits = min(precision, _ENGINE_DIGITS_MAX)
+    digits = min(precision, _MAX_ENGINE_DIGITS)
     engine_type = f"decimal({digits},{scale})"
     most = Decimal(10) ** (digits - scale) - Decimal(1).scaleb(-scale)
     shown = constant((target.parent or target).sql("mysql"))
@@ -166,7 +166,7 @@ def _to_decimal(value: Typed, sizes: list[int], target: exp.Expression) -> Node:
 
 
 def _to_datetime(lowering: Lowering, value: Typed, fsp: int) -> Node:
-    moment = instant(value, lowering.day_of(value))
+    moment = to_datetime(value, lowering.day_of(value))
     if fsp >= moment.type.scale:
         return moment.node
     unit = 10 ** (6 - fsp)
@@ -175,7 +175,7 @@ def _to_datetime(lowering: Lowering, value: Typed, fsp: int) -> Node:
 
 
 def _to_time(value: Typed, fsp: int) -> Node:
-    clock = clock_time(value)
+    clock = to_time(value)
     if fsp >= clock.type.scale:
         return clock.node
     # Round half away from zero.
@@ -196,7 +196,7 @@ _TYPES = {
 _DATETIMES = frozenset({"DATETIME", "TIMESTAMP", "TIMESTAMPTZ"})
 
 
-def type_named(target: exp.Expression) -> SqlType:
+def resolve_type(target: exp.Expression) -> SqlType:
     """Return the `SqlType` for a type name in CAST, JSON_VALUE or JSON_TABLE.
 
     Raises:
@@ -206,9 +206,9 @@ def type_named(target: exp.Expression) -> SqlType:
     if kind == "DECIMAL":
         return decimal(_precision(sizes, target)[1])
     if kind in _DATETIMES:
-        return datetime(_digits_of_second(kind, sizes))
+        return datetime(_fractional_precision(kind, sizes))
     if kind == "TIME":
-        return time(_digits_of_second(kind, sizes))
+        return time(_fractional_precision(kind, sizes))
     if kind not in _TYPES:
         raise unsupported(f"CAST AS {kind}")
     return _TYPES[kind]
@@ -222,8 +222,10 @@ def _type_of_cast(types: Types, node: exp.Expression) -> SqlType:
         case "JSON" if type_.kind is Kind.JSON:
             return type_
         case "CHAR" | "NCHAR" | "CHARACTER_SET":
-            return BINARY if _charset(target) == "binary" else collated(type_, Collation.AI_CI, IMPLICIT)
-    return type_named(target)
+            return (
+                BINARY if _charset(target) == "binary" else with_collation(type_, Collation.AI_CI, IMPLICIT)
+            )
+    return resolve_type(target)
 
 
 @lowers(exp.Cast, reads="this to", gives=_type_of_cast)
@@ -256,10 +258,10 @@ def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
         case "DOUBLE" | "FLOAT":
             return sql("{}::double", number(value))
         case "YEAR":
-            year = call("year", value) if value.kind in INSTANTS | {Kind.DATE} else integer(value)
+            year = call("year", value) if value.kind in TIMESTAMP_KINDS | {Kind.DATE} else integer(value)
             return call("my_cast_year", year)
         case "CHAR" | "NCHAR" | "CHARACTER_SET":
-            converted = _in_charset(value, _charset(target))
+            converted = _to_charset(value, _charset(target))
             is_cut = sizes and type_.kind is not Kind.BINARY
             return (
                 call("my_char_of", converted, sizes[0], constant(f"CHAR({sizes[0]})"))
@@ -270,7 +272,7 @@ def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
             octets = as_bytes(value)
             return call("my_binary", octets, sizes[0]) if sizes else octets
         case "DATE":
-            return sql("{}::date", instant(value, lowering.day_of(value), day=True))
+            return sql("{}::date", to_datetime(value, lowering.day_of(value), day=True))
         case "DATETIME":
             return _to_datetime(lowering, value, type_.scale)
         case _:
@@ -283,7 +285,7 @@ def _collation(name: str) -> Collation:
     Raises:
         SqlError: If the collation is unknown (1273).
     """
-    found = collation_called(name)
+    found = find_collation(name)
     if found is None:
         raise mysql_error(1273, name)
     return found
@@ -292,7 +294,7 @@ def _collation(name: str) -> Collation:
 @lowers(
     exp.Collate,
     reads="this expression",
-    gives=lambda types, node: collated(
+    gives=lambda types, node: with_collation(
         types.of(node.this), _collation(node.expression.name.lower()), EXPLICIT
     ),
 )

@@ -16,7 +16,13 @@ import pyarrow.compute as pc
 
 from z4sql.sql.lowering.functions.python_code import over_columns
 from z4sql.sql.memory import PACKET_BYTES, reserve
-from z4sql.sql.values.warnings import CONCAT_BYTES_MAX, current_warnings, shown, warn, warn_once
+from z4sql.sql.values.warnings import (
+    MAX_CONCAT_BYTES,
+    current_warnings,
+    truncate_for_message,
+    warn,
+    warn_once,
+)
 
 
 def _warning(name: str, arguments: str, code: int, form: str, gives: str = "TINYINT") -> _OverColumns:
@@ -29,7 +35,7 @@ def _warning(name: str, arguments: str, code: int, form: str, gives: str = "TINY
     def warned(*columns: pa.Array) -> pa.Array:
         there = reduce(pc.and_, [column.is_valid() for column in columns])
         rows = zip(*(column.filter(there) for column in columns if "{" in form), strict=True)
-        told = (form.format(*(shown(cell.as_py()) for cell in row)) for row in rows)
+        told = (form.format(*(truncate_for_message(cell.as_py()) for cell in row)) for row in rows)
         if (warnings := current_warnings()) is not None:
             warnings.add(code, told if "{" in form else repeat(form), pc.sum(there).as_py() or 0)
         size = len(there)
@@ -69,7 +75,7 @@ def bad_constant(kinds: pa.Array, texts: pa.Array) -> pa.Array:
     Unlike ``my_bad_value``, this warns only once, because MySQL converts a constant once for all rows.
     """
     for kind, text in islice(_pairs(kinds, texts), 1):
-        warn_once(1292, f"Truncated incorrect {kind} value: '{shown(text)}'")
+        warn_once(1292, f"Truncated incorrect {kind} value: '{truncate_for_message(text)}'")
     return pa.array(np.zeros(len(texts), np.int8))
 
 
@@ -93,7 +99,7 @@ def fits_packet(function: str, size_bytes: int) -> bool:
 def cut_concat(texts: pa.Array, separators: pa.Array) -> pa.Array:
     """Truncate GROUP_CONCAT results to ``group_concat_max_len`` bytes, with a warning for each one cut."""
     warnings = current_warnings()
-    most = CONCAT_BYTES_MAX if warnings is None else warnings.concat_bytes_max
+    most = MAX_CONCAT_BYTES if warnings is None else warnings.concat_bytes_max
     sizes = pc.binary_length(texts)
     if (pc.max(sizes).as_py() or 0) <= most:
         return texts

@@ -7,15 +7,24 @@ from functools import partial
 
 from sqlglot import exp
 
-from z4sql.sql.binder.expression_types import BOOL, DATE, INSTANTS, TEXT, Types, datetime, unify
+from z4sql.sql.binder.expression_types import BOOL, DATE, TEXT, TIMESTAMP_KINDS, Types, datetime, unify
 from z4sql.sql.lowering.expressions import Lowering, lowers
-from z4sql.sql.lowering.functions.operators import FIRST_MOMENT, compare, compare_scalars, is_null, order_text
+from z4sql.sql.lowering.functions.operators import MIN_DATETIME, compare, compare_scalars, is_null, order_text
 from z4sql.sql.lowering.functions.registry import Arguments, declare, function
-from z4sql.sql.lowering.tree import Node, call, clause, joined, sql
-from z4sql.sql.lowering.typed import Typed, alike, as_text, convert, instant, number, once, truth
+from z4sql.sql.lowering.tree import Node, call, clause, join_operands, sql
+from z4sql.sql.lowering.typed import (
+    Typed,
+    as_text,
+    convert,
+    evaluate_once,
+    number,
+    to_condition,
+    to_datetime,
+    unify_collations,
+)
 from z4sql.sql.values.types import Kind, SqlType
 
-_DATED = INSTANTS | {Kind.DATE}
+_DATED = TIMESTAMP_KINDS | {Kind.DATE}
 
 
 def _type_of_choice(types: Types, nodes: Arguments) -> SqlType:
@@ -30,12 +39,14 @@ def _type_of_choice(types: Types, nodes: Arguments) -> SqlType:
 def _operands(lowering: Lowering, nodes: Arguments) -> list[Typed]:
     """Translate alternative results. If the result is a datetime, each TIME gets the current date."""
     values = [lowering.expression(node) for node in nodes]
-    if lowering.gives.kind not in INSTANTS:
+    if lowering.gives.kind not in TIMESTAMP_KINDS:
         return values
-    return [instant(one, lowering.day_of(one)) if one.kind is Kind.TIME else one for one in values]
+    return [to_datetime(one, lowering.day_of(one)) if one.kind is Kind.TIME else one for one in values]
 
 
-def _chosen(lowering: Lowering, values: Sequence[Typed], built: Callable[[Sequence[Node]], Node]) -> Typed:
+def _combine_results(
+    lowering: Lowering, values: Sequence[Typed], built: Callable[[Sequence[Node]], Node]
+) -> Typed:
     """Convert ``values`` to the result type, and combine them into one expression with ``built``."""
     type_ = lowering.gives
     scales = {value.type.scale for value in values if value.kind is not Kind.NULL}
@@ -48,12 +59,12 @@ def _chosen(lowering: Lowering, values: Sequence[Typed], built: Callable[[Sequen
 @function("IF", lambda types, arguments: _type_of_choice(types, arguments[1:]))
 def _if(lowering: Lowering, arguments: Arguments) -> Typed:
     condition, values = lowering.expression(arguments[0]), _operands(lowering, arguments[1:])
-    return _chosen(lowering, values, lambda results: _cases([_chooses(condition)], results))
+    return _combine_results(lowering, values, lambda results: _cases([_to_condition(condition)], results))
 
 
-def _chooses(value: Typed) -> Node:
+def _to_condition(value: Typed) -> Node:
     """Convert ``value`` to a condition for IF or CASE, which first convert any JSON value to a number."""
-    return sql("({}<>0)", number(value)) if value.kind is Kind.JSON else truth(value)
+    return sql("({}<>0)", number(value)) if value.kind is Kind.JSON else to_condition(value)
 
 
 def _results(node: exp.Expression) -> list[exp.Expression]:
@@ -65,20 +76,22 @@ def _case(lowering: Lowering, node: exp.Expression) -> Typed:
     tested = [lowering.expression(branch.this) for branch in node.args["ifs"]]
     values = _operands(lowering, _results(node))
     if node.this is None:
-        conditions = [_chooses(value) for value in tested]
-        return _chosen(lowering, values, lambda results: _cases(conditions, results))
-    base, *others = alike([lowering.expression(node.this), *tested])
+        conditions = [_to_condition(value) for value in tested]
+        return _combine_results(lowering, values, lambda results: _cases(conditions, results))
+    base, *others = unify_collations([lowering.expression(node.this), *tested])
 
     def compared(value: Typed, results: Sequence[Node]) -> Node:
         return _cases([compare_scalars(lowering, "=", value, other) for other in others], results)
 
-    return _chosen(lowering, values, lambda results: once([base], lambda parts: compared(parts[0], results)))
+    return _combine_results(
+        lowering, values, lambda results: evaluate_once([base], lambda parts: compared(parts[0], results))
+    )
 
 
 def _cases(conditions: Sequence[Node], results: Sequence[Node]) -> Node:
     """Build a CASE expression. ``results`` has one more item than ``conditions``, for the ELSE branch."""
     branches = [clause("when {} then {}", *each) for each in zip(conditions, results, strict=False)]
-    return clause("(case {} else {} end)", joined(" ", branches), results[-1])
+    return clause("(case {} else {} end)", join_operands(" ", branches), results[-1])
 
 
 @function("ISNULL", BOOL)
@@ -106,37 +119,37 @@ def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node:
     """
     values, type_ = _operands(lowering, arguments), lowering.gives
     if type_.kind is Kind.STRING and any(value.kind in _DATED for value in values):
-        values = _dated(lowering, values)
+        values = _format_as_dates(lowering, values)
     converted = [Typed(convert(value, type_), type_) for value in values]
     if type_.kind is not Kind.STRING:
-        return _unless_missing(converted, lambda parts: call(word, *parts))
+        return _null_if_any_null(converted, lambda parts: call(word, *parts))
 
     def found(parts: Sequence[Typed]) -> Node:
         # Among strings that are equal under the collation, LEAST returns the first and GREATEST the last.
         keyed = [sql("row({}, {}, {})", order_text(part), at, part) for at, part in enumerate(parts)]
         return sql("{}[3]", call(word, *keyed))
 
-    return _unless_missing(converted, found)
+    return _null_if_any_null(converted, found)
 
 
-def _unless_missing(values: Sequence[Typed], found: Callable[[Sequence[Typed]], Node]) -> Node:
+def _null_if_any_null(values: Sequence[Typed], found: Callable[[Sequence[Typed]], Node]) -> Node:
     """Build ``found(values)``, guarded so that the result is NULL if any of ``values`` is NULL."""
 
     def whole(parts: Sequence[Typed]) -> Node:
-        missing = joined(" or ", [sql("{} is null", part) for part in parts])
+        missing = join_operands(" or ", [sql("{} is null", part) for part in parts])
         return sql("(case when {} then null else {} end)", missing, found(parts))
 
-    return once(values, whole)
+    return evaluate_once(values, whole)
 
 
-def _dated(lowering: Lowering, values: list[Typed]) -> list[Typed]:
+def _format_as_dates(lowering: Lowering, values: list[Typed]) -> list[Typed]:
     """Format all values as date strings of one format. An invalid date becomes the earliest date."""
-    moments = [instant(value, lowering.day_of(value)) for value in values]
+    moments = [to_datetime(value, lowering.day_of(value)) for value in values]
     whole_days = all(value.kind is Kind.DATE for value in values if value.kind in _DATED)
     type_ = DATE if whole_days else datetime(max(moment.type.scale for moment in moments))
     texts = []
     for value, moment in zip(values, moments, strict=True):
-        node = moment.node if value.kind in _DATED else sql("coalesce({}, {})", moment, FIRST_MOMENT)
+        node = moment.node if value.kind in _DATED else sql("coalesce({}, {})", moment, MIN_DATETIME)
         text = as_text(Typed(sql("{}::date", node) if whole_days else node, type_))
         texts.append(Typed(sql("(case when {} is not null then {} end)", value, text), TEXT))
     return texts

@@ -14,16 +14,16 @@ from z4sql.sql.binder.expression_types import DATE, NUMBERS, TEXT, Types
 from z4sql.sql.binder.expression_types import datetime as datetime_type
 from z4sql.sql.binder.expression_types import time as time_type
 from z4sql.sql.lowering.expressions import Lowering
-from z4sql.sql.lowering.functions.date_reading import date_of
+from z4sql.sql.lowering.functions.date_parsing import date_of
 from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.lowering.functions.registry import Arguments, function
-from z4sql.sql.lowering.tree import Constant, Node, Operand, call, clause, joined, sql
-from z4sql.sql.lowering.typed import Typed, as_text, clock_time, constant_text, instant, number
+from z4sql.sql.lowering.tree import Constant, Node, Operand, call, clause, join_operands, sql
+from z4sql.sql.lowering.typed import Typed, as_text, constant_text, number, to_datetime, to_time
 from z4sql.sql.memory import cache_patterns
 from z4sql.sql.planner.fold import GET_FORMAT_STRINGS, ConstantFolder, Text
 from z4sql.sql.values.temporal import DAY_US, EPOCH, MICROSECOND
 from z4sql.sql.values.types import Kind, SqlType
-from z4sql.sql.values.warnings import shown, warn
+from z4sql.sql.values.warnings import truncate_for_message, warn
 
 _SAME: Final = "HSYabdfjmpy%"
 """The format specifiers that mean the same in MySQL as in DuckDB's and Python's strftime."""
@@ -56,14 +56,14 @@ _COMPUTED: Final = {
 _PIECE: Final = re.compile(r"%(.)|(.)", re.DOTALL)
 
 
-def written_format(lowering: Lowering, node: exp.Expression) -> str | Typed:
+def format_argument(lowering: Lowering, node: exp.Expression) -> str | Typed:
     """Return a format argument as a Python string if it is constant, or else as a string expression."""
     value = as_text(lowering.expression(node))
     known = constant_text(value)
     return value if known is None else known
 
 
-def formatted(moment: Operand, pattern: str | Typed) -> Node:
+def format_timestamp(moment: Operand, pattern: str | Typed) -> Node:
     """Build the expression that formats the timestamp ``moment`` with a DATE_FORMAT pattern."""
     if isinstance(pattern, Typed):
         return sql("my_date_format({}, {})", moment, pattern)
@@ -81,12 +81,12 @@ def formatted(moment: Operand, pattern: str | Typed) -> Node:
         parts.append(sql(_COMPUTED[letter], moment))
     if plain:
         parts.append(call("strftime", moment, Constant(plain)))
-    return parts[0] if len(parts) == 1 else sql("({})", joined(" || ", parts))
+    return parts[0] if len(parts) == 1 else sql("({})", join_operands(" || ", parts))
 
 
 @function("DATE_FORMAT", TEXT)
 def _date_format(lowering: Lowering, arguments: Arguments) -> Node:
-    value, pattern = lowering.expression(arguments[0]), written_format(lowering, arguments[1])
+    value, pattern = lowering.expression(arguments[0]), format_argument(lowering, arguments[1])
     given = Constant(pattern) if isinstance(pattern, str) else pattern
 
     def of_zeros(text: Operand) -> Node:
@@ -95,7 +95,7 @@ def _date_format(lowering: Lowering, arguments: Arguments) -> Node:
         return sql("(case when {} >= 101 then {} end)", number(value), printed) if is_number else printed
 
     is_number = value.kind in NUMBERS
-    return with_zeros(lowering, value, lambda moment: formatted(moment, pattern), of_zeros, day=False)
+    return with_zeros(lowering, value, lambda moment: format_timestamp(moment, pattern), of_zeros, day=False)
 
 
 @in_python("my_date_format")
@@ -158,9 +158,9 @@ def with_zeros(
         value: The date argument.
         part: Builds the result from a valid timestamp.
         of_zeros: Builds the result from the string of a date with zeros.
-        day: Whether only the date is needed. See `instant`.
+        day: Whether only the date is needed. See `to_datetime`.
     """
-    moment = instant(value, lowering.day_of(value), day=day)
+    moment = to_datetime(value, lowering.day_of(value), day=day)
     if value.kind is Kind.STRING and not isinstance(moment.node, Constant):
         plain = part(call("my_written_moment", value))
         return sql("coalesce({}, {}, {})", plain, of_zeros(value), part(moment))
@@ -176,7 +176,7 @@ def time_of_day(value: Typed) -> Typed:
     This differs from TIME(), which parses such a value as a time.
     """
     if value.kind not in NUMBERS | {Kind.STRING}:
-        return clock_time(value)
+        return to_time(value)
     return Typed(call("my_time_of_day", as_text(value)), time_type(6))
 
 
@@ -210,7 +210,7 @@ def _get_format(lowering: Lowering, arguments: Arguments) -> Node:
     if known:
         return Constant(known)
     cases = [clause("when {} then {}", Constant(name), Constant(form)) for name, form in formats.items()]
-    return clause("(case upper({}) {} end)", place, joined(" ", cases))
+    return clause("(case upper({}) {} end)", place, join_operands(" ", cases))
 
 
 # Weeks. MySQL manual: WEEK(date[,mode]).
@@ -295,23 +295,23 @@ def str_to_date(text: str, pattern: str) -> datetime | None:
     def made(parts: Mapping[str, str]) -> datetime:
         return datetime.combine(_day(parts), time()) + _clock(parts)
 
-    return _parsed(text, pattern, ("datetime", kind), made)
+    return _parse_with_pattern(text, pattern, ("datetime", kind), made)
 
 
 @in_python("my_str_to_time", warns=True)
 def str_to_time(text: str, pattern: str) -> int | None:
     """Implement STR_TO_DATE for a pattern without date specifiers, returning a TIME in microseconds."""
-    return _parsed(text, pattern, ("time", "time"), lambda parts: _clock(parts) // MICROSECOND)
+    return _parse_with_pattern(text, pattern, ("time", "time"), lambda parts: _clock(parts) // MICROSECOND)
 
 
-def _parsed(
+def _parse_with_pattern(
     text: str, pattern: str, kinds: tuple[str, str], made: Callable[[Mapping[str, str]], _T]
 ) -> _T | None:
     """Match ``text`` against ``pattern`` and build a value with ``made``, or return None if it is invalid.
 
     ``kinds`` holds the type names for two warnings: an invalid value, and trailing characters.
     """
-    form, letters = _form(pattern)
+    form, letters = _compile_pattern(pattern)
     found = form.match(text)
     try:
         if found is None:
@@ -319,15 +319,15 @@ def _parsed(
         parts = zip(letters, found.groups(), strict=True)
         value = made({letter: part for letter, part in parts if part is not None})
     except (ValueError, OverflowError):
-        warn(1411, f"Incorrect {kinds[0]} value: '{shown(text)}' for function str_to_date")
+        warn(1411, f"Incorrect {kinds[0]} value: '{truncate_for_message(text)}' for function str_to_date")
         return None
     if text[found.end() :].strip():
-        warn(1292, f"Truncated incorrect {kinds[1]} value: '{shown(text)}'")
+        warn(1292, f"Truncated incorrect {kinds[1]} value: '{truncate_for_message(text)}'")
     return value
 
 
 @cache_patterns
-def _form(pattern: str) -> tuple[re.Pattern[str], str]:
+def _compile_pattern(pattern: str) -> tuple[re.Pattern[str], str]:
     """Compile a STR_TO_DATE pattern, and return the regex with the specifier letter of each group."""
     pattern = pattern.replace("%T", "%H:%i:%S").replace("%r", "%I:%i:%S %p")
     letters, form = "", ""
@@ -381,7 +381,7 @@ def _day(parts: Mapping[str, str]) -> date:
     year = _number(parts, "Yy")
     if len(parts.get("Y") or parts.get("y") or "none") <= 2:
         year += 2000 if year < 70 else 1900
-    weekday = (_number(parts, "w") or 7) if "w" in parts else _place(parts, _DAYS, "Wa")
+    weekday = (_number(parts, "w") or 7) if "w" in parts else _name_position(parts, _DAYS, "Wa")
     if weekday and (letter := next((each for each in "UuVv" if each in parts), "")):
         mode = "UuVv".index(letter)
         # %V requires the year as %X, and %v requires it as %x. %U and %u allow neither.
@@ -394,10 +394,10 @@ def _day(parts: Mapping[str, str]) -> date:
         return date.fromordinal(first + 7 * (number - 1) + (weekday - 1 if mode & 1 else weekday % 7))
     if _number(parts, "j"):
         return date(year, 1, 1) + timedelta(_number(parts, "j") - 1)
-    return date(year, _number(parts, "mc") or _place(parts, _MONTHS, "Mb"), _number(parts, "deD"))
+    return date(year, _number(parts, "mc") or _name_position(parts, _MONTHS, "Mb"), _number(parts, "deD"))
 
 
-def _place(parts: Mapping[str, str], names: tuple[str, ...], letters: str) -> int:
+def _name_position(parts: Mapping[str, str], names: tuple[str, ...], letters: str) -> int:
     """Return the 1-based position in ``names`` of the parsed month or weekday name, or 0 if absent."""
     found = next((parts[letter][:3].title() for letter in letters if letter in parts), "")
     return [name[:3] for name in names].index(found) + 1 if found else 0

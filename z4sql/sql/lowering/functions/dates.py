@@ -20,69 +20,74 @@ from sqlglot import exp
 
 from z4sql.sql.binder.expression_types import (
     DATE,
-    FSP_MAX,
-    INSTANTS,
     INT,
+    MAX_FSP,
     NUMBERS,
     TEXT,
+    TIMESTAMP_KINDS,
     Types,
     datetime,
     decimal,
     fsp,
     time,
 )
-from z4sql.sql.errors import SyntaxProblem, mysql_error, unsupported
+from z4sql.sql.errors import SqlSyntaxError, mysql_error, unsupported
 from z4sql.sql.lowering.expressions import Lowering, lowers
-from z4sql.sql.lowering.functions.date_formats import formatted, time_of_day, with_zeros, written_format
-from z4sql.sql.lowering.functions.json_documents import unquoted
+from z4sql.sql.lowering.functions.date_formats import (
+    format_argument,
+    format_timestamp,
+    time_of_day,
+    with_zeros,
+)
+from z4sql.sql.lowering.functions.json_documents import unquote
 from z4sql.sql.lowering.functions.python_code import in_python, over_columns
 from z4sql.sql.lowering.functions.registry import Arguments, formula, function
 from z4sql.sql.lowering.tree import Constant, Node, Operand, call, constant, sql
 from z4sql.sql.lowering.typed import (
     Typed,
     as_text,
-    clock_time,
     constant_text,
     engine_type,
-    instant,
+    evaluate_once,
     integer,
     number,
     number_of_seconds,
-    once,
+    to_datetime,
     to_local,
+    to_time,
     to_utc,
 )
-from z4sql.sql.parser.nodes import bare
-from z4sql.sql.values.date_parsing import MICROSECONDS_MAX, MONTHS_MAX
+from z4sql.sql.parser.nodes import strip_parentheses
+from z4sql.sql.values.date_parsing import MAX_MICROSECONDS, MAX_MONTHS
 from z4sql.sql.values.temporal import (
     DAY_US,
     EPOCH,
     UNIT_MONTHS,
     UNIT_US,
     fields_of,
+    find_time_zone,
     from_utc_us,
     to_utc_us,
     transitions,
-    zone_of,
 )
 from z4sql.sql.values.types import Kind, SqlType
 
-_UNIX_TIME_MAX: Final = 32_536_771_199
+_MAX_UNIX_TIME: Final = 32_536_771_199
 _UNIX_TIME_DIGITS: Final = 11
 _DAYS_TO_EPOCH: Final = 719_528
 
 
-def moment(lowering: Lowering, node: exp.Expression, *, day: bool = False) -> Typed:
+def datetime_argument(lowering: Lowering, node: exp.Expression, *, day: bool = False) -> Typed:
     """Translate a function argument and convert it to a DATETIME.
 
     Set ``day`` if the function uses only the date, which changes the warning for invalid values.
     """
     operand = lowering.expression(node)
-    return instant(operand, lowering.day_of(operand), day=day)
+    return to_datetime(operand, lowering.day_of(operand), day=day)
 
 
 def _plain_text(value: Typed) -> Node:
-    return unquoted(value) if value.kind is Kind.JSON else as_text(value).node
+    return unquote(value) if value.kind is Kind.JSON else as_text(value).node
 
 
 def _digits_of(types: Types, arguments: Arguments) -> int:
@@ -111,7 +116,7 @@ def _digits(name: str, arguments: Arguments) -> int:
         return 0
     (node,) = arguments
     if not isinstance(node, exp.Literal) or node.is_string or not node.name.isdecimal():
-        raise SyntaxProblem(f"{name} requires a constant precision from 0 to 6")
+        raise SqlSyntaxError(f"{name} requires a constant precision from 0 to 6")
     digits = int(node.name[:9])
     if digits > 6:
         raise mysql_error(1426, digits, name.lower(), 6)
@@ -125,7 +130,7 @@ def _clock(names: str, name: str, *, is_utc: bool, gives: Callable[[int], SqlTyp
     def handler(lowering: Lowering, _arguments: Arguments) -> Node:
         type_ = lowering.gives
         shown_us = lowering.context.now_us if is_utc else lowering.now_local_us
-        shown_us -= shown_us % 10 ** (FSP_MAX - type_.scale)
+        shown_us -= shown_us % 10 ** (MAX_FSP - type_.scale)
         shown = EPOCH + timedelta(microseconds=shown_us)
         if type_.kind is Kind.TIME:
             return constant(shown_us % DAY_US)
@@ -145,17 +150,17 @@ _clock("UTC_DATE", "UTC_DATE", is_utc=True, gives=lambda _: DATE)
 
 @function("TIMESTAMP", _datetime_type)
 def _timestamp(lowering: Lowering, arguments: Arguments) -> Node:
-    value = moment(lowering, arguments[0])
+    value = datetime_argument(lowering, arguments[0])
     if len(arguments) == 1:
         return value.node
-    added = clock_time(lowering.expression(arguments[1]))
+    added = to_time(lowering.expression(arguments[1]))
     return sql("my_bounded({} + to_microseconds({}))", value, added)
 
 
-formula("TIME", _time_type, "{}", clock_time)
+formula("TIME", _time_type, "{}", to_time)
 
 
-def _of_day(names: str, pattern: str, gives: SqlType = INT, *, zeros: str = "") -> None:
+def _register_date_function(names: str, pattern: str, gives: SqlType = INT, *, zeros: str = "") -> None:
     """Register functions that use only the date of their arguments and translate to ``pattern``.
 
     ``zeros`` is the SQL pattern for dates with a zero month or day. See `with_zeros`.
@@ -166,19 +171,21 @@ def _of_day(names: str, pattern: str, gives: SqlType = INT, *, zeros: str = "") 
         if zeros:
             value = lowering.expression(arguments[0])
             return with_zeros(lowering, value, partial(sql, pattern), partial(sql, zeros))
-        return sql(pattern, *(moment(lowering, each, day=True) for each in arguments))
+        return sql(pattern, *(datetime_argument(lowering, each, day=True) for each in arguments))
 
 
-_of_day("DATE", "{}::date", DATE)
-_of_day("DATEDIFF", "date_diff('day', {1}::date, {0}::date)")
-_of_day("TO_DAYS", f"(date_diff('day', date '1970-01-01', {{}}::date)+{_DAYS_TO_EPOCH})")
-_of_day("DAYOFYEAR", "dayofyear({})::bigint")
-_of_day("DAYOFWEEK", "(dayofweek({})+1)::bigint")
-_of_day("WEEKDAY", "(isodow({})-1)::bigint")
-_of_day("WEEKOFYEAR", "weekofyear({})::bigint")
-_of_day("DAYNAME", "dayname({})", TEXT)
-_of_day("MONTHNAME", "monthname({})", TEXT, zeros="my_zero_date({}, '%M')")
-_of_day("LAST_DAY", "last_day({})", DATE, zeros="last_day(try_cast(my_zero_date({}, '%Y-%m-01') as date))")
+_register_date_function("DATE", "{}::date", DATE)
+_register_date_function("DATEDIFF", "date_diff('day', {1}::date, {0}::date)")
+_register_date_function("TO_DAYS", f"(date_diff('day', date '1970-01-01', {{}}::date)+{_DAYS_TO_EPOCH})")
+_register_date_function("DAYOFYEAR", "dayofyear({})::bigint")
+_register_date_function("DAYOFWEEK", "(dayofweek({})+1)::bigint")
+_register_date_function("WEEKDAY", "(isodow({})-1)::bigint")
+_register_date_function("WEEKOFYEAR", "weekofyear({})::bigint")
+_register_date_function("DAYNAME", "dayname({})", TEXT)
+_register_date_function("MONTHNAME", "monthname({})", TEXT, zeros="my_zero_date({}, '%M')")
+_register_date_function(
+    "LAST_DAY", "last_day({})", DATE, zeros="last_day(try_cast(my_zero_date({}, '%Y-%m-01') as date))"
+)
 
 _DATE_PARTS: Final = {
     "YEAR": ("year({})::bigint", "my_zero_date({}, '%Y')::bigint"),
@@ -191,14 +198,14 @@ _DATE_PARTS: Final = {
 """Two SQL patterns for each date unit of EXTRACT: for valid dates, and for dates with zero fields."""
 
 for _unit in ("YEAR", "MONTH", "DAY", "QUARTER"):
-    _of_day(_unit, _DATE_PARTS[_unit][0], zeros=_DATE_PARTS[_unit][1])
-_of_day("DAYOFMONTH", _DATE_PARTS["DAY"][0], zeros=_DATE_PARTS["DAY"][1])
+    _register_date_function(_unit, _DATE_PARTS[_unit][0], zeros=_DATE_PARTS[_unit][1])
+_register_date_function("DAYOFMONTH", _DATE_PARTS["DAY"][0], zeros=_DATE_PARTS["DAY"][1])
 
-formula("HOUR", INT, "(abs({})//3600000000)", clock_time)
-formula("MINUTE", INT, "(abs({})//60000000%60)", clock_time)
-formula("SECOND", INT, "(abs({})//1000000%60)", clock_time)
-formula("MICROSECOND", INT, "(abs({})%1000000)", clock_time)
-formula("TIME_TO_SEC", INT, "({}//1000000)", clock_time)
+formula("HOUR", INT, "(abs({})//3600000000)", to_time)
+formula("MINUTE", INT, "(abs({})//60000000%60)", to_time)
+formula("SECOND", INT, "(abs({})//1000000%60)", to_time)
+formula("MICROSECOND", INT, "(abs({})%1000000)", to_time)
+formula("TIME_TO_SEC", INT, "({}//1000000)", to_time)
 
 
 def _week_mode(lowering: Lowering, arguments: Arguments) -> Operand:
@@ -211,19 +218,19 @@ def _week_mode(lowering: Lowering, arguments: Arguments) -> Operand:
     return sql("(case when {0} > 0 then {0} & 7 else 0 end)::int", integer(lowering.expression(node)))
 
 
-def _weeks(name: str, known: Mapping[int, str], in_python_: str) -> None:
+def _register_week_function(name: str, known: Mapping[int, str], in_python_: str) -> None:
     """Register a week function. Modes in ``known`` map to SQL functions, and others use ``in_python_``."""
 
     @function(name, INT)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
-        day, mode = moment(lowering, arguments[0], day=True), _week_mode(lowering, arguments[1:])
+        day, mode = datetime_argument(lowering, arguments[0], day=True), _week_mode(lowering, arguments[1:])
         if isinstance(mode, int) and mode in known:
             return sql("{}::bigint", call(known[mode], day))
         return call(in_python_, day, mode)
 
 
-_weeks("WEEK", {0: "my_week_sunday", 3: "weekofyear"}, "my_week")
-_weeks("YEARWEEK", {0: "my_year_week"}, "my_year_week_in")
+_register_week_function("WEEK", {0: "my_week_sunday", 3: "weekofyear"}, "my_week")
+_register_week_function("YEARWEEK", {0: "my_year_week"}, "my_year_week_in")
 
 
 @lowers(exp.Extract, reads="this expression", gives=INT)
@@ -238,14 +245,14 @@ def _extract(lowering: Lowering, node: exp.Expression) -> Node:
         return sql("(case when {0} >= 101 then {1} when {0} = 0 then 0 end)", number(value), part)
     value, day = lowering.expression(node.expression), constant(0)
     if value.kind is Kind.JSON and unit.startswith("DAY_"):
-        value = instant(value)
+        value = to_datetime(value)
     if value.kind in _TIMED:
         day = sql("day({})", value)
     elif value.kind is not Kind.TIME:
         day, value = call("my_day_if_dated", as_text(value)), time_of_day(value)
 
     def digits(parts: Sequence[Typed]) -> Node:
-        clock, total = clock_time(parts[0]), constant(0)
+        clock, total = to_time(parts[0]), constant(0)
         for each in fields_of(unit):
             if each == "DAY":
                 part = day
@@ -256,7 +263,7 @@ def _extract(lowering: Lowering, node: exp.Expression) -> Node:
         signed = sql("(case when {} < 0 then -{} else {} end)", clock, total, total)
         return sql("(case when {} is not null and {} is not null then {} end)::bigint", parts[0], day, signed)
 
-    return once([value], digits)
+    return evaluate_once([value], digits)
 
 
 @function("SEC_TO_TIME", lambda types, arguments: time(fsp(types.number(arguments[0]))))
@@ -280,7 +287,7 @@ formula(
 
 @function("TO_SECONDS", INT)
 def _to_seconds(lowering: Lowering, arguments: Arguments) -> Node:
-    value = moment(lowering, arguments[0])
+    value = datetime_argument(lowering, arguments[0])
     return sql("(epoch_us({}) // 1000000 + {})", value, _DAYS_TO_EPOCH * 86_400)
 
 
@@ -300,13 +307,13 @@ formula(
 
 _NARROW: Final = frozenset({"year", "month", "quarter", "week", "day"})
 """The interval units for which DuckDB takes a 32-bit count."""
-_TIMED: Final = INSTANTS | {Kind.DATE}
+_TIMED: Final = TIMESTAMP_KINDS | {Kind.DATE}
 _TEMPORAL: Final = _TIMED | {Kind.TIME}
 
 
 @function("TIMESTAMPDIFF", INT)
 def _timestamp_diff(lowering: Lowering, arguments: Arguments) -> Node:
-    unit, earlier, later = arguments[0].name, *(moment(lowering, each) for each in arguments[1:])
+    unit, earlier, later = arguments[0].name, *(datetime_argument(lowering, each) for each in arguments[1:])
     if unit in UNIT_MONTHS:
         return sql("my_whole_months({}, {}) // {}", earlier, later, UNIT_MONTHS[unit])
     if unit not in UNIT_US:
@@ -329,10 +336,10 @@ def interval(lowering: Lowering, amount: exp.Expression, unit: str, sign: int = 
         count: Operand = call("my_amount", constant(unit), _plain_text(value))
     elif word == "second" and _digits_of_seconds(value.type):
         word = "microsecond"
-        count = sql("my_within(round({} * 1000000), {})", number_of_seconds(value), MICROSECONDS_MAX)
+        count = sql("my_within(round({} * 1000000), {})", number_of_seconds(value), MAX_MICROSECONDS)
     else:
         count, months = integer(value), UNIT_MONTHS.get(unit)
-        most = MONTHS_MAX // months if months else MICROSECONDS_MAX // UNIT_US[unit]
+        most = MAX_MONTHS // months if months else MAX_MICROSECONDS // UNIT_US[unit]
         known = count.value if isinstance(count, Constant) else None
         if not isinstance(known, int) or abs(known) > most:
             count = call("my_within", count, most)
@@ -342,15 +349,15 @@ def interval(lowering: Lowering, amount: exp.Expression, unit: str, sign: int = 
 
 def _digits_of_seconds(type_: SqlType) -> int:
     """Return the fractional digits of a SECOND interval of this type. A string gets the maximum."""
-    return FSP_MAX if type_.kind is Kind.STRING else fsp(type_)
+    return MAX_FSP if type_.kind is Kind.STRING else fsp(type_)
 
 
-def _moves_days(unit: str) -> bool:
+def _is_whole_day_unit(unit: str) -> bool:
     """Return whether an interval in ``unit`` leaves the time of day unchanged."""
     return not re.search("HOUR|MINUTE|SECOND", unit)
 
 
-def type_of_moved(
+def shifted_type(
     types: Types, base: exp.Expression, amount: exp.Expression, unit: exp.Expression | None
 ) -> SqlType:
     """Return the result type of adding ``INTERVAL amount unit`` to ``base``.
@@ -358,8 +365,8 @@ def type_of_moved(
     A ``unit`` of None means days. If ``base`` is a string or a number, the result is a string.
     """
     name, type_ = "DAY" if unit is None else unit.name, types.of(base)
-    digits = _digits_of_seconds(types.of(amount)) if name == "SECOND" else FSP_MAX if "MICRO" in name else 0
-    if type_.kind is Kind.DATE and _moves_days(name):
+    digits = _digits_of_seconds(types.of(amount)) if name == "SECOND" else MAX_FSP if "MICRO" in name else 0
+    if type_.kind is Kind.DATE and _is_whole_day_unit(name):
         return DATE
     if type_.kind is Kind.TIME and not re.search("DAY|WEEK|MONTH|QUARTER|YEAR", name):
         return time(max(digits, type_.scale))
@@ -380,13 +387,13 @@ def shift(
     if type_.kind is Kind.TIME:
         # DuckDB adds intervals only to timestamps, so treat the TIME as an offset from the epoch.
         return sql("my_clamped_time(epoch_us(make_timestamp({}) + {}))", value, change)
-    moved = sql("my_moved({} + {})", instant(value, lowering.day_of(value)), change)
+    moved = sql("my_moved({} + {})", to_datetime(value, lowering.day_of(value)), change)
     if type_.kind is Kind.STRING:
-        return call("my_moved_text", _plain_text(value), moved, constant(_moves_days(name)))
+        return call("my_moved_text", _plain_text(value), moved, constant(_is_whole_day_unit(name)))
     return sql("{}::date", moved) if type_.kind is Kind.DATE else moved
 
 
-def _shifted(arguments: Arguments) -> tuple[exp.Expression, exp.Expression, exp.Expression | None]:
+def _shift_arguments(arguments: Arguments) -> tuple[exp.Expression, exp.Expression, exp.Expression | None]:
     """Return the base, amount and unit of a call such as DATE_ADD. A plain number of days has no unit."""
     value, amount = arguments
     return (
@@ -397,9 +404,9 @@ def _shifted(arguments: Arguments) -> tuple[exp.Expression, exp.Expression, exp.
 
 
 def _shifts(name: str, sign: int) -> None:
-    @function(name, lambda types, arguments: type_of_moved(types, *_shifted(arguments)))
+    @function(name, lambda types, arguments: shifted_type(types, *_shift_arguments(arguments)))
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
-        return shift(lowering, *_shifted(arguments), sign)
+        return shift(lowering, *_shift_arguments(arguments), sign)
 
 
 _shifts("DATE_ADD ADDDATE", 1)
@@ -407,7 +414,7 @@ _shifts("DATE_SUB SUBDATE", -1)
 
 
 @function(
-    "TIMESTAMPADD", lambda types, arguments: type_of_moved(types, arguments[2], arguments[1], arguments[0])
+    "TIMESTAMPADD", lambda types, arguments: shifted_type(types, arguments[2], arguments[1], arguments[0])
 )
 def _timestamp_add(lowering: Lowering, arguments: Arguments) -> Node:
     unit, amount, value = arguments
@@ -420,22 +427,22 @@ def _type_of_clock_sum(types: Types, arguments: Arguments) -> SqlType:
     return datetime(digits) if kind in _TIMED else time(digits) if kind is Kind.TIME else TEXT
 
 
-def _clock_sum(name: str, sign: int) -> None:
+def _register_time_addition(name: str, sign: int) -> None:
     """Register ADDTIME (``sign`` 1) or SUBTIME (``sign`` -1)."""
 
     @function(name, _type_of_clock_sum)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
-        base, added = lowering.expression(arguments[0]), clock_time(lowering.expression(arguments[1]))
+        base, added = lowering.expression(arguments[0]), to_time(lowering.expression(arguments[1]))
         change = _signed(added.node, sign)
         if base.kind in _TIMED:
-            return sql("my_bounded({} + to_microseconds({}))", instant(base), change)
+            return sql("my_bounded({} + to_microseconds({}))", to_datetime(base), change)
         if base.kind is Kind.TIME:
             return sql("my_clamped_time({} + {})", base, change)
         return call("my_time_added", as_text(base), change)
 
 
-_clock_sum("ADDTIME", 1)
-_clock_sum("SUBTIME", -1)
+_register_time_addition("ADDTIME", 1)
+_register_time_addition("SUBTIME", -1)
 
 
 @function("TIMEDIFF", _time_type)
@@ -449,7 +456,7 @@ def _timediff(lowering: Lowering, arguments: Arguments) -> Node:
         return call("my_time_between", *map(as_text, sides))
     if kinds == {Kind.TIME}:
         return sql("my_clamped_time({} - {})", *sides)
-    return sql("my_clamped_time(epoch_us({}) - epoch_us({}))", *map(instant, sides))
+    return sql("my_clamped_time(epoch_us({}) - epoch_us({}))", *map(to_datetime, sides))
 
 
 # --- Unix timestamps and time zones
@@ -464,11 +471,11 @@ def _type_of_unix_timestamp(types: Types, arguments: Arguments) -> SqlType:
 def _unix_timestamp(lowering: Lowering, arguments: Arguments) -> Node | Typed:
     if not arguments:
         return constant(lowering.context.now_us // 1_000_000)
-    node = bare(arguments[0])
+    node = strip_parentheses(arguments[0])
     given = lowering.expression(node)
-    is_stored = isinstance(node, (exp.Column, exp.AggFunc)) and given.kind in INSTANTS
+    is_stored = isinstance(node, (exp.Column, exp.AggFunc)) and given.kind in TIMESTAMP_KINDS
     utc = given.stored if is_stored else None
-    utc = utc or to_utc(instant(given, lowering.day_of(given)).node, lowering.context.time_zone)
+    utc = utc or to_utc(to_datetime(given, lowering.day_of(given)).node, lowering.context.time_zone)
     # An invalid or out-of-range datetime gives 0.
     utc_us = call("epoch_us", utc) if is_stored else sql("my_unix_us({} is null, {})", given, utc)
     whole = sql("({} // 1000000)", utc_us)
@@ -485,48 +492,48 @@ def _type_of_unix_time(types: Types, arguments: Arguments) -> SqlType:
 @function("FROM_UNIXTIME", _type_of_unix_time)
 def _from_unixtime(lowering: Lowering, arguments: Arguments) -> Node:
     value = number_of_seconds(lowering.expression(arguments[0]))
-    inside = sql(f"case when {{0}} between 0 and {_UNIX_TIME_MAX} then {{0}} end", value)
+    inside = sql(f"case when {{0}} between 0 and {_MAX_UNIX_TIME} then {{0}} end", value)
     if value.kind is Kind.DECIMAL:
         inside = sql("{}::decimal(24,6)", inside)
     utc = sql("make_timestamp(({}*1000000)::bigint)", inside)
     local = to_local(utc, lowering.context.time_zone)
-    return local if len(arguments) == 1 else formatted(local, written_format(lowering, arguments[1]))
+    return local if len(arguments) == 1 else format_timestamp(local, format_argument(lowering, arguments[1]))
 
 
 @function("CONVERT_TZ", lambda types, arguments: _datetime_type(types, arguments[:1]))
 def _convert_tz(lowering: Lowering, arguments: Arguments) -> Node:
-    value = moment(lowering, arguments[0])
+    value = datetime_argument(lowering, arguments[0])
     names = [lowering.expression(each) for each in arguments[1:]]
     if Kind.NULL in (name.kind for name in names):
         return sql("null::timestamp")
     texts = [constant_text(name) for name in names]
     if None in texts:
         return call("my_converted", value, *map(as_text, names))
-    source, target = (zone_of(text or "") for text in texts)
+    source, target = (find_time_zone(text or "") for text in texts)
     if source is None or target is None:
         return sql("null::timestamp")
 
     def converted(parts: Sequence[Typed]) -> Node:
         utc = to_utc(parts[0].node, source)
-        inside = sql(f"epoch_us({{}}) between 0 and {_UNIX_TIME_MAX}999999", utc)
+        inside = sql(f"epoch_us({{}}) between 0 and {_MAX_UNIX_TIME}999999", utc)
         return sql("(case when {} then {} else {} end)", inside, to_local(utc, target), parts[0])
 
-    return once([value], converted)
+    return evaluate_once([value], converted)
 
 
 @in_python("my_converted")
 def converted(shown: moment_type, source: str, target: str) -> moment_type | None:
     """Implement CONVERT_TZ for time zones that are not constants. An unknown zone gives None."""
-    zones = zone_of(source), zone_of(target)
+    zones = find_time_zone(source), find_time_zone(target)
     if zones[0] is None or zones[1] is None:
         return None
     utc_us = to_utc_us((shown - EPOCH) // timedelta(microseconds=1), zones[0])
-    if not 0 <= utc_us // 1_000_000 <= _UNIX_TIME_MAX:
+    if not 0 <= utc_us // 1_000_000 <= _MAX_UNIX_TIME:
         return shown
     return EPOCH + timedelta(microseconds=from_utc_us(utc_us, zones[1]))
 
 
-_MOMENTS = pa.timestamp("us")
+_DATETIME_KINDS = pa.timestamp("us")
 _Integers = npt.NDArray[np.int64]
 
 
@@ -534,10 +541,10 @@ _Integers = npt.NDArray[np.int64]
 def to_zone(moments: pa.Array, zones: pa.Array) -> pa.Array:
     """Convert a column of UTC timestamps to local time. Every row of ``zones`` holds the same zone name."""
     if not len(moments):
-        return pa.array([], _MOMENTS)
+        return pa.array([], _DATETIME_KINDS)
     starts, offsets = _steps(zones[0].as_py())
     us = _microseconds(moments)
-    return _moments(us + offsets[np.searchsorted(starts, us, side="right")], moments)
+    return _to_timestamps(us + offsets[np.searchsorted(starts, us, side="right")], moments)
 
 
 @over_columns("my_from_zone", "TIMESTAMP VARCHAR", "TIMESTAMP", warns=False)
@@ -547,25 +554,25 @@ def from_zone(moments: pa.Array, zones: pa.Array) -> pa.Array:
     Ambiguous and nonexistent local times are handled as in `to_utc_us`.
     """
     if not len(moments):
-        return pa.array([], _MOMENTS)
+        return pa.array([], _DATETIME_KINDS)
     starts, offsets = _steps(zones[0].as_py())
     us = _microseconds(moments)
     ends = starts + np.maximum(offsets[:-1], offsets[1:])
     step = np.searchsorted(ends, us, side="right")
     following = np.append(starts, np.iinfo(np.int64).max)[step]
     utc = us - offsets[step]
-    return _moments(np.where(utc < following, utc, following + us % 1_000_000), moments)
+    return _to_timestamps(np.where(utc < following, utc, following + us % 1_000_000), moments)
 
 
 def _microseconds(moments: pa.Array) -> _Integers:
-    found: _Integers = moments.cast(_MOMENTS).cast(pa.int64()).fill_null(0).to_numpy()
+    found: _Integers = moments.cast(_DATETIME_KINDS).cast(pa.int64()).fill_null(0).to_numpy()
     return found
 
 
-def _moments(us: _Integers, alike: pa.Array) -> pa.Array:
+def _to_timestamps(us: _Integers, alike: pa.Array) -> pa.Array:
     """Convert microseconds to an Arrow timestamp column that is NULL in the same rows as ``alike``."""
     nulls = alike.is_null().to_numpy(zero_copy_only=False)
-    return pa.array(us, pa.int64(), mask=nulls).cast(_MOMENTS)
+    return pa.array(us, pa.int64(), mask=nulls).cast(_DATETIME_KINDS)
 
 
 @lru_cache(maxsize=64)

@@ -18,14 +18,21 @@ from typing import Final, NamedTuple, Never, TypeVar
 
 from sqlglot import exp
 
-from z4sql.sql.binder.expression_types import BOOL, INSTANTS, JSON, NUMBERS
-from z4sql.sql.errors import Rejected, mysql_error, refused
+from z4sql.sql.binder.expression_types import BOOL, JSON, NUMBERS, TIMESTAMP_KINDS
+from z4sql.sql.errors import UdfError, mysql_error, udf_error
 from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.functions.python_code import in_python
-from z4sql.sql.lowering.tree import Constant, Node, joined, sql
+from z4sql.sql.lowering.tree import Constant, Node, join_operands, sql
 from z4sql.sql.lowering.typed import Typed, as_text, number
 from z4sql.sql.memory import cache_patterns, reserve
-from z4sql.sql.values.json_paths import JsonPath, Leg, is_identifier, path_legs, read_paths, require_one_place
+from z4sql.sql.values.json_paths import (
+    JsonPath,
+    Leg,
+    is_identifier,
+    path_legs,
+    read_paths,
+    require_single_match,
+)
 from z4sql.sql.values.types import Kind, double_text
 from z4sql.sql.values.warnings import warn_once
 
@@ -59,7 +66,7 @@ def _key(value: JsonValue) -> bytes:
             return _ARRAY + b"".join(map(_key, value)) + _END
         case dict():
             # MySQL guarantees a consistent order for unequal objects, but does not specify it.
-            members = b"".join(_text_key(name) + _key(value[name]) for name in by_name(value))
+            members = b"".join(_text_key(name) + _key(value[name]) for name in sort_member_names(value))
             return _OBJECT + len(value).to_bytes(4, "big") + members
 
 
@@ -79,7 +86,7 @@ def _number(value: float | Decimal) -> bytes:
 
 # Parsing of JSON supplied by clients.
 
-DEPTH_MAX: Final = 100
+MAX_DEPTH: Final = 100
 _TEXT: Final = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
 _INT_MIN: Final = -(2**63)
 _UINT_MAX: Final = 2**64 - 1
@@ -91,13 +98,15 @@ def read_json(text: str) -> JsonValue:
 
     Raises:
         json.JSONDecodeError: If the string is not valid JSON.
-        Rejected: If it is nested more than `DEPTH_MAX` levels deep (3157).
+        Rejected: If it is nested more than `MAX_DEPTH` levels deep (3157).
     """
-    if text.count("[") + text.count("{") > DEPTH_MAX:
+    if text.count("[") + text.count("{") > MAX_DEPTH:
         marks = re.sub(r"[^][{}]", "", _TEXT.sub("", text))
-        if max(accumulate((1 if mark in "[{" else -1 for mark in marks), initial=0)) > DEPTH_MAX:
-            raise refused(3157)
-    value: JsonValue = json.loads(text, parse_int=_whole, parse_float=_finite, parse_constant=_no_number)
+        if max(accumulate((1 if mark in "[{" else -1 for mark in marks), initial=0)) > MAX_DEPTH:
+            raise udf_error(3157)
+    value: JsonValue = json.loads(
+        text, parse_int=_whole, parse_float=_finite, parse_constant=_reject_constant
+    )
     if "\\u" in text:
         try:
             _text(value).encode()
@@ -113,15 +122,15 @@ def _whole(digits: str) -> int | float:
 
 def _finite(digits: str) -> float:
     number = float(digits)
-    return number if math.isfinite(number) else _no_number(digits)
+    return number if math.isfinite(number) else _reject_constant(digits)
 
 
-def _no_number(text: str) -> Never:
+def _reject_constant(text: str) -> Never:
     """Reject a number that Python's parser accepts but JSON does not, such as NaN or Infinity."""
     raise json.JSONDecodeError("Invalid number", text, 0)
 
 
-def argument_of(text: str, number: int, function: str) -> JsonValue:
+def parse_argument(text: str, number: int, function: str) -> JsonValue:
     """Parse the JSON string that was passed as argument ``number`` of the SQL function ``function``.
 
     Raises:
@@ -130,7 +139,7 @@ def argument_of(text: str, number: int, function: str) -> JsonValue:
     try:
         return read_json(text)
     except json.JSONDecodeError as error:
-        raise Rejected(3141, _bad_argument(error, number, function), "22032") from error
+        raise UdfError(3141, _bad_argument(error, number, function), "22032") from error
 
 
 def _bad_argument(error: json.JSONDecodeError, number: int, function: str) -> str:
@@ -141,7 +150,7 @@ def _bad_argument(error: json.JSONDecodeError, number: int, function: str) -> st
 @in_python("my_json")
 def json_argument(text: str, number: int, function: str) -> str:
     """Validate the JSON in argument ``number`` of an SQL function, and return it in canonical form."""
-    return canonical(argument_of(text, number, function))
+    return canonical(parse_argument(text, number, function))
 
 
 @in_python("my_json_or_null", warns=True)
@@ -177,15 +186,15 @@ def json_unquote(text: str) -> str:
     """
     if len(text) < 2 or text[0] != '"' or text[-1] != '"':
         return text
-    return str(argument_of(text, 1, "json_unquote"))
+    return str(parse_argument(text, 1, "json_unquote"))
 
 
 # Conversion between Python values and the canonical strings that represent them in DuckDB.
 
-_READ_INT_MAX: Final = 2**32 - 1
+_MAX_READ_INT: Final = 2**32 - 1
 
 
-def loaded(document: str) -> JsonValue:
+def load_canonical(document: str) -> JsonValue:
     """Parse a JSON document that is already in the form produced by `canonical`, without MySQL's checks."""
     value: JsonValue = json.loads(document, parse_float=json_number)
     return value
@@ -202,17 +211,17 @@ def _double(number: float) -> str:
     return text if "e" in text or "." in text else text + ".0"
 
 
-def by_name(names: Iterable[str]) -> list[str]:
+def sort_member_names(names: Iterable[str]) -> list[str]:
     """Sort the member names of a JSON object as MySQL does: by length in bytes, then bytewise."""
     return sorted(names, key=lambda name: (len(name.encode()), name.encode()))
 
 
 def canonical(value: JsonValue) -> str:
     """Serialize a JSON value on one line, exactly as MySQL prints it."""
-    return _printed(value, ", ", "", "")
+    return _serialize(value, ", ", "", "")
 
 
-def _printed(value: JsonValue, between: str, indent: str, line: str) -> str:
+def _serialize(value: JsonValue, between: str, indent: str, line: str) -> str:
     """Serialize a JSON value, with ``between`` as the separator of members and elements.
 
     ``line`` is the line break with the current indentation, and ``indent`` is added for each level. Both are
@@ -222,12 +231,13 @@ def _printed(value: JsonValue, between: str, indent: str, line: str) -> str:
         case dict() if value:
             inner = line + indent
             cells = (
-                f"{_text(name)}: {_printed(value[name], between, indent, inner)}" for name in by_name(value)
+                f"{_text(name)}: {_serialize(value[name], between, indent, inner)}"
+                for name in sort_member_names(value)
             )
             return f"{{{inner}{_join(between + inner, cells)}{line}}}"
         case list() if value:
             inner = line + indent
-            cells = (_printed(cell, between, indent, inner) for cell in value)
+            cells = (_serialize(cell, between, indent, inner) for cell in value)
             return f"[{inner}{_join(between + inner, cells)}{line}]"
         case str():
             reserve(len(value))
@@ -254,13 +264,13 @@ def _text(value: JsonValue) -> str:
 @in_python("my_json_pretty")
 def json_pretty(document: str) -> str:
     """Implement JSON_PRETTY: format a document over several lines, indented by two spaces."""
-    return _printed(loaded(document), ",", "  ", "\n")
+    return _serialize(load_canonical(document), ",", "  ", "\n")
 
 
 @in_python("my_json_depth")
 def json_depth(document: str) -> int:
     """Implement JSON_DEPTH: return the nesting depth, which is 1 for a scalar or an empty container."""
-    return _depth(loaded(document))
+    return _depth(load_canonical(document))
 
 
 def _depth(value: JsonValue) -> int:
@@ -287,7 +297,7 @@ def json_size(document: str) -> int:
 
     The size includes the leading type byte. See MySQL's json_binary.h.
     """
-    value = loaded(document)
+    value = load_canonical(document)
     size = _stored_size(value, _SMALL)
     return 1 + (size if size < 1 << 16 else _stored_size(value, _LARGE))
 
@@ -333,9 +343,9 @@ _TYPE_NAMES: Final = {
 @in_python("my_json_type")
 def json_type(document: str) -> str:
     """Implement JSON_TYPE: return the name of a document's type, such as OBJECT or INTEGER."""
-    value = loaded(document)
+    value = load_canonical(document)
     # MySQL reports integers above 32 bits as unsigned when it has parsed them from a string.
-    is_large = isinstance(value, int) and value > _READ_INT_MAX
+    is_large = isinstance(value, int) and value > _MAX_READ_INT
     return "UNSIGNED INTEGER" if is_large else _TYPE_NAMES[type(value)]
 
 
@@ -348,12 +358,12 @@ def json_object_of(members: str) -> str:
     Raises:
         Rejected: If a name is null (3158).
     """
-    cells = loaded(members)
+    cells = load_canonical(members)
     assert isinstance(cells, list)
     named: dict[str, JsonValue] = {}
     for name, member in zip(cells[::2], cells[1::2], strict=True):
         if name is None:
-            raise refused(3158)
+            raise udf_error(3158)
         named[str(name)] = member
     return canonical(named)
 
@@ -361,7 +371,7 @@ def json_object_of(members: str) -> str:
 @in_python("my_json_contains")
 def json_contains(document: str, candidate: str) -> bool:
     """Implement JSON_CONTAINS: return whether ``candidate`` is contained in ``document``."""
-    return _contains(loaded(document), loaded(candidate))
+    return _contains(load_canonical(document), load_canonical(candidate))
 
 
 def _contains(target: JsonValue, candidate: JsonValue) -> bool:
@@ -379,11 +389,11 @@ def _contains(target: JsonValue, candidate: JsonValue) -> bool:
 @in_python("my_json_overlaps")
 def json_overlaps(document: str, other: str) -> bool:
     """Implement JSON_OVERLAPS: return whether two documents share a member, an element or a scalar."""
-    one, two = loaded(document), loaded(other)
+    one, two = load_canonical(document), load_canonical(other)
     if isinstance(one, dict) and isinstance(two, dict):
         return any(name in two and _key(member) == _key(two[name]) for name, member in one.items())
     if isinstance(one, list) or isinstance(two, list):
-        return any(_key(left) == _key(right) for left in listed(one) for right in listed(two))
+        return any(_key(left) == _key(right) for left in as_array(one) for right in as_array(two))
     return _key(one) == _key(two)
 
 
@@ -393,11 +403,11 @@ def json_member_of(candidate: str, document: str) -> bool:
 
     A document that is not an array is treated as an array with one element.
     """
-    value = loaded(candidate)
-    return any(_key(value) == _key(cell) for cell in listed(loaded(document)))
+    value = load_canonical(candidate)
+    return any(_key(value) == _key(cell) for cell in as_array(load_canonical(document)))
 
 
-def listed(value: JsonValue) -> list[JsonValue]:
+def as_array(value: JsonValue) -> list[JsonValue]:
     """Return ``value`` if it is a JSON array, or else a list that contains only ``value``."""
     return value if isinstance(value, list) else [value]
 
@@ -422,7 +432,7 @@ def json_merge_patch(document: str | None, patch: str | None) -> str | None:
 
     if patch is None or (document is None and patch.startswith("{")):
         return None
-    return canonical(merge(None if document is None else loaded(document), loaded(patch)))
+    return canonical(merge(None if document is None else load_canonical(document), load_canonical(patch)))
 
 
 @in_python("my_json_merge_preserve")
@@ -433,9 +443,9 @@ def json_merge_preserve(document: str, other: str) -> str:
         if isinstance(one, dict) and isinstance(two, dict):
             both = {name: merge(one[name], two[name]) for name in one.keys() & two.keys()}
             return {**one, **two, **both}
-        return [*listed(one), *listed(two)]
+        return [*as_array(one), *as_array(two)]
 
-    return canonical(merge(loaded(document), loaded(other)))
+    return canonical(merge(load_canonical(document), load_canonical(other)))
 
 
 # --- conversion of SQL values to JSON
@@ -469,7 +479,7 @@ def document(value: Typed, argument: int, function: str) -> Typed:
     raise mysql_error(3146, argument, function)
 
 
-def unquoted(value: Typed) -> Node:
+def unquote(value: Typed) -> Node:
     """Convert a JSON value to a string as ``->>`` does: unquote a string, and serialize anything else."""
     if value.type.string:
         return sql("json_extract_string({}, {})", value, Constant("$"))
@@ -489,7 +499,7 @@ def _scalar_text(value: Typed) -> Node:
             return sql("my_json({}::varchar,1,'json')", value)
         case kind if kind in NUMBERS:
             return as_text(value.unrounded or number(value)).node
-        case kind if kind in INSTANTS:
+        case kind if kind in TIMESTAMP_KINDS:
             return sql("strftime({},'\"%Y-%m-%d %H:%M:%S.%f\"')", value)
         case Kind.TIME:
             return sql("'\"'||my_time_text({},6)||'\"'", value)
@@ -559,27 +569,27 @@ def json_string(value: Typed) -> Node | None:
     return sql("json_extract_string({}, {})", value, Constant("$")) if value.type.string else None
 
 
-_PLACE_BYTES: Final = 200
+_MATCH_OVERHEAD_BYTES: Final = 200
 """Bytes of memory for one match of a path, in addition to the characters of its location."""
 
 
-def places(value: JsonValue, legs: JsonPath) -> dict[str, JsonValue]:
+def find_matches(value: JsonValue, legs: JsonPath) -> dict[str, JsonValue]:
     """Return the values in a document that match the path ``legs``, keyed by their exact paths."""
-    return dict(_located(value, legs, "$"))
+    return dict(_locate(value, legs, "$"))
 
 
-def _located(value: JsonValue, legs: JsonPath, where: str) -> Iterator[tuple[str, JsonValue]]:
+def _locate(value: JsonValue, legs: JsonPath, where: str) -> Iterator[tuple[str, JsonValue]]:
     if not legs:
-        reserve(len(where) + _PLACE_BYTES)
+        reserve(len(where) + _MATCH_OVERHEAD_BYTES)
         yield where, value
         return
     leg, rest = legs[0], legs[1:]
     children = _children(value, leg)
     if leg == ("any",):
-        yield from _located(value, rest, where)
+        yield from _locate(value, rest, where)
         rest, children = legs, chain(_children(value, ("members",)), _children(value, ("cells",)))
     for name, member in children:
-        yield from _located(member, rest, where + name)
+        yield from _locate(member, rest, where + name)
 
 
 def _children(value: JsonValue, leg: Leg) -> Iterator[tuple[str, JsonValue]]:
@@ -591,13 +601,13 @@ def _children(value: JsonValue, leg: Leg) -> Iterator[tuple[str, JsonValue]]:
             yield from _children(value, ("to", leg, leg))
         case ("members",):
             if isinstance(value, dict):
-                for name in by_name(value):
+                for name in sort_member_names(value):
                     yield _member_leg(name), value[name]
         case ("cells",):
             if isinstance(value, list):
                 yield from _children(value, ("to", 0, -1))
         case ("to", int() as first, int() as last):
-            cells = listed(value)
+            cells = as_array(value)
             start, end = (edge if edge >= 0 else len(cells) + edge for edge in (first, last))
             for index in range(max(start, 0), min(end, len(cells) - 1) + 1):
                 # A value that is not an array is treated as an array with one element.
@@ -619,8 +629,8 @@ def json_find(document: str, paths: str) -> str | None:
         The matching value if there is one path without wildcards or ranges, and otherwise an array of all
         matches. None if nothing matches.
     """
-    value, every = loaded(document), read_paths(paths)
-    found = [one for legs in every for one in places(value, legs).values()]
+    value, every = load_canonical(document), read_paths(paths)
+    found = [one for legs in every for one in find_matches(value, legs).values()]
     if not found:
         return None
     several = len(every) > 1 or any(isinstance(leg, tuple) for leg in every[0])
@@ -630,8 +640,8 @@ def json_find(document: str, paths: str) -> str | None:
 @in_python("my_json_exists")
 def json_exists(document: str, mode: str, paths: str) -> bool:
     """Implement JSON_CONTAINS_PATH: return whether "one" or "all" (``mode``) of the paths exist."""
-    value = loaded(document)
-    found = (bool(places(value, legs)) for legs in read_paths(paths))
+    value = load_canonical(document)
+    found = (bool(find_matches(value, legs)) for legs in read_paths(paths))
     return all(found) if _is_all(mode, "json_contains_path") else any(found)
 
 
@@ -642,7 +652,7 @@ def _is_all(mode: str, function: str) -> bool:
         Rejected: If it is neither (3154).
     """
     if mode.lower() not in ("one", "all"):
-        raise refused(3154, function)
+        raise udf_error(3154, function)
     return mode.lower() == "all"
 
 
@@ -652,8 +662,12 @@ def json_search(document: str, mode: str, pattern: str, escape: str, paths: str)
 
     ``mode`` is "one" for the first match or "all" for every match. The result is None if nothing matches.
     """
-    like, value, every = _like(pattern, escape or "\\"), loaded(document), _is_all(mode, "json_search")
-    starts = [start for legs in read_paths(paths) or ((),) for start in places(value, legs).items()]
+    like, value, every = (
+        _like(pattern, escape or "\\"),
+        load_canonical(document),
+        _is_all(mode, "json_search"),
+    )
+    starts = [start for legs in read_paths(paths) or ((),) for start in find_matches(value, legs).items()]
     texts = dict(text for where, start in starts for text in _texts(start, where))
     found: list[JsonValue] = [where for where, text in texts.items() if like.fullmatch(text)]
     if not found:
@@ -663,7 +677,7 @@ def json_search(document: str, mode: str, pattern: str, escape: str, paths: str)
 
 def _texts(value: JsonValue, where: str) -> Iterator[tuple[str, str]]:
     if isinstance(value, str):
-        reserve(len(where) + _PLACE_BYTES)
+        reserve(len(where) + _MATCH_OVERHEAD_BYTES)
         yield where, value
     for name, member in chain(_children(value, ("members",)), _children(value, ("cells",))):
         yield from _texts(member, where + name)
@@ -692,17 +706,17 @@ def json_edit(mode: str, document: str, edits: str) -> str | None:
         Rejected: If a path has a wildcard or range (3149), if "remove" targets the root (3153), or if a "put"
             path does not end in an array index (3165).
     """
-    value = loaded(document)
+    value = load_canonical(document)
     changes: list[tuple[list[str], JsonValue]] = json.loads(edits, parse_float=json_number)
     for path, new in changes:
-        legs = require_one_place(read_paths(json.dumps(path))[0])
+        legs = require_single_match(read_paths(json.dumps(path))[0])
         if mode == "remove" and not legs:
-            raise refused(3153)
+            raise udf_error(3153)
         if mode == "put" and not isinstance(legs[-1] if legs else "", int):
-            raise refused(3165)
+            raise udf_error(3165)
         if mode == "remove":
             legs = _without_wrapping(value, legs)
-        value = _edited(value, legs, mode, new)
+        value = _apply_edit(value, legs, mode, new)
     return canonical(value)
 
 
@@ -716,20 +730,20 @@ def _without_wrapping(value: JsonValue, legs: JsonPath) -> JsonPath:
     return tuple(real)
 
 
-def _edited(value: JsonValue, legs: JsonPath, mode: str, new: JsonValue) -> JsonValue:
+def _apply_edit(value: JsonValue, legs: JsonPath, mode: str, new: JsonValue) -> JsonValue:
     if not legs:
-        return [*listed(value), new] if mode == "append" else new if mode in ("set", "replace") else value
+        return [*as_array(value), new] if mode == "append" else new if mode in ("set", "replace") else value
     leg, rest = legs[0], legs[1:]
     if isinstance(leg, str):
         if not isinstance(value, dict):
             return value
-        return _changed(value, leg, rest, mode, new)
+        return _edit_members(value, leg, rest, mode, new)
     assert isinstance(leg, int)
-    cells = listed(value)
+    cells = as_array(value)
     at = leg if leg >= 0 else len(cells) + leg
     if mode == "put" and not rest:
         return [*cells[: max(at, 0)], new, *cells[max(at, 0) :]] if isinstance(value, list) else value
-    changed = list(_changed(dict(enumerate(cells)), at, rest, mode, new).values())
+    changed = list(_edit_members(dict(enumerate(cells)), at, rest, mode, new).values())
     if at < 0 and len(changed) > len(cells):
         changed = [new, *cells]
     return changed if isinstance(value, list) or len(changed) != 1 else changed[0]
@@ -738,12 +752,12 @@ def _edited(value: JsonValue, legs: JsonPath, mode: str, new: JsonValue) -> Json
 _K = TypeVar("_K", str, int)
 
 
-def _changed(
+def _edit_members(
     cells: dict[_K, JsonValue], at: _K, rest: JsonPath, mode: str, new: JsonValue
 ) -> dict[_K, JsonValue]:
     """Return the members of an object or array, with the edit applied at the key or index ``at``."""
     if rest or mode == "append":
-        return {**cells, at: _edited(cells[at], rest, mode, new)} if at in cells else cells
+        return {**cells, at: _apply_edit(cells[at], rest, mode, new)} if at in cells else cells
     if mode == "remove":
         return {key: cell for key, cell in cells.items() if key != at}
     is_wanted = mode == "set" or (mode == "replace") == (at in cells)
@@ -764,7 +778,7 @@ class Paths(NamedTuple):
         legs: The parsed steps of each path, or None unless all the paths are constants.
     """
 
-    listed: Node
+    as_array: Node
     legs: tuple[tuple[Leg, ...], ...] | None
 
     @property
@@ -783,7 +797,7 @@ def names_of(legs: Sequence[tuple[Leg, ...]] | None) -> tuple[Leg, ...] | None:
     return legs[0]
 
 
-def known_legs(nodes: Sequence[exp.Expression]) -> tuple[tuple[Leg, ...], ...] | None:
+def constant_path_legs(nodes: Sequence[exp.Expression]) -> tuple[tuple[Leg, ...], ...] | None:
     """Parse JSON path arguments if all of them are literals, or return None otherwise.
 
     Raises:
@@ -800,16 +814,16 @@ def paths(lowering: Lowering, nodes: Sequence[exp.Expression], *, one_place: boo
         SqlError: If a path is invalid (3143), or if ``one_place`` is true and a path has a wildcard or range
             (3149).
     """
-    texts, legs = list(map(path_text, nodes)), known_legs(nodes)
+    texts, legs = list(map(path_text, nodes)), constant_path_legs(nodes)
     if legs is not None:
         if one_place:
-            list(map(require_one_place, legs))
+            list(map(require_single_match, legs))
         return Paths(Constant(json.dumps(texts, ensure_ascii=False)), legs)
     written = [
         sql("to_json({})::varchar", as_text(lowering.expression(node)) if text is None else Constant(text))
         for node, text in zip(nodes, texts, strict=True)
     ]
-    return Paths(sql("'[' || {} || ']'", joined(" || ',' || ", written)), None)
+    return Paths(sql("'[' || {} || ']'", join_operands(" || ',' || ", written)), None)
 
 
 def pointer(names: Sequence[Leg]) -> Node:

@@ -21,30 +21,40 @@ from z4sql.sql.binder.expression_types import (
     Types,
     define,
 )
-from z4sql.sql.errors import Rejected, SqlError, mysql_error, refused
+from z4sql.sql.errors import SqlError, UdfError, mysql_error, udf_error
 from z4sql.sql.lowering.expressions import Lowering, lowers
-from z4sql.sql.lowering.functions.casts import sizes_of, type_named
+from z4sql.sql.lowering.functions.casts import resolve_type, sizes_of
 from z4sql.sql.lowering.functions.json_documents import (
     JsonValue,
     Paths,
-    by_name,
     canonical,
+    constant_path_legs,
     document,
+    find_matches,
     json_text,
-    known_legs,
-    loaded,
+    load_canonical,
     member,
     member_text,
     names_of,
     paths,
-    places,
     pointer,
-    unquoted,
+    sort_member_names,
+    unquote,
 )
 from z4sql.sql.lowering.functions.python_code import in_python
-from z4sql.sql.lowering.functions.registry import Arguments, absent, function
-from z4sql.sql.lowering.tree import Node, Operand, call, clause, constant, joined, listed, named, sql
-from z4sql.sql.lowering.typed import Typed, as_text, clock_time, engine_type, instant
+from z4sql.sql.lowering.functions.registry import Arguments, declare_unsupported, function
+from z4sql.sql.lowering.tree import (
+    Node,
+    Operand,
+    call,
+    clause,
+    comma_list,
+    constant,
+    join_operands,
+    quote_identifier,
+    sql,
+)
+from z4sql.sql.lowering.typed import Typed, as_text, engine_type, to_datetime, to_time
 from z4sql.sql.memory import reserve
 from z4sql.sql.values.json_paths import Leg, path_legs
 from z4sql.sql.values.types import Kind, SqlType
@@ -81,7 +91,7 @@ def extract(value: Typed, found: Paths) -> Typed:
 
 
 def _type_at_paths(types: Types, arguments: Arguments) -> SqlType:
-    return _type_of_extract(types.of(arguments[0]), names_of(known_legs(arguments[1:])))
+    return _type_of_extract(types.of(arguments[0]), names_of(constant_path_legs(arguments[1:])))
 
 
 @function("JSON_EXTRACT", _type_at_paths)
@@ -91,10 +101,10 @@ def _json_extract(lowering: Lowering, arguments: Arguments) -> Typed:
 
 @function("JSON_KEYS", JSON)
 def _json_keys(lowering: Lowering, arguments: Arguments) -> Node:
-    return sql("my_keys({})::json", _inside(lowering, arguments, 1, "json_keys"))
+    return sql("my_keys({})::json", _document_at_path(lowering, arguments, 1, "json_keys"))
 
 
-def _inside(
+def _document_at_path(
     lowering: Lowering, arguments: Arguments, path: int, function_: str, *, one_place: bool = True
 ) -> Typed:
     """Translate a call's first argument as a document, and apply the optional path argument to it.
@@ -126,11 +136,11 @@ def _name_text(value: Typed) -> Node:
     return json_text(as_text(value))
 
 
-def _enclosed(parts: Sequence[Operand], marks: str = "[]") -> Node:
+def _build_container(parts: Sequence[Operand], marks: str = "[]") -> Node:
     """Join serialized JSON items into an array, or into an object if ``marks`` is ``"{}"``."""
     if not parts:
         return constant(marks)
-    return sql("{} || {} || {}", constant(marks[0]), joined(" || ', ' || ", parts), constant(marks[1]))
+    return sql("{} || {} || {}", constant(marks[0]), join_operands(" || ', ' || ", parts), constant(marks[1]))
 
 
 @function("JSON_OBJECT", JSON)
@@ -142,17 +152,17 @@ def _object(lowering: Lowering, arguments: Arguments) -> Node:
     cells = [(_name_text(lowering.expression(name)), member_text(lowering, cell)) for name, cell in pairs]
     if None in names or len(set(names)) < len(names):
         parts = [part for cell in cells for part in cell]
-        return sql("my_json_object({})::json", _enclosed(parts))
+        return sql("my_json_object({})::json", _build_container(parts))
     known = {str(name): sql("{} || ': ' || {}", *cell) for name, cell in zip(names, cells, strict=True)}
-    return sql("{}::json", _enclosed([known[name] for name in by_name(known)], "{}"))
+    return sql("{}::json", _build_container([known[name] for name in sort_member_names(known)], "{}"))
 
 
 @function("JSON_ARRAY", JSON)
 def _array(lowering: Lowering, members: Arguments) -> Node:
-    return sql("{}::json", _enclosed([member_text(lowering, each) for each in members]))
+    return sql("{}::json", _build_container([member_text(lowering, each) for each in members]))
 
 
-def _edits(name: str, mode: str) -> None:
+def _register_edit(name: str, mode: str) -> None:
     """Register a function that modifies a document, such as JSON_SET.
 
     It takes alternating paths and values after the document, or only paths if ``mode`` is "remove".
@@ -169,19 +179,19 @@ def _edits(name: str, mode: str) -> None:
         for at in range(0, len(edits), step):
             path = paths(lowering, (edits[at],), one_place=True).listed
             new = constant("null") if mode == "remove" else member_text(lowering, edits[at + 1])
-            changes.append(_enclosed([path, new]))
-        return sql("my_json_edit({}, {}, {})::json", constant(mode), text, _enclosed(changes))
+            changes.append(_build_container([path, new]))
+        return sql("my_json_edit({}, {}, {})::json", constant(mode), text, _build_container(changes))
 
 
-_edits("JSON_SET", "set")
-_edits("JSON_INSERT", "insert")
-_edits("JSON_REPLACE", "replace")
-_edits("JSON_REMOVE", "remove")
-_edits("JSON_ARRAY_APPEND", "append")
-_edits("JSON_ARRAY_INSERT", "put")
+_register_edit("JSON_SET", "set")
+_register_edit("JSON_INSERT", "insert")
+_register_edit("JSON_REPLACE", "replace")
+_register_edit("JSON_REMOVE", "remove")
+_register_edit("JSON_ARRAY_APPEND", "append")
+_register_edit("JSON_ARRAY_INSERT", "put")
 
 
-def _only_text(value: Typed, function_: str) -> Typed:
+def _require_string(value: Typed, function_: str) -> Typed:
     """Check that an argument is a string or NULL, and return it as a string.
 
     Raises:
@@ -198,24 +208,24 @@ def _only_text(value: Typed, function_: str) -> Typed:
 def _json_unquote(lowering: Lowering, arguments: Arguments) -> Node:
     value = lowering.expression(arguments[0])
     if value.kind is Kind.JSON:
-        return unquoted(value)
-    return call("my_json_unquote", _only_text(value, "json_unquote"))
+        return unquote(value)
+    return call("my_json_unquote", _require_string(value, "json_unquote"))
 
 
 @function("JSON_QUOTE", TEXT_BIN)
 def _json_quote(lowering: Lowering, arguments: Arguments) -> Node:
-    text = _only_text(lowering.expression(arguments[0]), "json_quote")
+    text = _require_string(lowering.expression(arguments[0]), "json_quote")
     return sql("to_json({})::varchar", text)
 
 
 @function("JSON_LENGTH", INT)
 def _json_length(lowering: Lowering, arguments: Arguments) -> Node:
-    return call("my_json_length", _inside(lowering, arguments, 1, "json_length", one_place=False))
+    return call("my_json_length", _document_at_path(lowering, arguments, 1, "json_length", one_place=False))
 
 
 @function("JSON_CONTAINS", BOOL)
 def _json_contains(lowering: Lowering, arguments: Arguments) -> Node:
-    value = _inside(lowering, arguments, 2, "json_contains")
+    value = _document_at_path(lowering, arguments, 2, "json_contains")
     candidate = _document(lowering, arguments[1], 2, "json_contains")
     if value.type.flat:
         return call("json_contains", value, candidate)
@@ -241,7 +251,7 @@ def _json_contains_path(lowering: Lowering, arguments: Arguments) -> Node:
     if value.type.flat and isinstance(arguments[1], exp.Literal) and all(path.names for path in each):
         word = " or " if arguments[1].name.lower() == "one" else " and "
         known = [call("json_exists", value, pointer(path.names or ())) for path in each]
-        return sql("({})", joined(word, known))
+        return sql("({})", join_operands(word, known))
     found = paths(lowering, arguments[2:])
     return call("my_json_exists", _text_of(value), mode, found.listed)
 
@@ -282,7 +292,7 @@ _of_document("JSON_STORAGE_SIZE", "my_json_size({})", INT)
 _of_document("JSON_STORAGE_FREE", "(case when {} is not null then 0 end)::bigint", INT)
 
 
-def _merges(names: str, name: str) -> None:
+def _register_merge(names: str, name: str) -> None:
     @function(names, JSON)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         merged, *others = (
@@ -293,8 +303,8 @@ def _merges(names: str, name: str) -> None:
         return sql("{}::json", merged)
 
 
-_merges("JSON_MERGE_PATCH", "json_merge_patch")
-_merges("JSON_MERGE_PRESERVE JSON_MERGE", "json_merge_preserve")
+_register_merge("JSON_MERGE_PATCH", "json_merge_patch")
+_register_merge("JSON_MERGE_PRESERVE JSON_MERGE", "json_merge_preserve")
 
 
 @function("JSON_OVERLAPS", BOOL)
@@ -306,7 +316,7 @@ def _json_overlaps(lowering: Lowering, arguments: Arguments) -> Node:
     return call("my_json_overlaps", one, other)
 
 
-absent(
+declare_unsupported(
     "JSON_SCHEMA_VALID JSON_SCHEMA_VALIDATION_REPORT",
     "use JSON_TYPE(), JSON_CONTAINS_PATH() or comparisons to validate documents",
 )
@@ -326,7 +336,7 @@ def _json_array_aggregate(lowering: Lowering, arguments: Arguments) -> Node:
     over = lowering.taken_over()
     with lowering.within_aggregate():
         text = member_text(lowering, arguments[0])
-    return sql("{}::json", _enclosed([clause("string_agg({}, ', '){}", text, over)]))
+    return sql("{}::json", _build_container([clause("string_agg({}, ', '){}", text, over)]))
 
 
 @function("JSON_OBJECTAGG", JSON)
@@ -336,7 +346,7 @@ def _object_aggregate(lowering: Lowering, arguments: Arguments) -> Node:
     with lowering.within_aggregate():
         name_text, text = _name_text(lowering.expression(name)), member_text(lowering, cell)
     members = clause("string_agg({} || ', ' || {}, ', '){}", name_text, text, over)
-    return sql("my_json_object({})::json", _enclosed([members]))
+    return sql("my_json_object({})::json", _build_container([members]))
 
 
 # JSON_VALUE and JSON_TABLE, which convert parts of a document to SQL types. MySQL manual: JSON Functions.
@@ -357,7 +367,7 @@ def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> N
     """
     if not value.type.string:
         value = Typed(sql("nullif({}::varchar,'null')::json", value), JSON)
-    kind, sizes, type_, text = target.this.name, sizes_of(target), type_named(target), unquoted(value)
+    kind, sizes, type_, text = target.this.name, sizes_of(target), resolve_type(target), unquote(value)
     dated = Typed(text, TEXT) if column else value
     match type_.kind:
         case Kind.INT | Kind.UINT:
@@ -373,14 +383,16 @@ def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> N
         case Kind.JSON:
             return value.node
         case Kind.TIME:
-            return clock_time(dated).node
+            return to_time(dated).node
         case Kind.DATE:
-            return sql("{}::date", instant(dated))
+            return sql("{}::date", to_datetime(dated))
         case Kind.DATETIME if column:
-            return instant(dated).node
+            return to_datetime(dated).node
         case Kind.DATETIME:
             # JSON_VALUE does not accept a date without a time, or a "T" separator, as a DATETIME.
-            return sql("(case when {0} not like '%T%' and length({0})>10 then {1} end)", text, instant(dated))
+            return sql(
+                "(case when {0} not like '%T%' and length({0})>10 then {1} end)", text, to_datetime(dated)
+            )
     if column:
         text = sql("(case when json_type({}) not in ('ARRAY','OBJECT') then {} end)", value, text)
     size = sizes[0] if sizes else int(column and kind in ("CHAR", "NCHAR"))
@@ -388,7 +400,7 @@ def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> N
     return call("encode", fitting) if type_.kind is Kind.BINARY else fitting
 
 
-def _only(found: Typed, asked: Paths, *, column: bool) -> Typed:
+def _single_match(found: Typed, asked: Paths, *, column: bool) -> Typed:
     """Unwrap the single match of a path that has a wildcard or range.
 
     If there are several matches, a JSON_TABLE column gets the whole array and JSON_VALUE gets NULL.
@@ -413,12 +425,12 @@ _NUMBERS: Final = {
 }
 
 
-def _told(code: int, *told: object) -> Node:
+def _error_literal(code: int, *told: object) -> Node:
     """Return the MySQL error ``code`` as an encoded string literal for DuckDB's ``error()`` function."""
-    return constant(str(refused(code, *told)))
+    return constant(str(udf_error(code, *told)))
 
 
-class _Handled(NamedTuple):
+class _ErrorClauses(NamedTuple):
     """The ON EMPTY and ON ERROR clauses of JSON_VALUE or of a JSON_TABLE column.
 
     Attributes:
@@ -448,11 +460,11 @@ class _Handled(NamedTuple):
             "(case when {0} is null then null when {1} is null then {5} when {2} is null then {4}"
             " when {3} is null and {2}::varchar<>'null' then {5} else {3} end)"
         )
-        return sql(pattern, given, document_, found, value, *map(self._instead, self.problems))
+        return sql(pattern, given, document_, found, value, *map(self._fallback, self.problems))
 
-    def _instead(self, event: str) -> Node:
+    def _fallback(self, event: str) -> Node:
         said = self.said.get(event)
-        failure = sql("error({})::{}", self.problems[event], engine_type(type_named(self.target)))
+        failure = sql("error({})::{}", self.problems[event], engine_type(resolve_type(self.target)))
         if isinstance(said, exp.Expression) and not isinstance(said, exp.Var):
             return call("coalesce", self.default(said), failure)
         return failure if str(said).startswith("ERROR") else sql("null")
@@ -461,7 +473,9 @@ class _Handled(NamedTuple):
 @lowers(
     exp.JSONValue,
     reads="this path returning empty error",
-    gives=lambda _, node: type_named(node.args["returning"]) if node.args.get("returning") else TEXT_BIN_0900,
+    gives=lambda _, node: (
+        resolve_type(node.args["returning"]) if node.args.get("returning") else TEXT_BIN_0900
+    ),
 )
 def _json_value(lowering: Lowering, node: exp.Expression) -> Node:
     given = lowering.expression(node.this)
@@ -475,12 +489,14 @@ def _json_value(lowering: Lowering, node: exp.Expression) -> Node:
         return _as_type(Typed(sql("{}::json", json_text(lowering.expression(said))), JSON), target)
 
     shown = _SHOWN_TYPES.get(target.this.name, target.this.name)
-    outside = Rejected(1690, f"{shown} value is out of range in 'json_value'", "22003")
+    outside = UdfError(1690, f"{shown} value is out of range in 'json_value'", "22003")
     error = constant(str(outside))
     if asked.legs is None or names_of(asked.legs) is None:
-        error = sql("(case when my_json_length({}) > 1 then {} else {} end)", found, _told(3967), error)
-    handled = _Handled(node.args, {"empty": _told(3966), "error": error}, target, default)
-    return handled.or_else(_as_type(_only(found, asked, column=False), target), given, value, found)
+        error = sql(
+            "(case when my_json_length({}) > 1 then {} else {} end)", found, _error_literal(3967), error
+        )
+    handled = _ErrorClauses(node.args, {"empty": _error_literal(3966), "error": error}, target, default)
+    return handled.or_else(_as_type(_single_match(found, asked, column=False), target), given, value, found)
 
 
 def json_table(lowering: Lowering, node: exp.Expression) -> Node:
@@ -496,10 +512,10 @@ def json_table(lowering: Lowering, node: exp.Expression) -> Node:
     for column in json_columns(node):
         level = column.find_ancestor(exp.JSONColumnDef, exp.JSONTable)
         at = next((at for at, each in enumerate(nested, 1) if each is level), 0)
-        cells.append(clause("{} as {}", _cell(lowering, column, at), named(column.name)))
+        cells.append(clause("{} as {}", _cell(lowering, column, at), quote_identifier(column.name)))
     levels = constant(json.dumps(_paths_of(node)))
     rows = clause("select unnest(my_json_rows({}, {})) as one_", _text_of(value), levels)
-    return clause("select {} from ({})", listed(cells), rows)
+    return clause("select {} from ({})", comma_list(cells), rows)
 
 
 def _is_level(column: exp.Expression) -> bool:
@@ -523,7 +539,7 @@ def _cell(lowering: Lowering, column: exp.Expression, level: int) -> Node:
         return sql("{}::ubigint", number)
     target, value = column.args["kind"], Typed(sql("{}::json", row), JSON)
     asked = paths(lowering, (column.args["path"],))
-    found = _only(extract(value, asked), asked, column=True)
+    found = _single_match(extract(value, asked), asked, column=True)
     if column.args.get("exists"):
         exists = sql("(case when {} is not null then ({} is not null)::int::json end)", row, found)
         return _as_type(Typed(exists, JSON), target, column=True)
@@ -531,20 +547,23 @@ def _cell(lowering: Lowering, column: exp.Expression, level: int) -> Node:
     def default(said: exp.Expression) -> Node:
         return _as_type(document(Typed(constant(said.name), TEXT), 1, "JSON_TABLE"), target, column=True)
 
-    error, number_type = _told(3669, column.name), _NUMBERS.get(type_named(target).kind)
+    error, number_type = _error_literal(3669, column.name), _NUMBERS.get(resolve_type(target).kind)
     if number_type is not None:
-        no_number = _told(3156, number_type, column.name)
+        no_number = _error_literal(3156, number_type, column.name)
         error = sql("(case when json_type({})='VARCHAR' then {} else {} end)", found, no_number, error)
-    no_scalar = _told(3666, column.name)
+    no_scalar = _error_literal(3666, column.name)
     error = sql(
         "(case when json_type({}) in ('ARRAY','OBJECT') then {} else {} end)", found, no_scalar, error
     )
-    handled = _Handled(column.args, {"empty": _told(3665, column.name), "error": error}, target, default)
+    handled = _ErrorClauses(
+        column.args, {"empty": _error_literal(3665, column.name), "error": error}, target, default
+    )
     return handled.or_else(_as_type(found, target, column=True), value, value, found)
 
 
 define(
-    exp.JSONColumnDef, lambda _, node: UINT if node.args.get("ordinality") else type_named(node.args["kind"])
+    exp.JSONColumnDef,
+    lambda _, node: UINT if node.args.get("ordinality") else resolve_type(node.args["kind"]),
 )
 
 
@@ -561,7 +580,7 @@ def json_rows(document: str, paths: str) -> list[list[str | None]]:
         Both are None if the clause does not contribute to the row.
     """
     rows, size_bytes = [], 0
-    for row in _rows(loaded(document), json.loads(paths)):
+    for row in _rows(load_canonical(document), json.loads(paths)):
         # Nested rows share their parent's document here, but the engine makes copies for each of them.
         size_bytes += sum(100 + len(cell or "") for cell in row)
         reserve(3 * size_bytes)
@@ -572,7 +591,7 @@ def json_rows(document: str, paths: str) -> list[list[str | None]]:
 def _rows(value: JsonValue, level: Sequence[Any]) -> Iterator[list[str | None]]:
     path, inner = level
     widths = list(map(_width, inner))
-    for at, row in enumerate(places(value, path_legs(path)).values(), 1):
+    for at, row in enumerate(find_matches(value, path_legs(path)).values(), 1):
         own, is_empty = [str(at), canonical(row)], True
         for place, each in enumerate(inner):
             for cells in _rows(row, each):

@@ -18,14 +18,14 @@ from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.functions.operators import remainder, remainder_type
 from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.lowering.functions.registry import Arguments, declare, formula, function, over_values
-from z4sql.sql.lowering.tree import Node, call, clause, constant, joined, sql
+from z4sql.sql.lowering.tree import Node, call, clause, constant, join_operands, sql
 from z4sql.sql.lowering.typed import Typed, as_text, bits_of, engine_type, integer, number, unrounded
 from z4sql.sql.planner.fold import ConstantFolder, Null, Number, to_number
 from z4sql.sql.values.types import TEXT_WIDTH, Kind, SqlType, double_text
-from z4sql.sql.values.warnings import kept, shown, warn, warn_once
+from z4sql.sql.values.warnings import query_sequence, truncate_for_message, warn, warn_once
 
 _INT_DIGITS = 18
-DIGITS_MAX = 37
+MAX_DIGITS = 37
 """Maximum number of integer digits that rounding can remove within DuckDB's 38-digit numbers."""
 
 
@@ -33,13 +33,13 @@ _DOUBLE_DIGITS = 400
 """An upper bound on the number of digits that a double has on either side of the decimal point."""
 
 
-def _measured_type(types: Types, arguments: Arguments) -> SqlType:
+def _rounding_type(types: Types, arguments: Arguments) -> SqlType:
     """Return the numeric type of the value to round. Temporal and other non-numeric values are DOUBLE."""
     type_ = types.of(arguments[0])
     return numeric(type_) if type_.kind in NUMBERS or type_.kind is Kind.NULL else DOUBLE
 
 
-def _measured(value: Typed) -> Typed:
+def _rounding_operand(value: Typed) -> Typed:
     converted = number(value)
     return converted if value.kind in NUMBERS or value.kind is Kind.NULL else Typed(converted.double, DOUBLE)
 
@@ -58,13 +58,13 @@ def _type_to_places(types: Types, arguments: Arguments) -> SqlType:
 
     MySQL manual: Mathematical Functions.
     """
-    type_, places = _measured_type(types, arguments), _places(types.context, arguments)
+    type_, places = _rounding_type(types, arguments), _places(types.context, arguments)
     if type_.kind is Kind.DECIMAL and isinstance(places, int):
         return decimal(min(places, type_.scale))
     return type_
 
 
-def _to_places(
+def _round_or_truncate(
     lowering: Lowering, arguments: Arguments, cut: Callable[[Typed, int], Node], macro: str
 ) -> Node:
     """Translate ROUND or TRUNCATE.
@@ -72,32 +72,32 @@ def _to_places(
     ``cut`` reduces an exact number to a given number of decimal places, and ``macro`` names the SQL macro
     that does the same for doubles.
     """
-    value, places = _measured(lowering.expression(arguments[0])), _places(lowering.context, arguments)
+    value, places = _rounding_operand(lowering.expression(arguments[0])), _places(lowering.context, arguments)
     type_ = engine_type(lowering.gives)
     if isinstance(places, Null):
         return sql("null::{}", type_)
     if isinstance(places, int):
         if value.kind is Kind.DOUBLE:
             return call(macro, value, max(min(places, _DOUBLE_DIGITS), -_DOUBLE_DIGITS))
-        return sql("{}::{}", cut(unrounded(value), max(min(places, value.type.scale), -DIGITS_MAX)), type_)
+        return sql("{}::{}", cut(unrounded(value), max(min(places, value.type.scale), -MAX_DIGITS)), type_)
     wanted = integer(lowering.expression(arguments[1]))
     if value.kind is Kind.DOUBLE:
         bounded = sql("greatest(least({0}, {1}), -{1})", wanted, _DOUBLE_DIGITS)
         return call("my_placed", wanted, call(macro, value, bounded))
     # DuckDB rounds decimals only to a constant number of places, so generate a branch for each number.
     scale = value.type.scale
-    cases = [clause("when {} then {}::{}", at, cut(value, at), type_) for at in range(-DIGITS_MAX, scale)]
-    bounded = sql("greatest(least({}, {}), -{})", wanted, scale, DIGITS_MAX)
-    rounded = clause("(case {} {} else {} end)", bounded, joined(" ", cases), value)
+    cases = [clause("when {} then {}::{}", at, cut(value, at), type_) for at in range(-MAX_DIGITS, scale)]
+    bounded = sql("greatest(least({}, {}), -{})", wanted, scale, MAX_DIGITS)
+    rounded = clause("(case {} {} else {} end)", bounded, join_operands(" ", cases), value)
     return call("my_placed", wanted, rounded)
 
 
-def _rounded(value: Typed, digits: int) -> Node:
+def _build_round(value: Typed, digits: int) -> Node:
     exact = value.node if value.kind is Kind.DECIMAL else sql("{}::decimal(20,0)", value)
     return sql("round({}, {})", exact, digits)
 
 
-def _cut(value: Typed, digits: int) -> Node:
+def _build_truncate(value: Typed, digits: int) -> Node:
     scale = value.type.scale
     if digits >= scale:
         return sql("{}::decimal(38,{})", value, scale)
@@ -107,29 +107,31 @@ def _cut(value: Typed, digits: int) -> Node:
     return sql("({0}::decimal(38,{1}) - {0}::decimal(38,{1}) % {2})", value, scale, unit)
 
 
-declare("ROUND", _type_to_places, lower=partial(_to_places, cut=_rounded, macro="my_round"))
-declare("TRUNCATE", _type_to_places, lower=partial(_to_places, cut=_cut, macro="my_truncated"))
+declare("ROUND", _type_to_places, lower=partial(_round_or_truncate, cut=_build_round, macro="my_round"))
+declare(
+    "TRUNCATE", _type_to_places, lower=partial(_round_or_truncate, cut=_build_truncate, macro="my_truncated")
+)
 
 
-def _whole_type(types: Types, arguments: Arguments) -> SqlType:
+def _ceil_or_floor_type(types: Types, arguments: Arguments) -> SqlType:
     """Return the type of CEIL or FLOOR. A DECIMAL gives an integer if all its values fit in 64 bits."""
-    type_ = _measured_type(types, arguments)
+    type_ = _rounding_type(types, arguments)
     if type_.kind is not Kind.DECIMAL:
         return type_
     return INT if 0 < type_.length - type_.scale < _INT_DIGITS else decimal(0)
 
 
-def _to_whole(names: str, name: str) -> None:
-    @function(names, _whole_type)
+def _ceil_or_floor(names: str, name: str) -> None:
+    @function(names, _ceil_or_floor_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
-        value = unrounded(_measured(lowering.expression(arguments[0])))
+        value = unrounded(_rounding_operand(lowering.expression(arguments[0])))
         if value.kind is not Kind.DECIMAL:
             return call(name, value) if value.kind is Kind.DOUBLE else value.node
         return sql("{}::{}", call(name, value), engine_type(lowering.gives))
 
 
-_to_whole("CEIL CEILING", "ceil")
-_to_whole("FLOOR", "floor")
+_ceil_or_floor("CEIL CEILING", "ceil")
+_ceil_or_floor("FLOOR", "floor")
 
 
 @over_values("ABS", lambda types, arguments: types.number(arguments[0]), number)
@@ -206,18 +208,18 @@ def _random(lowering: Lowering, arguments: Arguments) -> Node:
     return call("my_next_random", constant(place), seed, sql("random()"))
 
 
-_RANDOM_MAX: Final = 0x3FFFFFFF
+_MAX_RANDOM: Final = 0x3FFFFFFF
 
 
 def _random_series(seed: int) -> Iterator[float]:
     """Yield the same sequence as MySQL's random number generator (``randominit`` and ``my_rnd``)."""
     bits = seed % 2**32
-    one = (bits * 0x10001 + 55_555_555) % 2**32 % _RANDOM_MAX
-    other = bits * 0x10000001 % 2**32 % _RANDOM_MAX
+    one = (bits * 0x10001 + 55_555_555) % 2**32 % _MAX_RANDOM
+    other = bits * 0x10000001 % 2**32 % _MAX_RANDOM
     while True:
-        one = (one * 3 + other) % _RANDOM_MAX
-        other = (one + other + 33) % _RANDOM_MAX
-        yield one / _RANDOM_MAX
+        one = (one * 3 + other) % _MAX_RANDOM
+        other = (one + other + 33) % _MAX_RANDOM
+        yield one / _MAX_RANDOM
 
 
 @in_python("my_next_random", warns=True)
@@ -226,12 +228,12 @@ def next_random(place: int, seed: int, _row: float) -> float:
 
     If ``place`` is 0, the generator is reseeded and its first value is returned.
     """
-    return next(kept(place, lambda: _random_series(seed)) if place else _random_series(seed))
+    return next(query_sequence(place, lambda: _random_series(seed)) if place else _random_series(seed))
 
 
 # FORMAT(), which formats numbers for a locale.
 
-_DECIMALS_MAX: Final = 30
+_MAX_DECIMALS: Final = 30
 _WIDE: Final = Context(prec=400)
 _MARKS: Final = {
     ",.": """
@@ -282,7 +284,7 @@ def _format(lowering: Lowering, arguments: Arguments) -> Node:
 @in_python("my_format", warns=True)
 def format_exact(value: str, decimals: int, locale: str) -> str:
     """Implement FORMAT for an exact number that is given as a string, rounding half away from zero."""
-    places = max(0, min(decimals, _DECIMALS_MAX))
+    places = max(0, min(decimals, _MAX_DECIMALS))
     rounded = Decimal(value).quantize(Decimal(1).scaleb(-places), ROUND_HALF_UP, _WIDE)
     return _written(rounded or abs(rounded), locale)
 
@@ -290,7 +292,7 @@ def format_exact(value: str, decimals: int, locale: str) -> str:
 @in_python("my_format_double", warns=True)
 def format_double(value: float, decimals: int, locale: str) -> str:
     """Implement FORMAT for a double, rounding half to even."""
-    places = max(0, min(decimals, _DECIMALS_MAX))
+    places = max(0, min(decimals, _MAX_DECIMALS))
     scaled = value * 10.0**places
     rounded = round(scaled, 0) / 10.0**places if isfinite(scaled) else value
     return _written(Decimal(repr(rounded)).quantize(Decimal(1).scaleb(-places), context=_WIDE), locale)
@@ -331,7 +333,7 @@ def conv(text: str, source: int, target: int) -> str | None:
     # Cap the value at 2**64, because parsing a million digits exactly would take minutes.
     number = reduce(lambda value, digit: min(value * source + digit, 2**64), read, 0)
     if not read or number >= 2**64:
-        warn(1292, f"Truncated incorrect DECIMAL value: '{shown(text)}'")
+        warn(1292, f"Truncated incorrect DECIMAL value: '{truncate_for_message(text)}'")
     number = -number % 2**64 if sign == "-" else min(number, 2**64 - 1)
     digits, sign = "", ""
     if signed and number >= 2**63:

@@ -19,11 +19,11 @@ from z4sql.sql.binder.expression_types import (
     BINARY,
     BOOL,
     DOUBLE,
-    INSTANTS,
     INT,
     INT_MAX,
     NULL,
     NUMBERS,
+    TIMESTAMP_KINDS,
     UINT,
     UINT_MAX,
     Rule,
@@ -36,7 +36,7 @@ from z4sql.sql.binder.expression_types import (
 )
 from z4sql.sql.errors import SqlError, mysql_error, unsupported
 from z4sql.sql.lowering.expressions import LoweredQuery, Lowering, lowers
-from z4sql.sql.lowering.functions.dates import shift, type_of_moved
+from z4sql.sql.lowering.functions.dates import shift, shifted_type
 from z4sql.sql.lowering.functions.json_documents import json_string, order_key, truth_of
 from z4sql.sql.lowering.functions.registry import function
 from z4sql.sql.lowering.tree import (
@@ -46,31 +46,31 @@ from z4sql.sql.lowering.tree import (
     Operand,
     Value,
     clause,
-    joined,
-    listed,
+    comma_list,
+    join_operands,
     quoted,
     sql,
 )
 from z4sql.sql.lowering.typed import (
     DIVISION_DIGITS,
     Typed,
-    alike,
     as_bytes,
     as_text,
     bits_of,
-    clock_time,
     constant_text,
     divisor,
     engine_type,
-    instant,
     number,
     quotient,
-    truth,
+    to_condition,
+    to_datetime,
+    to_time,
+    unify_collations,
     unrounded,
     unscaled,
 )
 from z4sql.sql.parser.grammar import constant_bytes
-from z4sql.sql.parser.nodes import COMPARISONS, bare, row
+from z4sql.sql.parser.nodes import COMPARISONS, row, strip_parentheses
 from z4sql.sql.planner.fold import Bytes, ConstantFolder, DateTime, Number, Text
 from z4sql.sql.values.date_parsing import datetime_of_number
 from z4sql.sql.values.temporal import naive_text, parse_temporal
@@ -117,13 +117,13 @@ def _bytes(_lowering: Lowering, node: exp.Expression) -> Typed:
 
 def _type_of_sum(types: Types, node: exp.Expression) -> SqlType:
     if isinstance(node.expression, exp.Interval):
-        return type_of_moved(types, node.this, node.expression.this, node.expression.args.get("unit"))
+        return shifted_type(types, node.this, node.expression.this, node.expression.args.get("unit"))
     if isinstance(node.this, exp.Interval):
-        return type_of_moved(types, node.expression, node.this.this, node.this.args.get("unit"))
-    return combined_type(types.number(node.this), types.number(node.expression))
+        return shifted_type(types, node.expression, node.this.this, node.this.args.get("unit"))
+    return arithmetic_type(types.number(node.this), types.number(node.expression))
 
 
-def combined_type(left: SqlType, right: SqlType, *, is_product: bool = False) -> SqlType:
+def arithmetic_type(left: SqlType, right: SqlType, *, is_product: bool = False) -> SqlType:
     """Return the result type of adding or subtracting two numbers, or of multiplying if ``is_product``."""
     kinds = {left.kind, right.kind}
     if Kind.DOUBLE in kinds:
@@ -133,9 +133,9 @@ def combined_type(left: SqlType, right: SqlType, *, is_product: bool = False) ->
     return UINT if Kind.UINT in kinds else INT
 
 
-def combined(left: Typed, right: Typed, operator: str) -> Typed:
+def build_arithmetic(left: Typed, right: Typed, operator: str) -> Typed:
     """Build the expression ``left operator right`` for two numbers and ``+``, ``-`` or ``*``."""
-    type_ = combined_type(left.type, right.type, is_product=operator == "*")
+    type_ = arithmetic_type(left.type, right.type, is_product=operator == "*")
     if type_.kind is Kind.DOUBLE:
         return Typed(sql("({} {} {})", left.double, operator, right.double), type_)
     result = sql("({} {} {})", unrounded(left), operator, unrounded(right))
@@ -155,7 +155,7 @@ def _sum(lowering: Lowering, node: exp.Expression) -> Node:
         moved, by = by, moved
     if isinstance(by, exp.Interval):
         return shift(lowering, moved, by.this, by.args.get("unit"), sign)
-    return combined(*_numbers(lowering, node), "-" if sign < 0 else "+").node
+    return build_arithmetic(*_numbers(lowering, node), "-" if sign < 0 else "+").node
 
 
 def _of_numbers(rule: Callable[[SqlType, SqlType], SqlType]) -> Rule:
@@ -163,9 +163,9 @@ def _of_numbers(rule: Callable[[SqlType, SqlType], SqlType]) -> Rule:
     return lambda types, node: rule(types.number(node.this), types.number(node.expression))
 
 
-@lowers(exp.Mul, reads="this expression", gives=_of_numbers(partial(combined_type, is_product=True)))
+@lowers(exp.Mul, reads="this expression", gives=_of_numbers(partial(arithmetic_type, is_product=True)))
 def _multiply(lowering: Lowering, node: exp.Expression) -> Node:
-    return combined(*_numbers(lowering, node), "*").node
+    return build_arithmetic(*_numbers(lowering, node), "*").node
 
 
 @lowers(exp.Interval, reads="this", gives=INT)
@@ -177,7 +177,9 @@ def _interval(lowering: Lowering, node: exp.Expression) -> Node:
     if not isinstance(node.this, exp.Tuple) or len(node.this.expressions) < 2:
         raise unsupported("INTERVAL outside of date arithmetic")
     value, *bounds = (number(lowering.expression(each)).double for each in node.this.expressions)
-    below = joined(" ", [clause("when {} < {} then {}", value, bound, at) for at, bound in enumerate(bounds)])
+    below = join_operands(
+        " ", [clause("when {} < {} then {}", value, bound, at) for at, bound in enumerate(bounds)]
+    )
     return clause("(case when {} is null then -1 {} else {} end)::bigint", value, below, len(bounds))
 
 
@@ -201,7 +203,7 @@ def _negate(lowering: Lowering, node: exp.Expression) -> Node | Typed:
     return Typed(sql("(-{})", value), type_, None if value.exact is None else sql("(-{})", value.exact))
 
 
-def _warns(lowering: Lowering) -> bool:
+def _warns_on_zero_divisor(lowering: Lowering) -> bool:
     """Return whether division by zero raises a warning. MySQL manual: ERROR_FOR_DIVISION_BY_ZERO."""
     return "ERROR_FOR_DIVISION_BY_ZERO" in lowering.context.sql_mode
 
@@ -215,19 +217,19 @@ def _type_of_quotient(left: SqlType, right: SqlType) -> SqlType:
 
 @lowers(exp.Div, reads="this expression", gives=_of_numbers(_type_of_quotient))
 def _divide(lowering: Lowering, node: exp.Expression) -> Node:
-    (left, right), warns = _numbers(lowering, node), _warns(lowering)
+    (left, right), warns = _numbers(lowering, node), _warns_on_zero_divisor(lowering)
     if Kind.DOUBLE in (left.kind, right.kind):
         return sql("({} / {})", left.double, divisor(left, right, right.double, warns=warns))
     return quotient(left, right, warns=warns).node
 
 
-def _type_of_whole_quotient(left: SqlType, right: SqlType) -> SqlType:
+def _integer_quotient_type(left: SqlType, right: SqlType) -> SqlType:
     return UINT if Kind.UINT in (left.kind, right.kind) else INT
 
 
-@lowers(exp.IntDiv, reads="this expression", gives=_of_numbers(_type_of_whole_quotient))
-def _divide_whole(lowering: Lowering, node: exp.Expression) -> Node:
-    (left, right), warns = _numbers(lowering, node), _warns(lowering)
+@lowers(exp.IntDiv, reads="this expression", gives=_of_numbers(_integer_quotient_type))
+def _integer_divide(lowering: Lowering, node: exp.Expression) -> Node:
+    (left, right), warns = _numbers(lowering, node), _warns_on_zero_divisor(lowering)
     kinds = {left.kind, right.kind}
     if Kind.DOUBLE in kinds:
         whole = sql("trunc({} / {})", left.double, divisor(left, right, right.double, warns=warns))
@@ -256,7 +258,7 @@ def _modulo(lowering: Lowering, node: exp.Expression) -> Node:
 
 def remainder(lowering: Lowering, left: Typed, right: Typed) -> Node:
     """Build the expression ``left % right`` for two numbers. It is NULL if ``right`` is zero."""
-    type_, warns = remainder_type(left.type, right.type), _warns(lowering)
+    type_, warns = remainder_type(left.type, right.type), _warns_on_zero_divisor(lowering)
     if type_.kind is Kind.DOUBLE:
         return sql("({} % {})", left.double, divisor(left, right, right.double, warns=warns))
     if type_.kind is Kind.DECIMAL:
@@ -292,18 +294,20 @@ def _chain(lowering: Lowering, node: exp.Expression) -> Node:
     while isinstance(node, kind):
         parts.append(node.expression)
         node = node.this
-    conditions = [truth(lowering.expression(part)) for part in (node, *reversed(parts))]
-    return sql("({})", joined(f" {kind.key} ", conditions))
+    conditions = [to_condition(lowering.expression(part)) for part in (node, *reversed(parts))]
+    return sql("({})", join_operands(f" {kind.key} ", conditions))
 
 
 @lowers(exp.Xor, reads="this expression", gives=BOOL)
 def _xor(lowering: Lowering, node: exp.Expression) -> Node:
-    return sql("({} <> {})", *(truth(lowering.expression(side)) for side in (node.this, node.expression)))
+    return sql(
+        "({} <> {})", *(to_condition(lowering.expression(side)) for side in (node.this, node.expression))
+    )
 
 
 @lowers(exp.Not, reads="this", gives=BOOL)
 def _not(lowering: Lowering, node: exp.Expression) -> Node:
-    return sql("(not {})", truth(lowering.expression(node.this)))
+    return sql("(not {})", to_condition(lowering.expression(node.this)))
 
 
 # Comparisons of values of any types.
@@ -313,8 +317,8 @@ def _not(lowering: Lowering, node: exp.Expression) -> Node:
 _ENGINE = {operator: f"({{}} {operator} {{}})" for operator in COMPARISONS.values()}
 _ENGINE["<=>"] = "({} is not distinct from {})"
 _FLIPPED = {"<": ">", ">": "<", "<=": ">=", ">=": "<="}
-_TEMPORAL = INSTANTS | {Kind.DATE}
-_LISTED_MIN = 9
+_TEMPORAL = TIMESTAMP_KINDS | {Kind.DATE}
+_MIN_LISTED = 9
 _CONVERTED = NUMBERS | {Kind.BINARY, Kind.STRING}
 """The kinds of constants that are converted to datetimes when compared with a date or datetime."""
 
@@ -357,13 +361,13 @@ def order_text(value: Typed) -> Node:
 def compare(lowering: Lowering, operator: str, left: Typed, right: Typed) -> Node:
     """Build the condition ``left operator right``, with MySQL's type conversions and collations."""
     if Kind.NULL not in (left.kind, right.kind):
-        return sql(_ENGINE[operator], *_comparable(lowering, left, right, ordered=operator in _FLIPPED))
+        return sql(_ENGINE[operator], *_make_comparable(lowering, left, right, ordered=operator in _FLIPPED))
     if operator != "<=>":
         return sql("null::boolean")
     return is_null(right if left.kind is Kind.NULL else left)
 
 
-def _comparable(
+def _make_comparable(
     lowering: Lowering, left: Typed, right: Typed, *, ordered: bool = False
 ) -> tuple[Operand, Operand]:
     """Convert both operands so that DuckDB's native comparison gives the same result as MySQL's.
@@ -384,9 +388,9 @@ def _comparable(
     if kinds == {Kind.DATE}:
         return left, right
     if kinds & _TEMPORAL and all(one.kind not in NUMBERS or _is_date_number(one) for one in (left, right)):
-        return _comparable_instant(lowering, left), _comparable_instant(lowering, right)
+        return _to_comparable_timestamp(lowering, left), _to_comparable_timestamp(lowering, right)
     if Kind.TIME in kinds and not kinds & _TEMPORAL:
-        return clock_time(left), clock_time(right)
+        return to_time(left), to_time(right)
     if Kind.BINARY in kinds and kinds <= {Kind.BINARY, Kind.STRING}:
         return as_bytes(left), as_bytes(right)
     if kinds == {Kind.STRING}:
@@ -425,7 +429,7 @@ def _is_date_number(value: Typed) -> bool:
     return isinstance(known, int) and known >= 0 and datetime_of_number(str(known)) is not None
 
 
-def _comparable_instant(lowering: Lowering, value: Typed) -> Node:
+def _to_comparable_timestamp(lowering: Lowering, value: Typed) -> Node:
     """Convert an operand to a timestamp for comparison with a date or datetime.
 
     Raises:
@@ -433,19 +437,19 @@ def _comparable_instant(lowering: Lowering, value: Typed) -> Node:
     """
     known = constant_text(value)
     if known is not None:
-        return _instant_constant(parse_temporal(known).local_us(lowering.context.time_zone))
+        return _timestamp_constant(parse_temporal(known).local_us(lowering.context.time_zone))
     if value.kind is Kind.STRING:
         # An invalid date string counts as 0000-00-00, which is earlier than every valid date.
         return sql(
-            "(case when {0} is not null then coalesce(my_datetime({0}), {1}) end)", value, FIRST_MOMENT
+            "(case when {0} is not null then coalesce(my_datetime({0}), {1}) end)", value, MIN_DATETIME
         )
-    return instant(value, lowering.day_of(value)).node
+    return to_datetime(value, lowering.day_of(value)).node
 
 
-FIRST_MOMENT: Final = Constant(datetime_(1, 1, 1))
+MIN_DATETIME: Final = Constant(datetime_(1, 1, 1))
 
 
-def _instant_constant(naive_us: int) -> Node:
+def _timestamp_constant(naive_us: int) -> Node:
     return sql("(timestamp {})", quoted(naive_text(naive_us)))
 
 
@@ -463,10 +467,10 @@ def _compare_nodes(lowering: Lowering, operator: str, left: exp.Expression, righ
     if rows is not None:
         return rows
     one, other = (lowering.expression(left), left), (lowering.expression(right), right)
-    return compare(lowering, operator, *converted(lowering, one, other))
+    return compare(lowering, operator, *convert_operands(lowering, one, other))
 
 
-def converted(lowering: Lowering, one: _Side, other: _Side) -> tuple[Typed, Typed]:
+def convert_operands(lowering: Lowering, one: _Side, other: _Side) -> tuple[Typed, Typed]:
     """Return both operands of a comparison, converting a constant that is compared with a datetime column.
 
     The constant becomes a datetime, in the same way as in the planner. Each operand is given as its
@@ -475,22 +479,22 @@ def converted(lowering: Lowering, one: _Side, other: _Side) -> tuple[Typed, Type
     Raises:
         BadTemporal: If the constant is not a valid date.
     """
-    return _beside(lowering, one, other), _beside(lowering, other, one)
+    return _convert_constant(lowering, one, other), _convert_constant(lowering, other, one)
 
 
-def _beside(lowering: Lowering, side: _Side, other: _Side) -> Typed:
+def _convert_constant(lowering: Lowering, side: _Side, other: _Side) -> Typed:
     value, node = side
     if other[0].kind is Kind.JSON:
         return truth_of(node) or value
     if value.kind not in _CONVERTED or other[0].kind not in _TEMPORAL:
         return value
     folder = ConstantFolder(lowering.context)
-    constant = folder.fold(bare(node))
-    is_column = other[0].kind in INSTANTS and isinstance(bare(other[1]), exp.Column)
+    constant = folder.fold(strip_parentheses(node))
+    is_column = other[0].kind in TIMESTAMP_KINDS and isinstance(strip_parentheses(other[1]), exp.Column)
     if not isinstance(constant, (DateTime, Number, Bytes, Text) if is_column else DateTime):
         return value
     moment = folder.naive(constant)
-    return value if moment is None else Typed(_instant_constant(moment.naive_us), datetime(6))
+    return value if moment is None else Typed(_timestamp_constant(moment.naive_us), datetime(6))
 
 
 def _quantified(lowering: Lowering, operator: str, left: exp.Expression, right: exp.Expression) -> Node:
@@ -543,9 +547,9 @@ def _between(lowering: Lowering, node: exp.Expression) -> Node:
         values = [each if each.kind is Kind.NULL else Typed(number(each).double, DOUBLE) for each in values]
     elif Kind.JSON in kinds:
         values = [each if each.kind is Kind.NULL else as_text(each) for each in values]
-    value, *limits = alike(values)
+    value, *limits = unify_collations(values)
     low, high = (
-        compare(lowering, operator, *converted(lowering, (value, node.this), (limit, bound)))
+        compare(lowering, operator, *convert_operands(lowering, (value, node.this), (limit, bound)))
         for operator, limit, bound in zip((">=", "<="), limits, nodes[1:], strict=True)
     )
     return sql("({} and {})", low, high)
@@ -569,24 +573,24 @@ def _in(lowering: Lowering, node: exp.Expression) -> Node:
     members = [lowering.expression(member) for member in node.expressions]
     if value.kind is Kind.STRING and all(member.kind is Kind.STRING for member in members):
         collation = common_type([value.type, *(member.type for member in members)]).collation
-        return _listed_in(key(value, collation), [key(member, collation) for member in members])
-    if len(members) >= _LISTED_MIN:
+        return _in_list(key(value, collation), [key(member, collation) for member in members])
+    if len(members) >= _MIN_LISTED:
         looked_up = _in_numbers(value, members)
         if looked_up is not None:
             return looked_up
 
     return _any_of(
-        compare(lowering, "=", *converted(lowering, (value, node.this), (member, each)))
+        compare(lowering, "=", *convert_operands(lowering, (value, node.this), (member, each)))
         for member, each in zip(members, node.expressions, strict=True)
     )
 
 
 def _any_of(conditions: Iterable[Node]) -> Node:
-    return sql("({})", joined(" or ", conditions))
+    return sql("({})", join_operands(" or ", conditions))
 
 
-def _listed_in(value: Operand, members: Iterable[Operand]) -> Node:
-    return sql("({} in ({}))", value, listed(members))
+def _in_list(value: Operand, members: Iterable[Operand]) -> Node:
+    return sql("({} in ({}))", value, comma_list(members))
 
 
 def _in_numbers(value: Typed, members: list[Typed]) -> Node | None:
@@ -597,22 +601,22 @@ def _in_numbers(value: Typed, members: list[Typed]) -> Node | None:
     if any(member.kind is not Kind.INT for member in members):
         return None
     if value.kind is Kind.INT:
-        return _listed_in(value, members)
+        return _in_list(value, members)
     if value.kind is Kind.UINT:
-        return _listed_in(sql("{}::hugeint", value), members)
+        return _in_list(sql("{}::hugeint", value), members)
     if value.kind is Kind.STRING:
-        return _listed_in(number(value).double, [member.double for member in members])
+        return _in_list(number(value).double, [member.double for member in members])
     return None
 
 
 def _in_query(lowering: Lowering, node: exp.Expression, query: exp.Expression) -> Node:
-    values = [lowering.expression(member) for member in row(bare(node)) or [node]]
+    values = [lowering.expression(member) for member in row(strip_parentheses(node)) or [node]]
     inner, columns = _columns_of(lowering, query, "in_", len(values))
-    pairs = [_comparable(lowering, *pair) for pair in zip(values, columns, strict=True)]
+    pairs = [_make_comparable(lowering, *pair) for pair in zip(values, columns, strict=True)]
     left, right = zip(*pairs, strict=True)
     names = ", ".join(f"c{position}" for position in range(len(values)))
-    shown = left[0] if len(left) == 1 else sql("({})", listed(left))
-    found = clause("select {} from ({}) as in_({})", listed(right), inner, names)
+    shown = left[0] if len(left) == 1 else sql("({})", comma_list(left))
+    found = clause("select {} from ({}) as in_({})", comma_list(right), inner, names)
     return sql("({} in ({}))", shown, found)
 
 
@@ -626,7 +630,7 @@ def _is(lowering: Lowering, node: exp.Expression) -> Node:
     value = lowering.expression(node.this)
     if isinstance(node.expression, exp.Null):
         return is_null(value)
-    return sql("({} is {})", truth(value), "true" if node.expression.this else "false")
+    return sql("({} is {})", to_condition(value), "true" if node.expression.this else "false")
 
 
 @lowers(exp.Like, reads="this expression negate escape", gives=BOOL)
@@ -668,7 +672,7 @@ def compare_rows(
     Raises:
         SqlError: If the operands have different numbers of columns (1241).
     """
-    left, right = bare(left), bare(right)
+    left, right = strip_parentheses(left), strip_parentheses(right)
     if row(left) is None:
         left, right, operator = right, left, _FLIPPED.get(operator, operator)
     one, other = row(left), row(right)
@@ -680,24 +684,24 @@ def compare_rows(
     if other is None or len(other) != len(one):
         raise mysql_error(1241, len(one))
     others = [(lowering.expression(each), each) for each in other]
-    return _compared(
-        lowering, operator, [converted(lowering, *pair) for pair in zip(values, others, strict=True)]
+    return _compare_columns(
+        lowering, operator, [convert_operands(lowering, *pair) for pair in zip(values, others, strict=True)]
     )
 
 
 def _with_query(lowering: Lowering, operator: str, values: list[Typed], query: exp.Expression) -> Node:
     """Compare a row with a subquery. The result is NULL for no rows, and DuckDB rejects multiple rows."""
     inner, columns = _columns_of(lowering, query, "row_", len(values))
-    holds = _compared(lowering, operator, list(zip(values, columns, strict=True)))
+    holds = _compare_columns(lowering, operator, list(zip(values, columns, strict=True)))
     names = ", ".join(f"c{position}" for position in range(len(values)))
     return clause("(select {} from ({}) as row_({}))", holds, inner, names)
 
 
-def _compared(lowering: Lowering, operator: str, pairs: list[_Pair]) -> Node:
+def _compare_columns(lowering: Lowering, operator: str, pairs: list[_Pair]) -> Node:
     """Compare two rows column by column. For ordering, the first pair that differs decides."""
     if operator in ("=", "<=>", "<>"):
         parts = [compare(lowering, operator, one, other) for one, other in pairs]
-        return sql("({})", joined(" or " if operator == "<>" else " and ", parts))
+        return sql("({})", join_operands(" or " if operator == "<>" else " and ", parts))
     holds = compare(lowering, operator, *pairs[-1])
     for pair in reversed(pairs[:-1]):
         differ, equal = compare(lowering, operator[0], *pair), compare(lowering, "=", *pair)

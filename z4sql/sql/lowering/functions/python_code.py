@@ -69,7 +69,13 @@ def in_python(name: str, *, warns: bool = False, copies: int = 32) -> Callable[[
         result, *parameters = _engine_type(hints.pop("return")), *map(_engine_type, hints.values())
         takes_null = any(NoneType in get_args(hint) for hint in hints.values())
         _known[name] = PythonCode(
-            name, call if takes_null else _on_null_null(call), tuple(parameters), result, warns, False, copies
+            name,
+            call if takes_null else _propagate_null(call),
+            tuple(parameters),
+            result,
+            warns,
+            False,
+            copies,
         )
         return call
 
@@ -98,7 +104,7 @@ def _engine_type(hint: Any) -> str:
     return _TYPES[hint] if hint in _TYPES else _TYPES[inner[0]]
 
 
-def _on_null_null(call: Callable[..., Any]) -> Callable[..., Any]:
+def _propagate_null(call: Callable[..., Any]) -> Callable[..., Any]:
     # DuckDB checks the number of parameters, and `wraps` exposes the signature of the implementation.
     @wraps(call)
     def unless_null(*arguments: object) -> Any:
@@ -108,7 +114,7 @@ def _on_null_null(call: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @cache
-def load_domains() -> None:
+def load_function_modules() -> None:
     """Import every module of this package, so that each one registers its SQL functions."""
     package = import_module(__name__.rpartition(".")[0])
     for module in pkgutil.iter_modules(package.__path__):
@@ -117,5 +123,5 @@ def load_domains() -> None:
 
 def python_code() -> list[PythonCode]:
     """Return all the Python functions that must be installed in DuckDB."""
-    load_domains()
+    load_function_modules()
     return list(_known.values())

@@ -18,22 +18,22 @@ import regex
 from sqlglot import exp
 
 from z4sql.sql.binder.expression_types import BOOL, INT, common_type
-from z4sql.sql.errors import Rejected, mysql_error, refused
+from z4sql.sql.errors import UdfError, mysql_error, udf_error
 from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.functions.json_documents import is_content
 from z4sql.sql.lowering.functions.python_code import in_python
-from z4sql.sql.lowering.functions.registry import Arguments, Gives, function
+from z4sql.sql.lowering.functions.registry import Arguments, TypeRule, function
 from z4sql.sql.lowering.functions.strings import same_type
 from z4sql.sql.lowering.tree import Node, Operand, call, constant, sql
 from z4sql.sql.lowering.typed import Typed, as_bytes, as_text, constant_text, integer
 from z4sql.sql.memory import PACKET_BYTES, reserve
 from z4sql.sql.values.types import Collation, Kind
 
-_MATCH_S_MAX: Final = 0.2
+_MATCH_TIMEOUT_S: Final = 0.2
 """Maximum CPU seconds for matching one string, comparable to MySQL's ``regexp_time_limit``."""
-_PATTERN_MAX: Final = 4_000
+_MAX_PATTERN: Final = 4_000
 """Maximum characters in a pattern. Compiling takes about 20 microseconds per character."""
-_REPEATED_MAX: Final = 50_000
+_MAX_REPEATED: Final = 50_000
 """Maximum product of the repetition counts in a pattern that has repeated groups."""
 _PLAIN: Final = re.compile(
     r"""(?:[\w ,;:@/=<>"'%&~!.|)^-]|\((?!\?)|[*+?](?![*+?])|\\[^\w]|\[\^?[\w .:@/-]+\])*""", re.ASCII
@@ -45,7 +45,7 @@ _NO_INTERVAL: Final = re.compile(r"\{(?!\d+(?:,\d*)?\})")
 _ESCAPED: Final = re.compile(r"\\[pPNx]\{[^}]*\}|\\.|\[\^?\]?(?:\\.|\[:\^?\w+:\]|[^\]\\])*\]", re.DOTALL)
 """Pattern for escapes and character classes, which are masked before operators are checked."""
 
-_PROBLEMS: Final = {
+_ERROR_CODES: Final = {
     3691: r"missing \)|unbalanced parenthesis",
     3696: r"unterminated character set",
     3689: r"bad escape|incomplete escape",
@@ -60,7 +60,7 @@ _PROBLEMS: Final = {
 
 
 @lru_cache(maxsize=256)
-def _compiled(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
+def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
     """Compile a MySQL regular expression for the SQL function ``name``.
 
     ``mode`` holds the letters of the ``match_type`` argument. If it has both ``c`` and ``i``, the last one
@@ -70,42 +70,42 @@ def _compiled(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
         Rejected: If the mode or the pattern is invalid, or if the pattern is too large.
     """
     if set(mode) - set("cimnu"):
-        raise refused(1210, name)
+        raise udf_error(1210, name)
     if not pattern or "[[:<:]]" in pattern or "[[:>:]]" in pattern:
-        raise refused(3685)
+        raise udf_error(3685)
     operators = _ESCAPED.sub(lambda found: "x" * len(found[0]), pattern)
     problem = _NO_GROUP.search(operators)
     if problem is not None:
         raise _syntax(pattern, problem.start() + 1)
     if _NO_INTERVAL.search(operators, 1):
-        raise refused(3692)
+        raise udf_error(3692)
     repeated = prod(int(count) for count in re.findall(r"\)\{(?:\d+,)?(\d{1,9})", operators))
     most = max((int(count) for count in re.findall(r"[{,](\d{1,9})\}", operators)), default=1)
-    if len(pattern) > _PATTERN_MAX or (repeated > 1 and repeated * most > _REPEATED_MAX):
-        raise refused(3700)
+    if len(pattern) > _MAX_PATTERN or (repeated > 1 and repeated * most > _MAX_REPEATED):
+        raise udf_error(3700)
     cases = [letter for letter in mode if letter in "ci"]
     flags = regex.V1 | (regex.IGNORECASE if cases and cases[-1] == "i" else 0)
     flags |= (regex.MULTILINE if "m" in mode else 0) | (regex.DOTALL if "n" in mode else 0)
-    written = re.sub(r"\\k<(\w+)>|\\x\{([0-9A-Fa-f]{1,6})\}", _respelt, pattern)
+    written = re.sub(r"\\k<(\w+)>|\\x\{([0-9A-Fa-f]{1,6})\}", _translate_escape, pattern)
     try:
         return regex.compile(written, flags)
     except regex.error as error:
-        for code, words in _PROBLEMS.items():
+        for code, words in _ERROR_CODES.items():
             if re.search(words, str(error)):
-                raise refused(code) from error
+                raise udf_error(code) from error
         raise _syntax(pattern, getattr(error, "pos", None) or 0) from error
     except RecursionError as error:
-        raise refused(3698) from error
+        raise udf_error(3698) from error
 
 
-def _respelt(found: re.Match[str]) -> str:
+def _translate_escape(found: re.Match[str]) -> str:
     """Rewrite an ICU named backreference or hexadecimal escape in the syntax of `regex`."""
     return f"(?P={found[1]})" if found[1] else f"\\U{found[2]:>08}"
 
 
-def _syntax(pattern: str, at: int) -> Rejected:
+def _syntax(pattern: str, at: int) -> UdfError:
     line, character = pattern.count("\n", 0, at) + 1, at - pattern.rfind("\n", 0, at)
-    return refused(3688, line, character)
+    return udf_error(3688, line, character)
 
 
 def _matches(  # noqa: PLR0917 - as above
@@ -119,13 +119,13 @@ def _matches(  # noqa: PLR0917 - as above
         Rejected: If the pattern is invalid, the position is out of range (3686), or matching times out
             (3699).
     """
-    found = _compiled(pattern, mode, name)
+    found = _compile(pattern, mode, name)
     if position < 1 or position > max(len(text) + behind, 1):
-        raise refused(3686)
+        raise udf_error(3686)
     try:
-        yield from found.finditer(text, position - 1, timeout=_MATCH_S_MAX, concurrent=True)
+        yield from found.finditer(text, position - 1, timeout=_MATCH_TIMEOUT_S, concurrent=True)
     except TimeoutError as error:
-        raise refused(3699) from error
+        raise udf_error(3699) from error
 
 
 @in_python("my_regexp_like", copies=8)
@@ -143,7 +143,7 @@ def regexp_instr(  # noqa: PLR0917 - as MySQL has them
     If ``behind`` is 1, the result is the position after the end of the match instead of its start.
     """
     if behind not in (0, 1):
-        raise Rejected(1210, "Incorrect arguments to regexp_instr: return_option must be 1 or 0.")
+        raise UdfError(1210, "Incorrect arguments to regexp_instr: return_option must be 1 or 0.")
     found = next(
         islice(_matches(text, pattern, position, mode, "regexp_instr", 0), max(occurrence, 1) - 1, None), None
     )
@@ -174,14 +174,14 @@ def regexp_replace(  # noqa: PLR0917 - as MySQL has them
         out += piece
         end = match.end()
         if len(out) > PACKET_BYTES:
-            raise refused(3684)
+            raise udf_error(3684)
     reserve(3 * len(out))
     return out + text[end:]
 
 
 def _require_position(position: int, name: str) -> None:
     if position < 1:
-        raise refused(1583, name)
+        raise udf_error(1583, name)
 
 
 _REFERENCE: Final = re.compile(r"\\u([0-9A-Fa-f]{4})|\\(.|$)|\$(\d+)|\$\{(\w+)\}|(\$)", re.DOTALL)
@@ -201,10 +201,10 @@ def _replacement(match: regex.Match[str], new: str) -> str:
         if number is not None:
             digits = next((n for n in range(len(number), 1, -1) if int(number[:n]) <= match.re.groups), 1)
             if int(number[:digits]) > match.re.groups:
-                raise refused(3686)
+                raise udf_error(3686)
             return (match[int(number[:digits])] or "") + number[digits:]
         if name not in match.re.groupindex:
-            raise refused(3887)
+            raise udf_error(3887)
         return match[name] or ""
 
     if "$" not in new and "\\" not in new:
@@ -254,7 +254,7 @@ def _regexp_like(lowering: Lowering, arguments: Arguments) -> Node:
     text, pattern, letter = _operands(lowering, arguments, "regexp_like")
     known = constant_text(pattern) if isinstance(pattern, Typed) else None
     if known is not None and len(arguments) == 2:
-        _compiled(known, letter, "regexp_like")
+        _compile(known, letter, "regexp_like")
         plain, is_end = known.removesuffix("$"), known.endswith("$") and not known.endswith("\\$")
         if (
             _PLAIN.fullmatch(plain)
@@ -266,7 +266,7 @@ def _regexp_like(lowering: Lowering, arguments: Arguments) -> Node:
     return call("my_regexp_like", text, pattern, _mode(lowering, letter, arguments, 2))
 
 
-def _search(name: str, gives: Gives, texts: int, defaults: Sequence[int]) -> None:
+def _search(name: str, gives: TypeRule, texts: int, defaults: Sequence[int]) -> None:
     """Register a REGEXP function that is implemented in Python.
 
     It takes ``texts`` string arguments, then optional integers with the given ``defaults``, and then an

@@ -16,14 +16,14 @@ from sqlglot import exp
 from z4sql.sql.binder.expression_types import NULL, Types
 from z4sql.sql.errors import UnknownFunction, Unsupported, unsupported
 from z4sql.sql.lowering.expressions import Lowering, lowers
-from z4sql.sql.lowering.functions.python_code import load_domains
+from z4sql.sql.lowering.functions.python_code import load_function_modules
 from z4sql.sql.lowering.tree import Node, Operand, constant, sql
 from z4sql.sql.lowering.typed import Typed
 from z4sql.sql.values.signatures import SIGNATURES, Signature
 from z4sql.sql.values.types import SqlType
 
 Arguments: TypeAlias = Sequence[exp.Expression]
-Gives: TypeAlias = "SqlType | Callable[[Types, Arguments], SqlType]"
+TypeRule: TypeAlias = "SqlType | Callable[[Types, Arguments], SqlType]"
 FunctionHandler = Callable[[Lowering, Arguments], "Node | Typed"]
 Reader = Callable[[Typed], Operand]
 
@@ -36,7 +36,7 @@ class Function:
     """The implementation of a function. ``lower`` is None if it is absent or has a special syntax."""
 
     signature: Signature
-    gives: Gives = NULL
+    gives: TypeRule = NULL
     lower: FunctionHandler | None = None
     is_steady: bool = True
     """Whether the function is deterministic and has no side effects."""
@@ -47,7 +47,7 @@ class Function:
 _functions: dict[str, Function] = {}
 
 
-def function(names: str, gives: Gives, *, is_steady: bool = True) -> Callable[[F], F]:
+def function(names: str, gives: TypeRule, *, is_steady: bool = True) -> Callable[[F], F]:
     """Return a decorator that registers the translation of MySQL functions into DuckDB SQL.
 
     Args:
@@ -63,7 +63,7 @@ def function(names: str, gives: Gives, *, is_steady: bool = True) -> Callable[[F
     return register
 
 
-def over_values(names: str, gives: Gives, *readers: Reader) -> Callable[[W], W]:
+def over_values(names: str, gives: TypeRule, *readers: Reader) -> Callable[[W], W]:
     """Return a decorator like `function`, for a translation that needs only the argument values.
 
     Each argument is lowered, converted by the matching item of ``readers``, and passed positionally.
@@ -80,7 +80,7 @@ def over_values(names: str, gives: Gives, *readers: Reader) -> Callable[[W], W]:
     return register
 
 
-def formula(names: str, gives: Gives, pattern: str, *readers: Reader) -> None:
+def formula(names: str, gives: TypeRule, pattern: str, *readers: Reader) -> None:
     """Register MySQL functions that translate to the single SQL expression ``pattern``.
 
     Each argument is converted by the matching item of ``readers`` and fills a placeholder, as in `tree.sql`.
@@ -93,7 +93,7 @@ def formula(names: str, gives: Gives, pattern: str, *readers: Reader) -> None:
 
 
 def declare(
-    names: str, gives: Gives = NULL, *, is_steady: bool = True, lower: FunctionHandler | None = None
+    names: str, gives: TypeRule = NULL, *, is_steady: bool = True, lower: FunctionHandler | None = None
 ) -> None:
     """Register the space-separated functions ``names`` with a result type and the translator ``lower``.
 
@@ -104,7 +104,7 @@ def declare(
         _functions[name] = Function(SIGNATURES[name], gives, lower, is_steady)
 
 
-def absent(names: str, instead: str = "") -> None:
+def declare_unsupported(names: str, instead: str = "") -> None:
     """Register MySQL functions that z4 does not implement, so that calling one raises error 1235.
 
     ``names`` is separated by spaces, and ``instead`` is an alternative to suggest in the error message.
@@ -113,26 +113,26 @@ def absent(names: str, instead: str = "") -> None:
         _functions[name] = Function(SIGNATURES[name], instead=instead)
 
 
-def named(name: str) -> Function | None:
+def find_function(name: str) -> Function | None:
     """Return the registered function with this name, ignoring case, or None if it is unknown."""
-    return every_function().get(name.upper())
+    return all_functions().get(name.upper())
 
 
-def every_function() -> Mapping[str, Function]:
+def all_functions() -> Mapping[str, Function]:
     """Return all registered SQL functions, keyed by upper-case name."""
-    load_domains()
+    load_function_modules()
     return _functions
 
 
 def _type_of_call(types: Types, node: exp.Expression) -> SqlType:
-    found = named(node.name)
+    found = find_function(node.name)
     rule = NULL if found is None else found.gives
     return rule if isinstance(rule, SqlType) else rule(types, node.expressions)
 
 
 @lowers(exp.Anonymous, exp.AnonymousAggFunc, gives=_type_of_call, reads="this expressions")
-def _called(lowering: Lowering, node: exp.Expression) -> Node | Typed:
-    found = named(node.name)
+def _lower_call(lowering: Lowering, node: exp.Expression) -> Node | Typed:
+    found = find_function(node.name)
     if found is None:
         raise UnknownFunction(f"FUNCTION {lowering.context.database or 'z4'}.{node.name} does not exist")
     if found.lower is None:

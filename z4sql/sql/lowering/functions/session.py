@@ -13,10 +13,10 @@ from sqlglot import exp
 from z4sql.sql.binder.expression_types import INT, TEXT, UINT, Types, type_of_value
 from z4sql.sql.catalog.system_variables import VARIABLES, system_variable
 from z4sql.sql.context import StatementContext
-from z4sql.sql.errors import Rejected, unsupported
+from z4sql.sql.errors import UdfError, unsupported
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.functions.python_code import in_python
-from z4sql.sql.lowering.functions.registry import Arguments, absent, function
+from z4sql.sql.lowering.functions.registry import Arguments, declare_unsupported, function
 from z4sql.sql.lowering.tree import Constant, Node, call, sql
 from z4sql.sql.lowering.typed import Typed, integer, number
 from z4sql.sql.memory import require_running
@@ -52,7 +52,7 @@ def _session_variable(lowering: Lowering, node: exp.Expression) -> Node:
     return constant(_variable(lowering.context, node))
 
 
-def _of_session(names: str, value: Callable[[StatementContext], object]) -> None:
+def _register_session_function(names: str, value: Callable[[StatementContext], object]) -> None:
     """Register functions that take no arguments and return ``value(context)`` as a constant."""
 
     def gives(types: Types, _: Arguments) -> SqlType:
@@ -67,17 +67,17 @@ def _version(context: StatementContext) -> object:
     return VARIABLES["version"].default if context.variable is None else context.variable("version")
 
 
-_of_session("DATABASE SCHEMA", lambda context: context.database)
+_register_session_function("DATABASE SCHEMA", lambda context: context.database)
 # The account that authenticated the user. Accounts match any host.
-_of_session("CURRENT_USER", lambda context: f"{context.user}@%")
-_of_session("USER SESSION_USER SYSTEM_USER", lambda context: f"{context.user}@{context.host}")
-_of_session("CURRENT_ROLE", lambda _: "NONE")
-_of_session("CONNECTION_ID", lambda context: context.connection_id)
-_of_session("Z4_APPLIED_INDEX", lambda context: context.position.applied_index)
-_of_session("Z4_LAG_MS", lambda context: context.position.lag_ms)
-_of_session("FOUND_ROWS", lambda context: context.found_rows)
-_of_session("ROW_COUNT", lambda context: context.row_count)
-_of_session("VERSION", _version)
+_register_session_function("CURRENT_USER", lambda context: f"{context.user}@%")
+_register_session_function("USER SESSION_USER SYSTEM_USER", lambda context: f"{context.user}@{context.host}")
+_register_session_function("CURRENT_ROLE", lambda _: "NONE")
+_register_session_function("CONNECTION_ID", lambda context: context.connection_id)
+_register_session_function("Z4_APPLIED_INDEX", lambda context: context.position.applied_index)
+_register_session_function("Z4_LAG_MS", lambda context: context.position.lag_ms)
+_register_session_function("FOUND_ROWS", lambda context: context.found_rows)
+_register_session_function("ROW_COUNT", lambda context: context.row_count)
+_register_session_function("VERSION", _version)
 
 
 @function("LAST_INSERT_ID", UINT)
@@ -99,7 +99,7 @@ def sleep(seconds: float | None) -> int:
         SqlError: If the query is stopped while it waits.
     """
     if seconds is None or seconds < 0:
-        raise Rejected(1210, "Incorrect arguments to sleep.")
+        raise UdfError(1210, "Incorrect arguments to sleep.")
     end_s = time.monotonic() + seconds
     while (left_s := end_s - time.monotonic()) > 0:
         require_running()
@@ -141,7 +141,7 @@ def _name_const(lowering: Lowering, arguments: Arguments) -> Typed:
     return lowering.expression(arguments[1])
 
 
-absent(
+declare_unsupported(
     """
     AES_DECRYPT AES_ENCRYPT EXTRACTVALUE GET_LOCK GTID_SUBSET GTID_SUBTRACT ICU_VERSION IS_FREE_LOCK
     IS_USED_LOCK LOAD_FILE PS_CURRENT_THREAD_ID PS_THREAD_ID RANDOM_BYTES RELEASE_ALL_LOCKS

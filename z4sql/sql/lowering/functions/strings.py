@@ -20,25 +20,40 @@ from z4sql.sql.binder.expression_types import (
     TEXT,
     UINT,
     Types,
+    as_string_type,
     common_type,
-    printed,
 )
-from z4sql.sql.errors import Rejected
+from z4sql.sql.errors import UdfError
 from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.functions.checks import fits_packet
 from z4sql.sql.lowering.functions.operators import compare, key
 from z4sql.sql.lowering.functions.python_code import in_python
-from z4sql.sql.lowering.functions.registry import Arguments, absent, formula, function, over_values
-from z4sql.sql.lowering.tree import Constant, Node, call, clause, constant, joined, sql
-from z4sql.sql.lowering.typed import Typed, as_bytes, as_text, bits_of, constant_text, integer, number, once
+from z4sql.sql.lowering.functions.registry import (
+    Arguments,
+    declare_unsupported,
+    formula,
+    function,
+    over_values,
+)
+from z4sql.sql.lowering.tree import Constant, Node, call, clause, constant, join_operands, sql
+from z4sql.sql.lowering.typed import (
+    Typed,
+    as_bytes,
+    as_text,
+    bits_of,
+    constant_text,
+    evaluate_once,
+    integer,
+    number,
+)
 from z4sql.sql.memory import PACKET_BYTES, reserve
 from z4sql.sql.values.types import Collation, Kind, SqlType
-from z4sql.sql.values.warnings import shown, warn
+from z4sql.sql.values.warnings import truncate_for_message, warn
 
-_POSITION_MAX = 2**31 - 1
+_MAX_POSITION = 2**31 - 1
 
 
-def _type_of_texts(types: Types, texts: Arguments, *, like_first: bool = False) -> SqlType:
+def _string_result_type(types: Types, texts: Arguments, *, like_first: bool = False) -> SqlType:
     """Return the result type of a string function, which is binary if any of ``texts`` is binary.
 
     If ``like_first`` is true, the result has the collation of the first argument.
@@ -52,14 +67,14 @@ def _type_of_texts(types: Types, texts: Arguments, *, like_first: bool = False) 
 def same_type(types: Types, arguments: Arguments) -> SqlType:
     """Return the string type of the first argument, which is binary only if that argument is binary."""
     type_ = types.of(arguments[0])
-    return BINARY if type_.kind is Kind.BINARY else printed(type_)
+    return BINARY if type_.kind is Kind.BINARY else as_string_type(type_)
 
 
 def _printed_type(types: Types, arguments: Arguments) -> SqlType:
-    return printed(types.of(arguments[0]))
+    return as_string_type(types.of(arguments[0]))
 
 
-class _Texts(NamedTuple):
+class _StringArguments(NamedTuple):
     """The string arguments of a function, and their common type.
 
     If any argument is binary, all are decoded as Latin-1, so that each byte is one character.
@@ -73,12 +88,12 @@ class _Texts(NamedTuple):
         return call("my_octets", text) if self.type.kind is Kind.BINARY else text
 
 
-def _texts(lowering: Lowering, nodes: Arguments) -> _Texts:
+def _texts(lowering: Lowering, nodes: Arguments) -> _StringArguments:
     values = [lowering.expression(node) for node in nodes]
-    type_ = _type_of_texts(lowering.types, nodes)
+    type_ = _string_result_type(lowering.types, nodes)
     if type_.kind is Kind.BINARY:
-        return _Texts([Typed(call("my_latin1", as_bytes(value)), TEXT) for value in values], type_)
-    return _Texts([as_text(value) for value in values], type_)
+        return _StringArguments([Typed(call("my_latin1", as_bytes(value)), TEXT) for value in values], type_)
+    return _StringArguments([as_text(value) for value in values], type_)
 
 
 def _text_or_bytes(value: Typed) -> Typed:
@@ -122,7 +137,9 @@ def _length(value: Typed) -> Node:
     return sql("{}::bigint", call("octet_length" if value.kind is Kind.BINARY else "length", value))
 
 
-def _of_texts(name: str, pattern: str, *, numbers: Sequence[int] = (), like_first: bool = False) -> None:
+def _register_string_function(
+    name: str, pattern: str, *, numbers: Sequence[int] = (), like_first: bool = False
+) -> None:
     """Register a string function that translates to the single SQL expression ``pattern``.
 
     The arguments at the indexes ``numbers`` are converted to integers, and the others to strings.
@@ -132,7 +149,7 @@ def _of_texts(name: str, pattern: str, *, numbers: Sequence[int] = (), like_firs
         return [each for at, each in enumerate(arguments) if at not in numbers]
 
     def gives(types: Types, arguments: Arguments) -> SqlType:
-        return _type_of_texts(types, texts(arguments), like_first=like_first)
+        return _string_result_type(types, texts(arguments), like_first=like_first)
 
     @function(name, gives)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
@@ -145,7 +162,7 @@ def _of_texts(name: str, pattern: str, *, numbers: Sequence[int] = (), like_firs
         return found.gives(sql(pattern, *operands))
 
 
-_of_texts(
+_register_string_function(
     "INSERT",
     "(case when {3} is null then null when {1} not between 1 and length({0}) then {0}"
     " else left({0}, {1} - 1) || {3} || case when {2} < 0 then ''"
@@ -153,14 +170,14 @@ _of_texts(
     numbers=(1, 2),
     like_first=True,
 )
-_of_texts("REVERSE", "my_reverse({})")
-_of_texts("REPEAT", "repeat({0}, my_repetitions('repeat', {0}, {1}))", numbers=(1,))
-_of_texts("REPLACE", "my_replaced({}, {}, {})", like_first=True)
-_of_texts("SUBSTRING_INDEX", "my_substring_index({}, {}, {})", numbers=(2,))
+_register_string_function("REVERSE", "my_reverse({})")
+_register_string_function("REPEAT", "repeat({0}, my_repetitions('repeat', {0}, {1}))", numbers=(1,))
+_register_string_function("REPLACE", "my_replaced({}, {}, {})", like_first=True)
+_register_string_function("SUBSTRING_INDEX", "my_substring_index({}, {}, {})", numbers=(2,))
 
 
-def _joined(name: str, made: Callable[[Sequence[Typed]], Node]) -> None:
-    @function(name, _type_of_texts)
+def _concat(name: str, made: Callable[[Sequence[Typed]], Node]) -> None:
+    @function(name, _string_result_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         found = _texts(lowering, arguments)
         return found.gives(made(found.texts))
@@ -169,13 +186,13 @@ def _joined(name: str, made: Callable[[Sequence[Typed]], Node]) -> None:
 def concatenate(texts: Sequence[Typed]) -> Node:
     """Join strings with ``||``. Long lists are split in halves, because each operator copies its operands."""
     if len(texts) <= 4:
-        return joined(" || ", texts)
+        return join_operands(" || ", texts)
     middle = len(texts) // 2
-    return joined(" || ", [concatenate(texts[:middle]), concatenate(texts[middle:])])
+    return join_operands(" || ", [concatenate(texts[:middle]), concatenate(texts[middle:])])
 
 
-_joined("CONCAT", concatenate)
-_joined("CONCAT_WS", lambda texts: call("concat_ws", *texts))
+_concat("CONCAT", concatenate)
+_concat("CONCAT_WS", lambda texts: call("concat_ws", *texts))
 
 
 def _mapped(names: str, macro: str) -> None:
@@ -189,8 +206,8 @@ _mapped("LOWER LCASE", "lower")
 formula("SOUNDEX", _printed_type, "my_soundex({})", as_text)
 
 
-_of_texts("LEFT", "left({}, my_not_negative({}))", numbers=(1,))
-_of_texts("RIGHT", "right({}, my_not_negative({}))", numbers=(1,))
+_register_string_function("LEFT", "left({}, my_not_negative({}))", numbers=(1,))
+_register_string_function("RIGHT", "right({}, my_not_negative({}))", numbers=(1,))
 
 
 @function("SUBSTRING SUBSTR MID", same_type)
@@ -198,7 +215,7 @@ def _substring(lowering: Lowering, arguments: Arguments) -> Node:
     found = _texts(lowering, arguments[:1])
     (value,), (first, *count) = found.texts, (integer(lowering.expression(each)) for each in arguments[1:])
     known = first.value if isinstance(first, Constant) else None
-    is_plain = isinstance(known, int) and 0 < known <= _POSITION_MAX
+    is_plain = isinstance(known, int) and 0 < known <= _MAX_POSITION
     begin = first if is_plain else call("my_position", first)
     part = call("substr", value, begin, *(call("my_not_negative", each) for each in count))
     if not is_plain:
@@ -208,9 +225,9 @@ def _substring(lowering: Lowering, arguments: Arguments) -> Node:
     return found.gives(part)
 
 
-def _padded(name: str) -> None:
+def _pad(name: str) -> None:
     def gives(types: Types, arguments: Arguments) -> SqlType:
-        return _type_of_texts(types, arguments[::2], like_first=True)
+        return _string_result_type(types, arguments[::2], like_first=True)
 
     @function(name.upper(), gives)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
@@ -225,12 +242,12 @@ def _padded(name: str) -> None:
         return found.gives(call("my_padded", call(name, value, width, pattern), value, length, fill))
 
 
-_padded("lpad")
-_padded("rpad")
+_pad("lpad")
+_pad("rpad")
 
 
 def _trims(name: str, position: str) -> None:
-    @function(name, _type_of_texts)
+    @function(name, _string_result_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         """Translate a trim call. Only ``TRIM(removed FROM text)`` has a second argument."""
         found = _texts(lowering, arguments)
@@ -247,11 +264,11 @@ _trims("RTRIM", "TRAILING")
 
 @function("INSTR", INT)
 def _instr(lowering: Lowering, arguments: Arguments) -> Node:
-    return _located(lowering, arguments[::-1])
+    return _locate(lowering, arguments[::-1])
 
 
 @function("LOCATE", INT)
-def _located(lowering: Lowering, arguments: Arguments) -> Node:
+def _locate(lowering: Lowering, arguments: Arguments) -> Node:
     found = _texts(lowering, arguments[:2])
     wanted, inside = found.texts
     ignores_case = found.type.kind is Kind.STRING and inside.type.collation is Collation.AI_CI
@@ -265,14 +282,14 @@ def _located(lowering: Lowering, arguments: Arguments) -> Node:
     return sql("my_located({}, {}, {})::bigint", at, begin, size)
 
 
-@function("ELT", lambda types, arguments: _type_of_texts(types, arguments[1:]))
+@function("ELT", lambda types, arguments: _string_result_type(types, arguments[1:]))
 def _elt(lowering: Lowering, arguments: Arguments) -> Node:
     at, found = integer(lowering.expression(arguments[0])), _texts(lowering, arguments[1:])
     branches = [clause("when {} then {}", position, text) for position, text in enumerate(found.texts, 1)]
-    return found.gives(clause("(case {} {} end)", at, joined(" ", branches)))
+    return found.gives(clause("(case {} {} end)", at, join_operands(" ", branches)))
 
 
-@function("MAKE_SET", lambda types, arguments: _type_of_texts(types, arguments[1:]))
+@function("MAKE_SET", lambda types, arguments: _string_result_type(types, arguments[1:]))
 def _make_set(lowering: Lowering, arguments: Arguments) -> Node:
     bits, found = bits_of(lowering.expression(arguments[0])), _texts(lowering, arguments[1:])
 
@@ -284,10 +301,10 @@ def _make_set(lowering: Lowering, arguments: Arguments) -> Node:
         joined_ = call("concat_ws", constant(","), *members)
         return sql("(case when {} is not null then {} end)", values[0], joined_)
 
-    return found.gives(once([Typed(bits, UINT)], chosen))
+    return found.gives(evaluate_once([Typed(bits, UINT)], chosen))
 
 
-@function("EXPORT_SET", lambda types, arguments: _type_of_texts(types, arguments[1:4]))
+@function("EXPORT_SET", lambda types, arguments: _string_result_type(types, arguments[1:4]))
 def _export_set(lowering: Lowering, arguments: Arguments) -> Node:
     bits, found = bits_of(lowering.expression(arguments[0])), _texts(lowering, arguments[1:4])
     on, off, *given = found.texts
@@ -321,9 +338,9 @@ def _field(lowering: Lowering, arguments: Arguments) -> Node:
             clause("when {} then {}", compare(lowering, "=", parts[0], choice), at)
             for at, choice in enumerate(members[1:], 1)
         ]
-        return clause("(case {} else 0 end)::bigint", joined(" ", whens))
+        return clause("(case {} else 0 end)::bigint", join_operands(" ", whens))
 
-    return once(members[:1], position)
+    return evaluate_once(members[:1], position)
 
 
 @function("FIND_IN_SET", INT)
@@ -343,7 +360,7 @@ def _find_in_set(lowering: Lowering, arguments: Arguments) -> Node:
 @function("CHAR", BINARY)
 def _char(lowering: Lowering, arguments: Arguments) -> Node:
     codes = [sql("coalesce(my_char({}), ''::blob)", integer(lowering.expression(each))) for each in arguments]
-    return joined(" || ", codes)
+    return join_operands(" || ", codes)
 
 
 @function("HEX", TEXT)
@@ -379,7 +396,7 @@ def _quote(text: Typed) -> Node:
     return sql("(case when {} is null then 'NULL' else chr(39)||{}||chr(39) end)", text, escaped)
 
 
-_CANDIDATES_MAX = 1_000
+_MAX_CANDIDATES = 1_000
 """Maximum candidate matches that `find` checks. Each check takes time proportional to its length."""
 _INVALID_BYTES = 6
 """The number of bytes of an invalid string that a warning quotes."""
@@ -447,14 +464,14 @@ def find(text: str, piece: str) -> int:
 
     As in MySQL's ``my_instr_mb``, a match must have the same length in bytes, so ``e`` does not match ``é``.
     """
-    parts, sought, size = list(map(_folded, text)), "".join(map(_folded, piece)), len(piece.encode())
+    parts, sought, size = list(map(_fold, text)), "".join(map(_fold, piece)), len(piece.encode())
     edges = list(enumerate(accumulate(map(len, parts), initial=0)))
     # A combining character folds to an empty string, and belongs to the preceding character.
     starts, ends = {length: at for at, length in edges}, {length: at for at, length in reversed(edges)}
     bytes_before = list(accumulate((len(character.encode()) for character in text), initial=0))
     folded = "".join(parts)
     found = folded.find(sought)
-    for _ in range(_CANDIDATES_MAX):
+    for _ in range(_MAX_CANDIDATES):
         if found < 0:
             return 0
         first, end = starts.get(found), ends.get(found + len(sought))
@@ -465,7 +482,7 @@ def find(text: str, piece: str) -> int:
 
 
 @lru_cache(maxsize=4096)
-def _folded(character: str) -> str:
+def _fold(character: str) -> str:
     plain = unicodedata.normalize("NFD", character.replace("ß", "ss"))
     return "".join(one for one in plain if not unicodedata.combining(one)).lower()
 
@@ -538,7 +555,7 @@ def sized_binary(data: bytes, size: int) -> bytes:
     """Implement CAST AS BINARY(size): pad ``data`` with zero bytes, or truncate it with a warning."""
     if len(data) > size:
         written = "".join(chr(one) if 32 <= one < 127 else f"\\x{one:02X}" for one in data[:128])
-        warn(1292, f"Truncated incorrect BINARY({size}) value: '{shown(written)}'")
+        warn(1292, f"Truncated incorrect BINARY({size}) value: '{truncate_for_message(written)}'")
     reserve(3 * size)
     return data[:size].ljust(size, b"\0")
 
@@ -559,11 +576,13 @@ def crc32(data: bytes) -> int:
 formula("INET_ATON", INT, "my_inet_aton({})", as_text)
 formula("INET_NTOA", TEXT, "my_inet_ntoa({})", integer)
 formula("UUID_TO_BIN", BINARY, "my_uuid_to_bin({}, coalesce({}, 0))", as_text, integer)
-absent(
+declare_unsupported(
     "INET6_ATON INET6_NTOA IS_IPV4 IS_IPV6 IS_IPV4_COMPAT IS_IPV4_MAPPED",
     "store addresses as strings and match them with REGEXP or LIKE",
 )
-absent("BIN_TO_UUID IS_UUID", "use HEX() to convert a UUID to a string, and REGEXP to validate it")
+declare_unsupported(
+    "BIN_TO_UUID IS_UUID", "use HEX() to convert a UUID to a string, and REGEXP to validate it"
+)
 
 
 @function("UUID", TEXT, is_steady=False)
@@ -607,9 +626,9 @@ def uuid_to_bin(text: str, swap: int) -> bytes:
     try:
         data = uuid.UUID(text).bytes
     except ValueError as error:
-        raise Rejected(1411, _incorrect(text, "uuid_to_bin")) from error
+        raise UdfError(1411, _incorrect(text, "uuid_to_bin")) from error
     return data[6:8] + data[4:6] + data[:4] + data[8:] if swap else data
 
 
 def _incorrect(value: str, function: str) -> str:
-    return f"Incorrect string value: '{shown(value)}' for function {function}"
+    return f"Incorrect string value: '{truncate_for_message(value)}' for function {function}"

@@ -1,7 +1,7 @@
 """Tests that the result cache never returns a stale result or one that the user may not see.
 
 Each seed generates one history. To rerun a failing one, use ``pytest
-"tests/sql/statements/test_kept_answers.py::NAME[SEED]"``.
+"tests/sql/statements/test_result_cache.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations
@@ -67,13 +67,13 @@ class CountingService(QueryService):
         self.stood += found
         return found
 
-    async def _admitted(self, *arguments: object) -> object:  # type: ignore[override]
+    async def _admit(self, *arguments: object) -> object:  # type: ignore[override]
         self.ran += 1
-        return await super()._admitted(*arguments)  # type: ignore[arg-type]
+        return await super()._admit(*arguments)  # type: ignore[arg-type]
 
 
 @dataclass
-class Asked:
+class QueryClient:
     """A front end over a task state machine, with an open session for root."""
 
     front: Front
@@ -96,14 +96,14 @@ class Asked:
 USERS: dict[str, User] = {}
 
 
-def asked(machine: TaskMachine, engine: Engine) -> Asked:
+def asked(machine: TaskMachine, engine: Engine) -> QueryClient:
     copy = DirectCopy(machine)
     service = CountingService(copy, engine, Z4Catalog())
     user = USERS.get if USERS else lambda name: User(name, frozenset({UserRole.ADMIN}))
     front = Front(
         service, Z4Catalog(), ConnectionRegistry(), lambda: START_US, users=SimpleNamespace(by_name=user)
     )
-    return Asked(front, service, copy, front.open_session(1, "root", "localhost", "z4", {}))
+    return QueryClient(front, service, copy, front.open_session(1, "root", "localhost", "z4", {}))
 
 
 @pytest.fixture(scope="module")

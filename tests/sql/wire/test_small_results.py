@@ -1,7 +1,7 @@
 """Tests that the fast path for small results, which bypasses Arrow, writes the same bytes as usual.
 
 Each seed generates one history. To rerun a failing one, use ``pytest
-"tests/sql/wire/test_brief_results.py::NAME[SEED]"``.
+"tests/sql/wire/test_small_results.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ MANNERS = (
 )
 
 
-class Written:
+class RecordingStream:
     """A fake `PacketStream` that collects the bytes of a response."""
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class Written:
         pass
 
 
-class Asked:
+class CommandDriver:
     """A client session with a dedicated front end over a task state machine."""
 
     def __init__(self, machine: TaskMachine, engine: Engine, capabilities: Capabilities, user: User) -> None:
@@ -81,7 +81,7 @@ class Asked:
             lambda: START_US,
             users=SimpleNamespace(by_name=lambda name: user),
         )
-        self.stream = Written()
+        self.stream = RecordingStream()
         self.session = front.open_session(1, "root", "localhost", "z4", {})
         self.commands = Commands(
             self.session,
@@ -120,7 +120,7 @@ async def test_fast_path_writes_the_same_bytes_as_the_normal_path(
     history = History(seed, opened(tmp_path / "witness"))
     machine = TaskMachine(tmp_path / "copy", with_due_index=False, observer=SegmentCache())
     machine.open()
-    clients = [Asked(machine, engine, manner, ADMINISTRATOR) for manner in MANNERS]
+    clients = [CommandDriver(machine, engine, manner, ADMINISTRATOR) for manner in MANNERS]
     compared = 0
     for _ in range(12):
         history.grow(choose.choice((1, 5, 20)))
@@ -134,7 +134,7 @@ async def test_fast_path_writes_the_same_bytes_as_the_normal_path(
             )
             client, manner = choose.choice(list(zip(clients, MANNERS, strict=True)))
             found = client.at_once(text)
-            expected = await Asked(machine, engine, manner, ADMINISTRATOR).usually(text)
+            expected = await CommandDriver(machine, engine, manner, ADMINISTRATOR).usually(text)
             assert found is None or found == expected, text
             compared += found is not None
             assert await client.usually(text) == expected, text
@@ -149,7 +149,7 @@ async def test_fast_path_respects_permissions_and_session_settings(tmp_path: Pat
     history.grow(20)
     machine.apply(history.log.entries)
     rights = [ADMINISTRATOR]
-    client = Asked(machine, engine, MANNERS[0], ADMINISTRATOR)
+    client = CommandDriver(machine, engine, MANNERS[0], ADMINISTRATOR)
     client.commands._front._users.by_name = lambda name: rights[0]  # type: ignore[attr-defined]
     text = FORMS[3].format(n=NAMESPACES[0], lo="2022-04-15", hi="2022-04-16")
     await client.usually(text)

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from tests.samples import examples
 from tests.sql.planner_tables import us
-from tests.sql.service import answer, service_over
+from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import Unbounded
@@ -73,7 +73,7 @@ class World:
         self.unplanned: QueryService = self.runner.run(self._service())
 
     async def _service(self) -> QueryService:
-        return service_over(self.machine)[0]
+        return create_service(self.machine)[0]
 
     def rows(
         self, sql: str, *, planned: bool, context: StatementContext | None = None
@@ -81,7 +81,7 @@ class World:
         before: Any = compiled_query.Planner
         compiled_query.Planner = Planner if planned else Unplanned  # type: ignore[misc]
         try:
-            return self.runner.run(answer(self.service if planned else self.unplanned, sql, context))
+            return self.runner.run(run_query(self.service if planned else self.unplanned, sql, context))
         finally:
             compiled_query.Planner = before  # type: ignore[misc]
 

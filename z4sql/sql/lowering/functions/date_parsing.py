@@ -12,24 +12,24 @@ from typing import Final
 
 from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.values.date_parsing import (
-    TIME_MAX_US,
-    amount_of,
+    MAX_TIME_US,
     datetime_of_number,
+    pad_date_number,
+    parse_compound_interval,
     read_time,
     time_of_number,
-    written_number,
 )
 from z4sql.sql.values.temporal import (
     EPOCH,
     MICROSECOND,
     Temporal,
-    Written,
+    TemporalFields,
     read_temporal,
-    read_written,
+    split_temporal,
     try_temporal,
 )
 from z4sql.sql.values.types import time_text
-from z4sql.sql.values.warnings import shown, warn, warn_once
+from z4sql.sql.values.warnings import truncate_for_message, warn, warn_once
 
 _DATED: Final = re.compile(r"\s*(?:\d{1,4}[^\d\s:]+\d{1,2}[^\d\s]+\d|\d{8}(?!\d)|\d{12})", re.ASCII)
 """Pattern for strings that start with a date rather than a time."""
@@ -38,7 +38,7 @@ _DATED: Final = re.compile(r"\s*(?:\d{1,4}[^\d\s:]+\d{1,2}[^\d\s]+\d|\d{8}(?!\d)
 # Conversions that DuckDB calls. The variants for constants warn once rather than once per row.
 
 
-def _read_by_the_engine(kind: str, tell: Callable[[int, str], None]) -> None:
+def _register_parsers(kind: str, tell: Callable[[int, str], None]) -> None:
     """Register the functions that parse a string as a datetime, date or time.
 
     ``kind`` becomes part of their names, and ``tell`` records their warnings.
@@ -46,7 +46,7 @@ def _read_by_the_engine(kind: str, tell: Callable[[int, str], None]) -> None:
 
     @in_python(f"my_{kind}_datetime", warns=True)
     def any_datetime(text: str) -> datetime | None:
-        found = _told_datetime(text, tell)
+        found = _datetime_with_warnings(text, tell)
         return None if found is None else found.moment
 
     @in_python(f"my_{kind}_day", warns=True)
@@ -54,32 +54,32 @@ def _read_by_the_engine(kind: str, tell: Callable[[int, str], None]) -> None:
         """Parse a datetime for a caller that needs only the date, with the warning for invalid dates."""
         found = read_temporal(text)
         if found is None or found.goes_on:
-            tell(1292, f"Truncated incorrect date value: '{shown(text)}'")
+            tell(1292, f"Truncated incorrect date value: '{truncate_for_message(text)}'")
         return None if found is None else found.moment
 
     @in_python(f"my_{kind}_time", warns=True)
     def any_time(text: str) -> int | None:
-        return _told_time(text, tell)
+        return _time_with_warnings(text, tell)
 
 
-_read_by_the_engine("any", warn)
-_read_by_the_engine("constant", warn_once)
+_register_parsers("any", warn)
+_register_parsers("constant", warn_once)
 
 
-def _told_datetime(text: str, tell: Callable[[int, str], None] = warn) -> Temporal | None:
+def _datetime_with_warnings(text: str, tell: Callable[[int, str], None] = warn) -> Temporal | None:
     found = read_temporal(text)
     if found is None:
-        tell(1292, f"Incorrect datetime value: '{shown(text)}'")
+        tell(1292, f"Incorrect datetime value: '{truncate_for_message(text)}'")
     elif found.goes_on:
         kind = "date" if found.is_date else "datetime"
-        tell(1292, f"Truncated incorrect {kind} value: '{shown(text)}'")
+        tell(1292, f"Truncated incorrect {kind} value: '{truncate_for_message(text)}'")
     return found
 
 
-def _told_time(text: str, tell: Callable[[int, str], None] = warn) -> int | None:
+def _time_with_warnings(text: str, tell: Callable[[int, str], None] = warn) -> int | None:
     microseconds, whole = read_time(text)
     if not whole:
-        tell(1292, f"Truncated incorrect time value: '{shown(text)}'")
+        tell(1292, f"Truncated incorrect time value: '{truncate_for_message(text)}'")
     return microseconds
 
 
@@ -87,7 +87,7 @@ def _told_time(text: str, tell: Callable[[int, str], None] = warn) -> int | None
 def any_datetime_of_number(text: str) -> datetime | None:
     moment = datetime_of_number(text)
     if moment is None:
-        warn(1292, f"Incorrect datetime value: '{shown(text)}'")
+        warn(1292, f"Incorrect datetime value: '{truncate_for_message(text)}'")
     return moment
 
 
@@ -95,16 +95,16 @@ def any_datetime_of_number(text: str) -> datetime | None:
 def any_time_of_number(text: str) -> int | None:
     microseconds = time_of_number(text)
     if microseconds is None:
-        warn(1292, f"Truncated incorrect time value: '{shown(text)}'")
+        warn(1292, f"Truncated incorrect time value: '{truncate_for_message(text)}'")
     return microseconds
 
 
 # Dates in strings, whose month and day may be zero.
 
 
-def date_of(text: str) -> Written | None:
+def date_of(text: str) -> TemporalFields | None:
     """Parse a date whose fields may be zero. Return None if it is invalid or is 0000-00-00."""
-    found = read_written(text)
+    found = split_temporal(text)
     if found is None or not any(found.fields[:3]):
         return None
     year, month, day, hour, minute, second = found.fields
@@ -126,7 +126,7 @@ def day_if_dated(text: str) -> int | None:
 def time_of_day(text: str) -> int | None:
     """Parse a string as a TIME in microseconds. A date without a time gives 0, which is midnight."""
     found = date_of(text) if _DATED.match(text) else None
-    return 0 if found is not None and found.is_date else _told_time(text)
+    return 0 if found is not None and found.is_date else _time_with_warnings(text)
 
 
 @in_python("my_time_text")
@@ -169,12 +169,12 @@ def json_time(text: str) -> int | None:
 @in_python("my_time_added", warns=True)
 def time_added(text: str, added_us: int) -> str | None:
     """Implement ADDTIME for a string. The result is a datetime or a time string, like the input."""
-    value = _moment_or_time(text)
+    value = _parse_datetime_or_time(text)
     if value is None:
         return None
     is_moment, total = value[0], value[1] + added_us
     if not is_moment:
-        total = max(-TIME_MAX_US, min(total, TIME_MAX_US))
+        total = max(-MAX_TIME_US, min(total, MAX_TIME_US))
         return time_text(total, 6 if total % 1_000_000 else 0).decode()
     try:
         return (EPOCH + timedelta(microseconds=total)).isoformat(" ")
@@ -185,20 +185,20 @@ def time_added(text: str, added_us: int) -> str | None:
 @in_python("my_time_between", warns=True)
 def time_between(text: str, other: str) -> int | None:
     """Implement TIMEDIFF for two strings, in microseconds. Mixing a datetime and a time gives None."""
-    one, two = _moment_or_time(text), _moment_or_time(other)
+    one, two = _parse_datetime_or_time(text), _parse_datetime_or_time(other)
     if one is None or two is None or one[0] != two[0]:
         return None
-    return max(-TIME_MAX_US, min(one[1] - two[1], TIME_MAX_US))
+    return max(-MAX_TIME_US, min(one[1] - two[1], MAX_TIME_US))
 
 
-def _moment_or_time(text: str) -> tuple[bool, int] | None:
+def _parse_datetime_or_time(text: str) -> tuple[bool, int] | None:
     """Parse a datetime or a time, and return whether it has a date and its value in microseconds."""
     if _DATED.match(text):
-        found = _told_datetime(text)
+        found = _datetime_with_warnings(text)
         return None if found is None else (True, (found.moment - EPOCH) // MICROSECOND)
-    micros = _told_time(text)
+    micros = _time_with_warnings(text)
     return None if micros is None else (False, micros)
 
 
-in_python("my_written_number")(written_number)
-in_python("my_amount")(amount_of)
+in_python("my_written_number")(pad_date_number)
+in_python("my_amount")(parse_compound_interval)

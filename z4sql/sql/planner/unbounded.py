@@ -12,7 +12,7 @@ from sqlglot import exp
 from z4sql.sql.binder.bind import Join, TableReference
 from z4sql.sql.catalog.z4_tables import TASKS, VIEWS
 from z4sql.sql.errors import SqlError, Unbounded
-from z4sql.sql.parser.nodes import PLACE
+from z4sql.sql.parser.nodes import SOURCE_SPAN
 from z4sql.sql.planner.enclosure import FIRST, PERIOD
 from z4sql.sql.planner.fold import ConstantFolder
 from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
@@ -196,13 +196,15 @@ def _edits(references: Sequence[UnboundedReference]) -> list[tuple[int, int, str
         table, owner = reference.table.node, _owner(reference.table)
         if owner is None:
             # A WHERE condition would turn the outer join into an inner join, so wrap the table in a subquery.
-            start, end = table.meta[PLACE]
+            start, end = table.meta[SOURCE_SPAN]
             alias = "" if table.alias else f" {table.this.sql('mysql')}"
             after = f" WHERE {reference.addition(inside=True)}){alias}"
             edits += [(start, start, "(SELECT * FROM "), (end, end, after)]
         else:
             condition = owner.args.get("on") or owner.args.get("where")
-            missing_bounds.setdefault(owner.meta[PLACE], (condition, []))[1].append(reference.addition())
+            missing_bounds.setdefault(owner.meta[SOURCE_SPAN], (condition, []))[1].append(
+                reference.addition()
+            )
     for (start, end), (condition, additions) in missing_bounds.items():
         added = " AND ".join(additions)
         if condition is None:

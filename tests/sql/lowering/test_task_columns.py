@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.service import answer, service_over
+from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
@@ -23,7 +23,7 @@ def tasks(tmp_path: Path) -> Iterator[QueryService]:
     machine = open_machine(tmp_path / "state")
     add_tasks(machine, [NewTask("mail", deliver_at_us=FIRST_US + second * 1_000_000) for second in range(3)])
     add_tasks(machine, [NewTask("sms", deliver_at_us=FIRST_US)])
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     yield service
     service.close()
     machine.close()
@@ -65,7 +65,7 @@ def tasks(tmp_path: Path) -> Iterator[QueryService]:
 async def test_joins_and_subqueries_with_tasks_return_expected_rows(
     tasks: QueryService, sql: str, rows: list[tuple[object, ...]]
 ) -> None:
-    assert sorted(await answer(tasks, sql)) == rows
+    assert sorted(await run_query(tasks, sql)) == rows
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ async def test_joins_and_subqueries_with_tasks_return_expected_rows(
 async def test_lateral_table_can_reference_preceding_tables(
     tasks: QueryService, sql: str, rows: list[tuple[object, ...]]
 ) -> None:
-    assert sorted(await answer(tasks, sql), key=str) == rows
+    assert sorted(await run_query(tasks, sql), key=str) == rows
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ async def test_invalid_derived_or_lateral_table_is_rejected(
     tasks: QueryService, from_: str, code: int
 ) -> None:
     with pytest.raises(SqlError) as raised:
-        await answer(tasks, f"SELECT 1 FROM {from_}")
+        await run_query(tasks, f"SELECT 1 FROM {from_}")
     assert raised.value.code == code
 
 
@@ -124,13 +124,13 @@ async def test_invalid_derived_or_lateral_table_is_rejected(
 async def test_overlong_namespace_matches_no_rows(tasks: QueryService, table: str, length: int) -> None:
     name = "x" * length
     assert (
-        await answer(
+        await run_query(
             tasks, f"SELECT id FROM {table} WHERE namespace = '{name}' AND deliver_at > '2000-01-01'"
         )
         == []
     )
     both = f"SELECT count(*) FROM {table} WHERE namespace IN ('mail', '{name}') AND deliver_at > '2000-01-01'"
-    assert await answer(tasks, both) == [(3,)]
+    assert await run_query(tasks, both) == [(3,)]
 
 
 @pytest.mark.parametrize("bad", ["0x32303237", "b'1'", "_binary'2027'", "2027", "-1"])
@@ -145,7 +145,7 @@ async def test_invalid_timestamp_constant_is_rejected_in_every_comparison(
         f"sum(deliver_at NOT BETWEEN {bad} AND NOW()) FROM tasks WHERE {BOUND}",
     ):
         with pytest.raises(SqlError) as raised:
-            await answer(tasks, f"SELECT {what}")
+            await run_query(tasks, f"SELECT {what}")
         assert raised.value.code == 1525
 
 
@@ -161,8 +161,8 @@ async def test_condition_matches_the_same_rows_as_bound_and_as_expression(
 ) -> None:
     for operator in ("=", "<>", "<", "<=", ">", ">="):
         condition = f"deliver_at {operator} {constant}"
-        (counted,) = await answer(tasks, f"SELECT count(*) FROM tasks WHERE {BOUND} AND {condition}")
-        (summed,) = await answer(tasks, f"SELECT sum({condition}) FROM tasks WHERE {BOUND}")
+        (counted,) = await run_query(tasks, f"SELECT count(*) FROM tasks WHERE {BOUND} AND {condition}")
+        (summed,) = await run_query(tasks, f"SELECT sum({condition}) FROM tasks WHERE {BOUND}")
         assert counted == (int(str(summed[0])),), condition
 
 
@@ -187,11 +187,11 @@ async def test_condition_matches_the_same_rows_as_bound_and_as_expression(
 )
 async def test_errors_match_mysql(tasks: QueryService, sql: str, code: int, message: str) -> None:
     with pytest.raises(SqlError, match=message) as raised:
-        await answer(tasks, sql)
+        await run_query(tasks, sql)
     assert raised.value.code == code
 
 
 async def test_uuid_differs_for_every_row(tasks: QueryService) -> None:
-    rows = await answer(tasks, f"SELECT UUID(), LENGTH(UUID()) FROM tasks WHERE {BOUND}")
+    rows = await run_query(tasks, f"SELECT UUID(), LENGTH(UUID()) FROM tasks WHERE {BOUND}")
     assert len({uuid for uuid, _ in rows}) == 3
     assert {length for _, length in rows} == {36}

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.sql.service import DirectCopy, service_over
+from tests.sql.service import DirectCopy, create_service
 from tests.tasks.stores import add_tasks
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.planner.requests import (
@@ -319,7 +319,7 @@ def test_written_tasks_are_prefetched_once_writes_stop(tmp_path: Path, engine: E
 async def test_service_prefetches_from_start_until_close(tmp_path: Path) -> None:
     cache = SegmentCache()
     machine = filled(tmp_path, cache)
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     service.start_building()
     await asyncio.to_thread(await_segments, cache)
     service.close()

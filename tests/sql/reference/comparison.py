@@ -22,7 +22,7 @@ from z4sql.sql.lowering.statement import Lowered, lower
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.values.text_encoding import render_text
 from z4sql.sql.values.types import Kind, ResultColumn, SqlType, TableDefinition
-from z4sql.sql.values.warnings import Warnings, collecting
+from z4sql.sql.values.warnings import Warnings, collect_warnings
 from z4sql.tasks.record import metadata_json
 
 CORPUS = Path(__file__).resolve().parents[2] / "corpus" / "gen_tasks.py"
@@ -93,7 +93,7 @@ def printed_rows(engine: Engine, table: pa.Table, lowered: Lowered) -> list[Row]
     return rows
 
 
-class Ours:
+class Z4Runner:
     """Runs queries over corpus rows with z4's lowering and engine."""
 
     def __init__(self, rows: Sequence[dict[str, Any]], zone: tzinfo = UTC) -> None:
@@ -113,7 +113,7 @@ class Ours:
         """Run ``sql`` and return its rows or "error". Sets ``error``, ``headers`` and ``warnings``."""
         self.error, self.headers, self.warnings = None, (), Warnings()
         try:
-            with collecting(self.warnings):
+            with collect_warnings(self.warnings):
                 return self._rows(sql)
         except SqlError as error:
             self.error = error
@@ -128,7 +128,7 @@ class Ours:
         self._engine.close()
 
 
-class Theirs:
+class MySqlRunner:
     """Runs queries in MySQL over a table that is filled with corpus rows."""
 
     def __init__(self, server: ReferenceServer, rows: Sequence[dict[str, Any]]) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.sql.front_driver import NOW_US, FixedConnections, rows_of
 from tests.sql.planner_tables import us
-from tests.sql.service import service_over
+from tests.sql.service import create_service
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.errors import SqlError
@@ -34,7 +34,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TaskMachine]:
 
 @pytest.fixture
 async def front(machine: TaskMachine) -> AsyncIterator[Front]:
-    service, _ = service_over(machine)
+    service, _ = create_service(machine)
     facts: dict[str, str | int | float | None] = {"port": 4711, "hostname": "peer-1"}
     yield Front(service, Z4Catalog(), FixedConnections(), lambda: NOW_US, facts=facts)
     service.close()
@@ -45,7 +45,7 @@ def session(front: Front) -> Session:
     return front.open_session(1, "root", "localhost", "z4", {})
 
 
-async def ask(front: Front, session: Session, sql: str) -> list[tuple[object, ...]]:
+async def run_sql(front: Front, session: Session, sql: str) -> list[tuple[object, ...]]:
     result = await front.execute(session, sql)
     assert not isinstance(result, Ok)
     return await rows_of(result)
@@ -53,7 +53,7 @@ async def ask(front: Front, session: Session, sql: str) -> list[tuple[object, ..
 
 async def code(front: Front, session: Session, sql: str) -> int:
     with pytest.raises(SqlError) as caught:
-        await ask(front, session, sql)
+        await run_sql(front, session, sql)
     return caught.value.code
 
 
@@ -65,57 +65,57 @@ async def test_ungrouped_columns_are_rejected_unless_sql_mode_allows_them(
     assert await code(front, session, sql) == 1055
     assert await code(front, session, f"SELECT id, COUNT(*) FROM tasks WHERE {BOUND}") == 1140
     await front.execute(session, "SET sql_mode = ''")
-    assert [(row[0], row[1], row[3]) for row in await ask(front, session, sql)] == [
+    assert [(row[0], row[1], row[3]) for row in await run_sql(front, session, sql)] == [
         (f"é{at}", "mail", 3) for at in range(3)
     ]
-    (row,) = await ask(front, session, f"SELECT namespace, COUNT(*) FROM tasks WHERE {BOUND}")
+    (row,) = await run_sql(front, session, f"SELECT namespace, COUNT(*) FROM tasks WHERE {BOUND}")
     assert row == ("mail", 9)
 
 
 async def test_a_grouped_primary_key_determines_the_other_columns(front: Front, session: Session) -> None:
     sql = f"SELECT id, deliver_at, COUNT(*) FROM tasks WHERE {BOUND} GROUP BY namespace, id"
-    assert [row[2] for row in await ask(front, session, sql)] == [1] * 9
+    assert [row[2] for row in await run_sql(front, session, sql)] == [1] * 9
 
 
 async def test_aliases_resolve_as_in_mysql_in_order_by_and_having(front: Front, session: Session) -> None:
     values = "(SELECT 1 AS x UNION ALL SELECT 2) t"
-    assert await ask(front, session, f"SELECT -x AS x FROM {values} ORDER BY x") == [(-2,), (-1,)]
-    assert await ask(front, session, f"SELECT -x AS x FROM {values} ORDER BY x + 0") == [(-1,), (-2,)]
-    assert await ask(front, session, f"SELECT -x AS x FROM {values} HAVING x > -2") == [(-1,)]
+    assert await run_sql(front, session, f"SELECT -x AS x FROM {values} ORDER BY x") == [(-2,), (-1,)]
+    assert await run_sql(front, session, f"SELECT -x AS x FROM {values} ORDER BY x + 0") == [(-1,), (-2,)]
+    assert await run_sql(front, session, f"SELECT -x AS x FROM {values} HAVING x > -2") == [(-1,)]
     assert await code(front, session, f"SELECT -x AS y FROM {values} HAVING x > 1") == 1054
 
 
 async def test_found_rows_counts_the_rows_of_the_last_query(front: Front, session: Session) -> None:
-    await ask(front, session, f"SELECT id FROM tasks WHERE {BOUND} LIMIT 4")
-    assert await ask(front, session, "SELECT FOUND_ROWS()") == [(4,)]
-    shown = await ask(
+    await run_sql(front, session, f"SELECT id FROM tasks WHERE {BOUND} LIMIT 4")
+    assert await run_sql(front, session, "SELECT FOUND_ROWS()") == [(4,)]
+    shown = await run_sql(
         front, session, f"SELECT SQL_CALC_FOUND_ROWS id FROM tasks WHERE {BOUND} LIMIT 2 OFFSET 8"
     )
     assert len(shown) == 1
-    assert await ask(front, session, "SELECT FOUND_ROWS() + 0, UPPER('a')") == [(9, "A")]
+    assert await run_sql(front, session, "SELECT FOUND_ROWS() + 0, UPPER('a')") == [(9, "A")]
 
 
 async def test_strings_are_returned_in_the_requested_character_set(front: Front, session: Session) -> None:
     sql = f"SELECT metadata->>'$.k' FROM tasks WHERE {BOUND} LIMIT 1"
     await front.execute(session, "SET NAMES latin1")
-    assert await ask(front, session, sql) == [("é0".encode("latin-1"),)]
+    assert await run_sql(front, session, sql) == [("é0".encode("latin-1"),)]
     await front.execute(session, "SET character_set_results = ascii")
-    assert await ask(front, session, sql) == [(b"?0",)]
+    assert await run_sql(front, session, sql) == [(b"?0",)]
     await front.execute(session, "SET NAMES utf8mb4")
-    assert await ask(front, session, sql) == [("é0",)]
+    assert await run_sql(front, session, sql) == [("é0",)]
 
 
 async def test_variables_report_the_server_port_and_hostname(front: Front, session: Session) -> None:
-    assert await ask(front, session, "SELECT @@port, @@hostname") == [(4711, "peer-1")]
-    assert await ask(front, session, "SELECT @@global.port, UPPER(@@hostname)") == [(4711, "PEER-1")]
-    assert await ask(front, session, "SHOW GLOBAL VARIABLES LIKE 'port'") == [("port", "4711")]
+    assert await run_sql(front, session, "SELECT @@port, @@hostname") == [(4711, "peer-1")]
+    assert await run_sql(front, session, "SELECT @@global.port, UPPER(@@hostname)") == [(4711, "PEER-1")]
+    assert await run_sql(front, session, "SHOW GLOBAL VARIABLES LIKE 'port'") == [("port", "4711")]
 
 
 async def test_global_variable_is_distinct_from_session_value_in_a_computed_row(
     front: Front, session: Session
 ) -> None:
     await front.execute(session, "SET time_zone = '+05:00'")
-    assert await ask(front, session, "SELECT @@GLOBAL.time_zone, @@time_zone, UPPER('a')") == [
+    assert await run_sql(front, session, "SELECT @@GLOBAL.time_zone, @@time_zone, UPPER('a')") == [
         ("+00:00", "+05:00", "A")
     ]
 
@@ -143,7 +143,7 @@ async def test_invalid_statement_returns_the_mysql_error_code(
 async def test_a_very_long_statement_does_not_stall_the_others(front: Front, session: Session) -> None:
     ids = ",".join(f"'{at:026d}'" for at in range(12_000))
     running = asyncio.create_task(
-        ask(front, session, f"SELECT id FROM tasks WHERE {BOUND} AND id IN ({ids})")
+        run_sql(front, session, f"SELECT id FROM tasks WHERE {BOUND} AND id IN ({ids})")
     )
     # Measure CPU time, because a busy machine can deschedule the process for seconds.
     longest_s, before_s = 0.0, time.process_time()
@@ -157,4 +157,4 @@ async def test_a_very_long_statement_does_not_stall_the_others(front: Front, ses
 
 async def test_long_or_chain_does_not_exceed_the_nesting_limit(front: Front, session: Session) -> None:
     many = " OR ".join(f"id = '{at}'" for at in range(600))
-    assert await ask(front, session, f"SELECT id FROM tasks WHERE {BOUND} AND ({many})") == []
+    assert await run_sql(front, session, f"SELECT id FROM tasks WHERE {BOUND} AND ({many})") == []

@@ -1,4 +1,4 @@
-"""The recorded results in `tests/corpus/tools`. ``python -m tests.sql.tool_answers`` regenerates them.
+"""The recorded results in `tests/corpus/tools`. ``python -m tests.sql.tool_results`` regenerates them.
 
 Review the diff before committing it, because tools rely on every line. Only the row count is recorded for
 long results and for results that depend on the time or on earlier statements.
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from tests.sql.front_driver import NOW_US, FixedConnections, rows_of
 from tests.sql.planner_tables import us
-from tests.sql.service import service_over
+from tests.sql.service import create_service
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.errors import SqlError
@@ -31,7 +31,7 @@ FOLDER = Path(__file__).resolve().parents[1] / "corpus" / "tools"
 TOOLS = sorted(path.stem for path in FOLDER.glob("*.jsonl"))
 _DAY, _HOUR = us("2022-04-16"), 3_600_000_000
 _LATER_US = 50 * _HOUR
-_ROWS_CHARACTERS_MAX = 1_500
+_MAX_ROWS_CHARACTERS = 1_500
 
 Rows = list[list[str | int | None]]
 
@@ -83,8 +83,8 @@ def filled_machine(directory: Path) -> Iterator[TaskMachine]:
 
 
 @asynccontextmanager
-async def front_over(machine: TaskMachine, now_us: int = NOW_US) -> AsyncIterator[Front]:
-    service, copy = service_over(machine)
+async def create_front(machine: TaskMachine, now_us: int = NOW_US) -> AsyncIterator[Front]:
+    service, copy = create_service(machine)
     yield Front(service, Z4Catalog(), FixedConnections(), lambda: now_us)
     assert copy.readers == 0
     service.close()
@@ -97,7 +97,7 @@ async def session_for(front: Front, statement: Statement) -> Session:
     return session
 
 
-async def drained(result: Result) -> tuple[tuple[ResultColumn, ...], Rows] | None:
+async def drain(result: Result) -> tuple[tuple[ResultColumn, ...], Rows] | None:
     """Read all of ``result`` and return its columns and rows, or None if it is not a result set."""
     if isinstance(result, Ok):
         return None
@@ -109,11 +109,11 @@ async def drained(result: Result) -> tuple[tuple[ResultColumn, ...], Rows] | Non
     return result.columns, rows
 
 
-async def answered(front: Front, statement: Statement) -> Statement:
+async def record_result(front: Front, statement: Statement) -> Statement:
     """Run ``statement`` in a new session and return a copy with the actual result."""
     told = Statement(statement.sql, "ok", statement.before)
     try:
-        found = await drained(await front.execute(await session_for(front, statement), statement.sql))
+        found = await drain(await front.execute(await session_for(front, statement), statement.sql))
     except SqlError as error:
         told.outcome = error.code
         return told
@@ -122,24 +122,24 @@ async def answered(front: Front, statement: Statement) -> Statement:
     return told
 
 
-def shortened(now: Statement, later: Statement) -> Statement:
+def shorten_result(now: Statement, later: Statement) -> Statement:
     """Return the result to record, with only a row count if the rows are long or vary over time."""
     if now.rows is None:
         return now
     is_timed = "EXPLAIN ANALYZE" in now.sql
-    if is_timed or now.rows != later.rows or len(json.dumps(now.rows)) > _ROWS_CHARACTERS_MAX:
+    if is_timed or now.rows != later.rows or len(json.dumps(now.rows)) > _MAX_ROWS_CHARACTERS:
         now.count, now.rows = len(now.rows), None
     return now
 
 
 async def _write() -> None:
     with tempfile.TemporaryDirectory() as directory, filled_machine(Path(directory)) as machine:
-        async with front_over(machine) as front, front_over(machine, NOW_US + _LATER_US) as later:
+        async with create_front(machine) as front, create_front(machine, NOW_US + _LATER_US) as later:
             # Run one extra statement, so that results with statement counters differ and are not recorded.
-            await answered(later, Statement("SELECT 1", "rows"))
+            await record_result(later, Statement("SELECT 1", "rows"))
             for tool in TOOLS:
                 told = [
-                    shortened(await answered(front, one), await answered(later, one))
+                    shorten_result(await record_result(front, one), await record_result(later, one))
                     for one in statements(tool)
                 ]
                 (FOLDER / f"{tool}.jsonl").write_text("".join(one.written() + "\n" for one in told))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import DirectCopy, answer, service_over
+from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import LimitExceeded
@@ -27,7 +27,7 @@ RANGE = "namespace = 'shop' AND deliver_at >= '2030-01-01' AND deliver_at < '203
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[QueryService, DirectCopy, list[str]]]:
     machine = open_machine(Path(tmp_path_factory.mktemp("store")))
     ids = add_tasks(machine, [NewTask("shop", {}, b"p", FIRST_US + n * 10**6) for n in range(ROWS)])
-    service, copy = service_over(machine)
+    service, copy = create_service(machine)
     yield service, copy, ids
     service.close()
     machine.close()
@@ -40,7 +40,7 @@ def query_threads() -> int:
 async def test_small_result_starts_no_thread(world: tuple[QueryService, DirectCopy, list[str]]) -> None:
     service, copy, ids = world
     before = query_threads()
-    assert await answer(service, f"SELECT id FROM tasks WHERE {RANGE} LIMIT 10") == [
+    assert await run_query(service, f"SELECT id FROM tasks WHERE {RANGE} LIMIT 10") == [
         (one,) for one in ids[:10]
     ]
     assert query_threads() == before
@@ -54,7 +54,7 @@ async def test_every_row_is_returned_once_and_in_order(
     service, copy, ids = world
     skipped, count = window
     sql = f"SELECT id FROM tasks WHERE {RANGE} LIMIT {count} OFFSET {skipped}"
-    assert await answer(service, sql) == [(one,) for one in ids[skipped : skipped + count]]
+    assert await run_query(service, sql) == [(one,) for one in ids[skipped : skipped + count]]
     assert copy.readers == 0
 
 
@@ -64,5 +64,5 @@ async def test_error_in_the_first_rows_fails_the_query_and_releases_the_store(
     service, copy, _ = world
     context = StatementContext(NOW_US, limits=ResourceLimits(scanned_rows_max=5))
     with pytest.raises(LimitExceeded):
-        await answer(service, f"SELECT id FROM tasks WHERE {RANGE} LIMIT 10", context)
+        await run_query(service, f"SELECT id FROM tasks WHERE {RANGE} LIMIT 10", context)
     assert copy.readers == 0

@@ -11,7 +11,7 @@ TIME = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW()"
 NAME = "namespace = 'my_namespace'"
 
 
-def refusal(sql: str) -> str:
+def unbounded_error(sql: str) -> str:
     with pytest.raises(Unbounded) as caught:
         planned(sql)
     assert (caught.value.code, caught.value.state) == (1104, "42000")
@@ -73,7 +73,7 @@ def refusal(sql: str) -> str:
     ],
 )
 def test_error_includes_the_corrected_query(sql: str, start: str, corrected: str) -> None:
-    message = refusal(sql)
+    message = unbounded_error(sql)
     assert message.startswith(start)
     assert message.endswith(f". Suggested query: {corrected}")
     if "my_namespace" not in corrected or "SELECT 1" not in corrected:
@@ -81,7 +81,7 @@ def test_error_includes_the_corrected_query(sql: str, start: str, corrected: str
 
 
 def test_error_names_the_unbounded_or_branch() -> None:
-    message = refusal(
+    message = unbounded_error(
         "SELECT * FROM tasks WHERE (namespace = 'a' AND deliver_at > '2022-01-01') OR namespace = 'b' "
         "OR id > 'x'"
     )
@@ -93,14 +93,14 @@ def test_error_names_the_unbounded_or_branch() -> None:
 
 def test_long_query_is_truncated_around_the_correction() -> None:
     columns = ", ".join(f"metadata->>'$.column_{number}'" for number in range(100))
-    message = refusal(f"SELECT {columns} FROM tasks WHERE namespace = 'a' ORDER BY {columns}")
+    message = unbounded_error(f"SELECT {columns} FROM tasks WHERE namespace = 'a' ORDER BY {columns}")
     assert len(message) < 700
     assert f"FROM tasks WHERE namespace = 'a' AND {TIME} ORDER BY" in message
 
 
 def test_error_names_the_first_unbounded_reference() -> None:
     bound = "namespace = 'a' AND deliver_at < '2022-01-01'"
-    message = refusal(
+    message = unbounded_error(
         f"SELECT 1 FROM tasks x WHERE {bound} UNION SELECT 1 FROM tasks y WHERE namespace = 'a'"
     )
     assert message.startswith("Query on 'tasks' (as 'y') requires a filter on deliver_at")
@@ -151,15 +151,15 @@ def prefixed(alias: str) -> str:
     ],
 )
 def test_every_reference_is_corrected_and_the_result_is_accepted(sql: str, corrected: str) -> None:
-    message = refusal(sql)
+    message = unbounded_error(sql)
     assert message.endswith(f". Suggested query: {corrected}")
     planned(corrected)
 
 
 def test_error_points_to_on_clause_and_counts_remaining_references() -> None:
-    outer = refusal("SELECT 1 FROM namespaces n LEFT JOIN tasks t ON n.name = t.namespace")
+    outer = unbounded_error("SELECT 1 FROM namespaces n LEFT JOIN tasks t ON n.name = t.namespace")
     assert f'add "AND {prefixed("t")}" to its ON. Suggested query' in outer
-    many = refusal(" UNION ALL ".join(["SELECT 1 FROM tasks"] * 200))
+    many = unbounded_error(" UNION ALL ".join(["SELECT 1 FROM tasks"] * 200))
     assert many.endswith("; and for 196 more")
     assert len(many) < 1000
 
@@ -189,6 +189,6 @@ def test_error_points_to_on_clause_and_counts_remaining_references() -> None:
 )
 def test_suggested_bounds_match_the_days_in_the_condition(condition: str, meant: str) -> None:
     sql = f"SELECT id FROM tasks WHERE namespace = 'a' AND {condition}"
-    message = refusal(sql)
+    message = unbounded_error(sql)
     assert message.endswith(f". Suggested query: {sql} AND {meant}")
     planned(f"{sql} AND {meant}")

@@ -63,7 +63,7 @@ class LiveFront:
                 ],
             )
         self.service, _ = create_service(machine, QuerySettings(max_concurrency=2))
-        limits = ResourceLimits(execution_time_ms=_TIME_MS, result_bytes_max=64 << 20)
+        limits = ResourceLimits(execution_time_ms=_TIME_MS, max_result_bytes=64 << 20)
         self._front = Front(self.service, Z4Catalog(), ConnectionRegistry(), lambda: NOW_US, limits=limits)
 
     async def run(self, *statements: str) -> SqlError | None:

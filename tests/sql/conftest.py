@@ -19,9 +19,9 @@ from z4sql.sql.executor.executor import QueryService
 def service(tmp_path: Path) -> Iterator[QueryService]:
     """Provide a query service over an empty store."""
     machine = open_machine(tmp_path / "state")
-    made, _ = create_service(machine)
-    yield made
-    made.close()
+    created, _ = create_service(machine)
+    yield created
+    created.close()
     machine.close()
 
 
@@ -42,14 +42,14 @@ def reference_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Refer
 @pytest.fixture(scope="module")
 def ours(request: pytest.FixtureRequest) -> Iterator[Z4Runner]:
     """Provide z4's lowering and engine over the ``ROWS`` of the test module."""
-    made = Z4Runner(request.module.ROWS)
-    yield made
-    made.close()
+    created = Z4Runner(request.module.ROWS)
+    yield created
+    created.close()
 
 
 @pytest.fixture(scope="module")
 def theirs(request: pytest.FixtureRequest, reference_server: ReferenceServer) -> Iterator[MySqlRunner]:
     """Provide a MySQL connection with a table that holds the ``ROWS`` of the test module."""
-    made = MySqlRunner(reference_server, request.module.ROWS)
-    yield made
-    made.close()
+    created = MySqlRunner(reference_server, request.module.ROWS)
+    yield created
+    created.close()

@@ -135,10 +135,10 @@ class CookbookRunner:
         return [(one.task_key, token) for one, token in zip(due, tokens, strict=True)]
 
     def _settle(
-        self, stamp_us: int, kind: SettleKind, taken: list[tuple[bytes, int]], **said: int | str
+        self, stamp_us: int, kind: SettleKind, taken: list[tuple[bytes, int]], **output: int | str
     ) -> None:
         self.now_us = stamp_us
-        items = [Settlement(place, token, kind, **said) for place, token in taken]  # type: ignore[arg-type]
+        items = [Settlement(place, token, kind, **output) for place, token in taken]  # type: ignore[arg-type]
         self._apply(self._life.settle(items))
 
     def _fill(self) -> None:

@@ -99,10 +99,10 @@ class RecordingRunner:
     def known(self, text: str, modes: Set[str]) -> CachedShape | None:
         return None
 
-    def run_at_once(self, known: CachedShape, context: StatementContext) -> SmallResult | None:
+    def try_run_sync(self, known: CachedShape, context: StatementContext) -> SmallResult | None:
         return None
 
-    async def run_again(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
+    async def run_cached(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
         return None
 
     async def is_current(self, dependencies: Dependencies, context: StatementContext) -> bool:

@@ -85,8 +85,8 @@ def _engine() -> Engine:
 
 def only(sql: str, **settings: object) -> TablePlan:
     """Return the plan for the only reference to `tasks` in ``sql``."""
-    made, _ = planned(sql, **settings)  # type: ignore[arg-type]  # the settings of `planned`
-    (table,) = made.references.values()
+    created, _ = planned(sql, **settings)  # type: ignore[arg-type]  # the settings of `planned`
+    (table,) = created.references.values()
     return table
 
 
@@ -96,8 +96,8 @@ def ranges(sql: str, **settings: object) -> list[tuple[str, int, int]]:
 
 def every_range(sql: str) -> dict[str, list[tuple[str, int, int]]]:
     """Return the planned ranges of ``sql`` by table alias."""
-    made, _ = planned(sql)
+    created, _ = planned(sql)
     return {
         table.alias: [(one.namespace, one.from_us, one.to_us) for one in table.ranges]
-        for table in made.references.values()
+        for table in created.references.values()
     }

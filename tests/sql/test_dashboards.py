@@ -56,6 +56,6 @@ def test_every_metric_of_the_cluster_dashboard_is_exported() -> None:
         Metrics()  # Metrics can be registered only once per process, and another test may have done so.
     known = {sample for metric in REGISTRY.collect() for sample in (metric.name, f"{metric.name}_total")}
     expressions = list(_texts("cluster-prometheus.json", "expr"))
-    asked = {name.removesuffix("_bucket") for text in expressions for name in re.findall(r"z4_\w+", text)}
-    assert len(asked) >= 8
-    assert asked <= known, asked - known
+    requested = {name.removesuffix("_bucket") for text in expressions for name in re.findall(r"z4_\w+", text)}
+    assert len(requested) >= 8
+    assert requested <= known, requested - known

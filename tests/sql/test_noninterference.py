@@ -212,9 +212,9 @@ async def _assert_same_results(servers: tuple[Server, Server], statements: list[
     one, other = servers
     wrong = []
     for sql in ("SET timestamp = 1700000000", *statements):
-        told = await one.told(sql), await other.told(sql)
-        if told[0] != told[1]:
-            wrong.append(f"{sql}: {told[0]!r} but {told[1]!r}")
+        outcome = await one.told(sql), await other.told(sql)
+        if outcome[0] != outcome[1]:
+            wrong.append(f"{sql}: {outcome[0]!r} but {outcome[1]!r}")
     assert wrong == []
 
 

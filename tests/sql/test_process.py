@@ -135,9 +135,9 @@ async def test_process_writes_only_json_logs_on_shutdown(
 ) -> None:
     async with sql_process(tmp_path):
         pass
-    said = capfd.readouterr().err
-    assert "sql_stopped" in said
-    assert all(line.startswith("{") for line in said.splitlines()), said
+    output = capfd.readouterr().err
+    assert "sql_stopped" in output
+    assert all(line.startswith("{") for line in output.splitlines()), output
 
 
 def test_process_exits_cleanly_when_its_peer_exits_during_startup(tmp_path: Path) -> None:

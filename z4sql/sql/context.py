@@ -30,12 +30,12 @@ class Consistency(Enum):
 class ResourceLimits:
     """The time, row and size limits of one query.
 
-    A value of 0 disables ``execution_time_ms``, ``scanned_rows_max`` or ``result_bytes_max``.
+    A value of 0 disables ``execution_time_ms``, ``max_scanned_rows`` or ``max_result_bytes``.
     """
 
     execution_time_ms: int = 30_000
-    scanned_rows_max: int = 20_000_000
-    result_bytes_max: int = 4 << 30
+    max_scanned_rows: int = 20_000_000
+    max_result_bytes: int = 4 << 30
     select_limit: int | None = None
     """Maximum rows returned by a query that has no LIMIT clause. None means no limit, and 0 means no rows."""
 

@@ -28,8 +28,8 @@ class SqlError(Exception):
     state = "HY000"
     text = "{}"
 
-    def __init__(self, *told: object, code: int | None = None, state: str | None = None) -> None:
-        self.message = self.text.format(*told)
+    def __init__(self, *arguments: object, code: int | None = None, state: str | None = None) -> None:
+        self.message = self.text.format(*arguments)
         super().__init__(self.message)
         if code is not None:
             self.code = code
@@ -52,10 +52,10 @@ _MESSAGES: Final = dict(_messages())
 """The SQLSTATE and message template for each MySQL error number."""
 
 
-def mysql_error(code: int, *told: object) -> SqlError:
-    """Create the MySQL error ``code``, with ``told`` as the arguments of its message template."""
+def mysql_error(code: int, *arguments: object) -> SqlError:
+    """Create the MySQL error ``code``, with ``arguments`` as the arguments of its message template."""
     state, text = _MESSAGES[code]
-    return SqlError(text.format(*told), code=code, state=state)
+    return SqlError(text.format(*arguments), code=code, state=state)
 
 
 class SqlSyntaxError(SqlError):
@@ -181,22 +181,22 @@ class UdfError(SqlError):
         return _MARK + json.dumps([self.code, self.state, self.message])
 
 
-def udf_error(code: int, *told: object) -> UdfError:
+def udf_error(code: int, *arguments: object) -> UdfError:
     """Create the MySQL error ``code`` as a `UdfError`, for Python functions that DuckDB calls.
 
-    The arguments ``told`` fill the placeholders of the message template.
+    The arguments ``arguments`` fill the placeholders of the message template.
     """
     state, text = _MESSAGES[code]
-    return UdfError(code, text.format(*told), state)
+    return UdfError(code, text.format(*arguments), state)
 
 
 def decode_udf_error(text: str) -> SqlError | None:
     """Decode the `UdfError` error embedded in a DuckDB error message, or return None if there is none."""
-    _, mark, told = text.partition(_MARK)
+    _, mark, arguments = text.partition(_MARK)
     if not mark:
         return None
     try:
-        (code, state, message), _ = json.JSONDecoder().raw_decode(told)
+        (code, state, message), _ = json.JSONDecoder().raw_decode(arguments)
         return SqlError(str(message), code=int(code), state=str(state))
     except (TypeError, ValueError):
         # The marker came from a client's string, which an unrelated error message quotes.

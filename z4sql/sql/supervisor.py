@@ -146,8 +146,8 @@ class SqlSupervisor:
 
     def _on_output(self, line: bytes) -> None:
         try:
-            said = json.loads(line)
-            event, port = said["event"], int(said["port"])
+            message = json.loads(line)
+            event, port = message["event"], int(message["port"])
         except (ValueError, TypeError, KeyError):
             _log.info("sql_process_output", line=line.decode(errors="replace").rstrip())
             return
@@ -156,4 +156,4 @@ class SqlSupervisor:
             self._ready.set()
             _log.info("sql_process_ready", port=port)
         elif event == "sql_counts" and self._on_counts is not None:
-            self._on_counts(said)
+            self._on_counts(message)

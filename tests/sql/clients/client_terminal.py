@@ -45,11 +45,11 @@ class Terminal:
         self.wait_for(*answer)
 
     def wait_for(self, *words: str) -> None:
-        said, deadline_s = "", time.monotonic() + _TIMEOUT_S
-        while any(word not in said for word in words):
+        output, deadline_s = "", time.monotonic() + _TIMEOUT_S
+        while any(word not in output for word in words):
             ready, _, _ = select.select([self._terminal], [], [], max(0, deadline_s - time.monotonic()))
-            assert ready, f"{words!r} are not all in {said!r}"
-            said += os.read(self._terminal, 65_536).decode(errors="replace").replace("\r\n", "\n")
+            assert ready, f"{words!r} are not all in {output!r}"
+            output += os.read(self._terminal, 65_536).decode(errors="replace").replace("\r\n", "\n")
 
     def wait_for_end(self) -> int:
         """Wait for the program to exit and return its exit code."""

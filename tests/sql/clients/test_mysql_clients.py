@@ -38,8 +38,8 @@ def _client(name: str) -> list[str] | None:
     before = shlex.split(os.environ.get("Z4_MYSQL_CLIENTS", ""))
     if not before and shutil.which(name) is None:
         return None
-    told = subprocess.run([*before, name, "--version"], capture_output=True, text=True, timeout=_TIMEOUT_S)
-    return [*before, name] if told.returncode == 0 and "MariaDB" not in told.stdout else None
+    outcome = subprocess.run([*before, name, "--version"], capture_output=True, text=True, timeout=_TIMEOUT_S)
+    return [*before, name] if outcome.returncode == 0 and "MariaDB" not in outcome.stdout else None
 
 
 def _command(name: str, peer: MatrixPeer, *arguments: str) -> list[str]:
@@ -66,14 +66,16 @@ def _run(name: str, peer: MatrixPeer, *arguments: str, text: str = "", code: int
 def test_mysql_client_logs_in_and_reports_tls_version(
     peer: MatrixPeer, options: tuple[str, ...], version: str
 ) -> None:
-    told = _run("mysql", peer, *options, "--batch", "-N", "-e", "SHOW STATUS LIKE 'Ssl_version'")
-    assert told.splitlines()[-1] == f"Ssl_version\t{version}"
+    outcome = _run("mysql", peer, *options, "--batch", "-N", "-e", "SHOW STATUS LIKE 'Ssl_version'")
+    assert outcome.splitlines()[-1] == f"Ssl_version\t{version}"
 
 
 def test_wrong_password_and_unknown_database_are_rejected(peer: MatrixPeer) -> None:
     for options in (("--ssl-mode=REQUIRED",), ("--ssl-mode=DISABLED", "--get-server-public-key")):
-        said = _run("mysql", peer, *options, "-pwrong", "-e", "SELECT 1", code=1)
-        assert "ERROR 1045 (28000): Access denied for user 'reader'@'localhost' (using password: YES)" in said
+        output = _run("mysql", peer, *options, "-pwrong", "-e", "SELECT 1", code=1)
+        assert (
+            "ERROR 1045 (28000): Access denied for user 'reader'@'localhost' (using password: YES)" in output
+        )
     assert "ERROR 1049 (42000): Unknown database 'nosuch'" in _run("mysql", peer, "nosuch", code=1)
 
 
@@ -166,8 +168,8 @@ def test_tools_that_modify_the_server_are_rejected_with_a_reason(peer: MatrixPee
         "mysqlcheck": ("--optimize", "z4"),
         "mysqlslap": ("--auto-generate-sql",),
     }.items():
-        said = _run(name, peer, *words, code=2 if name == "mysqlcheck" else 1)
-        assert "--read-only" in said and "z4t" in said
+        output = _run(name, peer, *words, code=2 if name == "mysqlcheck" else 1)
+        assert "--read-only" in output and "z4t" in output
     assert "Access denied" in _run("mysqladmin", peer, "shutdown", code=1)
 
 

@@ -41,8 +41,8 @@ def _odbc() -> str | None:
     return None if "MariaDB Unicode" in pyodbc.drivers() else "no ODBC driver 'MariaDB Unicode'"
 
 
-def _program(name: str, *asked: str) -> Callable[[], str | None]:
-    """Return a check that runs ``name`` with the arguments ``asked`` to detect its MySQL library.
+def _program(name: str, *requested: str) -> Callable[[], str | None]:
+    """Return a check that runs ``name`` with the arguments ``requested`` to detect its MySQL library.
 
     The check returns None if the command succeeds, and a skip reason otherwise.
     """
@@ -50,7 +50,7 @@ def _program(name: str, *asked: str) -> Callable[[], str | None]:
     def missing() -> str | None:
         if shutil.which(name) is None:
             return f"{name} is not installed"
-        done = subprocess.run([name, *asked], capture_output=True, cwd=PROGRAMS, timeout=60)
+        done = subprocess.run([name, *requested], capture_output=True, cwd=PROGRAMS, timeout=60)
         return None if done.returncode == 0 else f"{name} lacks its MySQL library"
 
     return missing
@@ -152,7 +152,7 @@ def _kill_when_asleep(peer: MatrixPeer, connection_id: str) -> None:
 
 def run_program(peer: MatrixPeer, driver: Driver, mode: str, problems: Path) -> Said:
     """Run the driver's program and return the printed values by name. Kill it on a timeout."""
-    said: Said = defaultdict(list)
+    output: Said = defaultdict(list)
     command = [*driver.command, str(peer.sql_port), peer.user, peer.password, mode, peer.ca_file]
     killers = []
     with (
@@ -172,7 +172,7 @@ def run_program(peer: MatrixPeer, driver: Driver, mode: str, problems: Path) -> 
         assert process.stdout is not None
         for line in process.stdout:
             name, _, value = line.rstrip("\n").partition("\t")
-            said[name].append(value)
+            output[name].append(value)
             if name == "connection":
                 killers.append(threading.Thread(target=_kill_when_asleep, args=(peer, value)))
                 killers[-1].start()
@@ -181,8 +181,8 @@ def run_program(peer: MatrixPeer, driver: Driver, mode: str, problems: Path) -> 
         for killer in killers:
             killer.join()
         errors.seek(0)
-        assert process.returncode == 0, f"{' '.join(command)}\n{dict(said)}\n{errors.read()[-4000:]}"
-    return said
+        assert process.returncode == 0, f"{' '.join(command)}\n{dict(output)}\n{errors.read()[-4000:]}"
+    return output
 
 
 @pytest.mark.parametrize(("name", "mode"), RUNS, ids=[f"{name}, {mode}" for name, mode in RUNS])
@@ -192,35 +192,37 @@ def test_a_driver_browses_queries_and_survives_errors(
     driver = DRIVERS[name]
     if reason := driver.missing():
         pytest.skip(f"{reason}: run tests/sql/clients/install")
-    said = run_program(peer, driver, mode, tmp_path / "stderr")
-    assert "z4" in said["databases"] and "information_schema" in said["databases"]
-    assert {"tasks", "namespaces", "members"} <= set(said["tables"])
-    assert said["columns"][:5] == ["namespace", "id", "deliver_at", "metadata", "payload"]
-    assert said["answered"] == ["welcome_emails"]
-    assert said["refused"] == ["1104", "1104"]
-    assert [told.lower() for told in said["refusal"]] == ["true", "true"], "the message names the column"
-    assert said["prepared"] == [cell for user in USERS for cell in (user, _PARAMETER)]
-    assert said["null"] == ["NULL"]
-    assert said["json"] == ['{"user_id": "newuser@example.com"}']
-    assert said["payload"] == [EVERY_BYTE.hex()]
-    assert said["deliver_at"] == ["2022-04-16 17:30:00.123456"]
-    assert said["decimal"] == ["12.50"] and said["unsigned"] == ["18446744073709551615"]
-    assert said["double"] == ["0.1"]
-    assert said["streamed"] == [str(sum(range(MANY)))]
-    assert said["failed"] == ["1690"], "a value out of range in the middle of the rows"
-    assert said["killed"] == ["1317"] and said["timeout"] == ["3024"]
-    assert said["after"] == ["1"]
+    output = run_program(peer, driver, mode, tmp_path / "stderr")
+    assert "z4" in output["databases"] and "information_schema" in output["databases"]
+    assert {"tasks", "namespaces", "members"} <= set(output["tables"])
+    assert output["columns"][:5] == ["namespace", "id", "deliver_at", "metadata", "payload"]
+    assert output["answered"] == ["welcome_emails"]
+    assert output["refused"] == ["1104", "1104"]
+    assert [outcome.lower() for outcome in output["refusal"]] == ["true", "true"], (
+        "the message names the column"
+    )
+    assert output["prepared"] == [cell for user in USERS for cell in (user, _PARAMETER)]
+    assert output["null"] == ["NULL"]
+    assert output["json"] == ['{"user_id": "newuser@example.com"}']
+    assert output["payload"] == [EVERY_BYTE.hex()]
+    assert output["deliver_at"] == ["2022-04-16 17:30:00.123456"]
+    assert output["decimal"] == ["12.50"] and output["unsigned"] == ["18446744073709551615"]
+    assert output["double"] == ["0.1"]
+    assert output["streamed"] == [str(sum(range(MANY)))]
+    assert output["failed"] == ["1690"], "a value out of range in the middle of the rows"
+    assert output["killed"] == ["1317"] and output["timeout"] == ["3024"]
+    assert output["after"] == ["1"]
     if "Connector/J" in name:
-        _check_metadata(said)
+        _check_metadata(output)
 
 
-def _check_metadata(said: Said) -> None:
+def _check_metadata(output: Said) -> None:
     """Check `DatabaseMetaData` as DBeaver reads it. The type numbers are from `java.sql.Types`."""
-    assert set(said["primary_key"]) == {"namespace", "id"}
-    assert {"PRIMARY", "deliver"} <= set(said["indexes"])
-    assert {"VARCHAR", "TIMESTAMP", "LONGBLOB", "BIGINT"} <= set(said["types"])
-    assert {"TABLE", "VIEW"} <= set(said["table_types"])
-    assert said["product"][0].startswith("8.0.")
+    assert set(output["primary_key"]) == {"namespace", "id"}
+    assert {"PRIMARY", "deliver"} <= set(output["indexes"])
+    assert {"VARCHAR", "TIMESTAMP", "LONGBLOB", "BIGINT"} <= set(output["types"])
+    assert {"TABLE", "VIEW"} <= set(output["table_types"])
+    assert output["product"][0].startswith("8.0.")
     assert {"namespace 12 VARCHAR NO", "deliver_at 93 TIMESTAMP NO", "payload -4 LONGBLOB YES"} <= set(
-        said["column_types"]
+        output["column_types"]
     )

@@ -91,14 +91,16 @@ def test_command_line_prints_results_in_every_format(peer: MatrixPeer) -> None:
 
 
 def test_the_command_line_changes_database_and_reconnects(peer: MatrixPeer) -> None:
-    said = _run(
+    output = _run(
         _tool("mariadb", "mysql"),
         *_address(peer),
         text="\\u information_schema\nSELECT DATABASE();\n\\u z4\nSELECT DATABASE();\n\\r\nSELECT 'again';\n"
         "\\u nosuch\n",
         code=1,
     )
-    assert "information_schema" in said and "\nz4\n" in said and "again" in said and "ERROR 1049" in said
+    assert (
+        "information_schema" in output and "\nz4\n" in output and "again" in output and "ERROR 1049" in output
+    )
 
 
 def test_the_command_line_completes_tables_and_columns(peer: MatrixPeer) -> None:
@@ -297,7 +299,7 @@ def test_postgresql_reads_tasks_as_foreign_tables(peer: MatrixPeer) -> None:
         run("pg_ctl", "--pgdata=data", "--log=log", "--wait", f"--options=-k {folder} -h ''", "start")
         try:
             password = peer.password.replace("'", "''")
-            said = run(
+            output = run(
                 *(
                     "psql",
                     "--host",
@@ -314,7 +316,7 @@ def test_postgresql_reads_tasks_as_foreign_tables(peer: MatrixPeer) -> None:
         finally:
             run("pg_ctl", "--pgdata=data", "--mode=immediate", "stop")
     hours = [f"2023-01-01 0{hour}:00:00|{count}" for hour, count in enumerate((3600, 3600, 2800))]
-    assert said.splitlines() == [
+    assert output.splitlines() == [
         *("many", "welcome_emails", *hours),
         *(f"{EVERY_BYTE.hex()}|{user}" for user in USERS),
     ]

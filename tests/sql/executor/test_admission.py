@@ -13,49 +13,49 @@ pytestmark = pytest.mark.fast
 
 
 async def test_one_user_cannot_take_all_query_slots() -> None:
-    turns = Admission(max_concurrency=8, waiting_max=8)
+    slots = Admission(max_concurrency=8, max_waiting=8)
     for _ in range(6):
-        await turns.take("ann", 1)
+        await slots.take("ann", 1)
     with pytest.raises(TimedOut):
-        await turns.take("ann", 0.01)
-    await turns.take("bob", 0.01)
-    await turns.take("eve", 0.01)
+        await slots.take("ann", 0.01)
+    await slots.take("bob", 0.01)
+    await slots.take("eve", 0.01)
     with pytest.raises(TimedOut):
-        await turns.take("bob", 0.01)
-    turns.release("ann")
-    await turns.take("bob", 0.01)
+        await slots.take("bob", 0.01)
+    slots.release("ann")
+    await slots.take("bob", 0.01)
 
 
 async def test_one_user_cannot_fill_the_wait_queue() -> None:
-    turns = Admission(max_concurrency=1, waiting_max=4)
-    await turns.take("ann", None)
-    waiting = [asyncio.create_task(turns.take("ann", None)) for _ in range(3)]
+    slots = Admission(max_concurrency=1, max_waiting=4)
+    await slots.take("ann", None)
+    waiting = [asyncio.create_task(slots.take("ann", None)) for _ in range(3)]
     await asyncio.sleep(0)
     with pytest.raises(SqlError) as refused:
-        await turns.take("ann", None)
+        await slots.take("ann", None)
     assert refused.value.code == 1040
-    bob = asyncio.create_task(turns.take("bob", None))
+    bob = asyncio.create_task(slots.take("bob", None))
     await asyncio.sleep(0)
     for one in waiting:
         one.cancel()
     await asyncio.gather(*waiting, return_exceptions=True)
-    turns.release("ann")
+    slots.release("ann")
     async with asyncio.timeout(20):
         await bob
 
 
 async def test_slots_are_not_leaked_when_waiters_time_out_or_are_canceled() -> None:
-    turns = Admission(max_concurrency=4, waiting_max=100)
+    slots = Admission(max_concurrency=4, max_waiting=100)
     for user in ("ann", "bob"):
         for _ in range(2):
-            await turns.take(user, None)
-    tries = [asyncio.create_task(turns.take(user, 0.01)) for user in ("ann", "bob", "eve") * 10]
+            await slots.take(user, None)
+    tries = [asyncio.create_task(slots.take(user, 0.01)) for user in ("ann", "bob", "eve") * 10]
     await asyncio.sleep(0)
     for one in tries[::2]:
         one.cancel()
     outcomes = await asyncio.gather(*tries, return_exceptions=True)
     assert {type(one) for one in outcomes} == {TimedOut, asyncio.CancelledError}
     for user in ("ann", "bob") * 2:
-        turns.release(user)
+        slots.release(user)
     for user in ("ann", "ann", "ann", "eve"):
-        await turns.take(user, 0.01)
+        await slots.take(user, 0.01)

@@ -54,7 +54,7 @@ def lowered(sql: str, context: StatementContext) -> Node:
 
 
 @pytest.mark.parametrize(
-    ("sql", "kept"),
+    ("sql", "cached"),
     [
         (f"SELECT id FROM tasks WHERE {RANGE}", True),
         (f"SELECT state, COUNT(*) FROM tasks WHERE {RANGE} GROUP BY state ORDER BY 2", True),
@@ -72,11 +72,11 @@ def lowered(sql: str, context: StatementContext) -> Node:
         (f"SELECT UNIX_TIMESTAMP(), id FROM tasks WHERE {RANGE}", False),
     ],
 )
-def test_plan_is_cacheable_only_when_it_depends_on_nothing_but_its_key(sql: str, kept: bool) -> None:
+def test_plan_is_cacheable_only_when_it_depends_on_nothing_but_its_key(sql: str, cached: bool) -> None:
     context = StatementContext(NOW_US, user_variables={"n": "a", "mine": 1}, variable=lambda name: "x")
     watched = TrackedContext(context)
     lowered(sql, watched.as_context)
-    assert watched.keyed is kept, watched.fields
+    assert watched.keyed is cached, watched.fields
 
 
 async def test_cached_plan_does_not_bypass_permissions(machine: TaskMachine) -> None:

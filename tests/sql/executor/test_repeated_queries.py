@@ -112,8 +112,8 @@ SETTINGS = [
 class CountingService(QueryService):
     again = 0
 
-    async def run_again(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
-        result = await super().run_again(known, context)
+    async def run_cached(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
+        result = await super().run_cached(known, context)
         self.again += result is not None
         return result
 
@@ -177,16 +177,16 @@ async def _outcome(front: Front, session: object, text: str) -> object:
 async def _compare(world: World, statements: list[str]) -> int:
     front, service = world.front()
     session = front.open_session(1, "root", "localhost", "z4", {})
-    said: list[str] = []
+    output: list[str] = []
     for text in statements:
         found = await _outcome(front, session, text)
         fresh, _ = world.front()
         other = fresh.open_session(1, "root", "localhost", "z4", {})
-        for before in said:
+        for before in output:
             await _outcome(fresh, other, before)
         assert found == await _outcome(fresh, other, text), text
         if text.startswith("SET"):
-            said.append(text)
+            output.append(text)
         elif isinstance(found, tuple) and isinstance(found[0], tuple):
             assert session.found_rows == other.found_rows, text
     return service.again

@@ -51,7 +51,7 @@ async def small(tmp_path: Path) -> AsyncIterator[Setting]:
             ],
         )
     add_tasks(machine, [NewTask("welcome_emails", {"user_id": "newuser@example.com"}, b"hi", DAY + HOUR)])
-    service, copy = create_service(machine, QuerySettings(max_concurrency=2, waiting_max=1))
+    service, copy = create_service(machine, QuerySettings(max_concurrency=2, max_waiting=1))
     yield Setting(machine, service, copy)
     assert copy.readers == 0, "every query has let go of the store"
     service.close()
@@ -64,7 +64,7 @@ async def large(tmp_path: Path) -> AsyncIterator[Setting]:
     for start in range(0, MANY, 20_000):
         tasks = [NewTask("a", {"n": str(at)}, b"x" * 100, DAY + at) for at in range(start, start + 20_000)]
         add_tasks(machine, tasks)
-    service, copy = create_service(machine, QuerySettings(max_concurrency=2, waiting_max=1))
+    service, copy = create_service(machine, QuerySettings(max_concurrency=2, max_waiting=1))
     yield Setting(machine, service, copy)
     assert copy.readers == 0
     service.close()
@@ -188,17 +188,17 @@ async def test_a_query_over_many_rows_is_streamed(large: Setting) -> None:
 
 async def test_an_early_limit_reads_few_rows(large: Setting) -> None:
     sql = f"SELECT id FROM tasks WHERE {ALL} ORDER BY deliver_at LIMIT 5"
-    rows = await large.rows(sql, limits=ResourceLimits(scanned_rows_max=5_000))
+    rows = await large.rows(sql, limits=ResourceLimits(max_scanned_rows=5_000))
     assert len(rows) == 5
     with pytest.raises(LimitExceeded):
-        await large.rows(sql.replace("LIMIT 5", "LIMIT 50000"), limits=ResourceLimits(scanned_rows_max=5_000))
+        await large.rows(sql.replace("LIMIT 5", "LIMIT 50000"), limits=ResourceLimits(max_scanned_rows=5_000))
 
 
 async def test_row_and_byte_limits_are_named_in_the_error(large: Setting) -> None:
     sql = f"SELECT payload FROM tasks WHERE {ALL}"
     for limits, words in (
-        (ResourceLimits(scanned_rows_max=20_000), "examined more than 20000 rows"),
-        (ResourceLimits(result_bytes_max=200_000), "larger than 200000 bytes"),
+        (ResourceLimits(max_scanned_rows=20_000), "examined more than 20000 rows"),
+        (ResourceLimits(max_result_bytes=200_000), "larger than 200000 bytes"),
     ):
         with pytest.raises(LimitExceeded, match=words):
             await large.rows(sql, limits=limits)

@@ -62,7 +62,7 @@ async def test_error_in_the_first_rows_fails_the_query_and_releases_the_store(
     world: tuple[QueryService, DirectCopy, list[str]],
 ) -> None:
     service, copy, _ = world
-    context = StatementContext(NOW_US, limits=ResourceLimits(scanned_rows_max=5))
+    context = StatementContext(NOW_US, limits=ResourceLimits(max_scanned_rows=5))
     with pytest.raises(LimitExceeded):
         await run_query(service, f"SELECT id FROM tasks WHERE {RANGE} LIMIT 10", context)
     assert copy.readers == 0

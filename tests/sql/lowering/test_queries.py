@@ -52,8 +52,8 @@ def test_recorded_results_match_mysql(ours: Z4Runner, theirs: MySqlRunner) -> No
         if "only_here" in case:
             continue
         ours.answer(case["sql"])
-        told = theirs.answer(case["sql"])
+        outcome = theirs.answer(case["sql"])
         expected: Answer = "error" if "error" in case else recorded(case)
-        if not agree(case["sql"], told, expected, ours.types):
-            wrong.append((case["sql"], told))
+        if not agree(case["sql"], outcome, expected, ours.types):
+            wrong.append((case["sql"], outcome))
     assert wrong == []

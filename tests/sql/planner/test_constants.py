@@ -41,9 +41,9 @@ BAD_INSTANTS = ("2022-02-30", "garbage", "", "2022-10-30 24:00:00", "2022-13-01"
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    made = World(tmp_path_factory.mktemp("constants"), us(NIGHT))
-    yield made
-    made.close()
+    created = World(tmp_path_factory.mktemp("constants"), us(NIGHT))
+    yield created
+    created.close()
 
 
 @cache
@@ -180,9 +180,9 @@ def outcome(
 @examples(60)
 @given(questions())
 def test_every_notation_of_a_bound_matches_a_full_scan(
-    world: World, asked: tuple[str, StatementContext]
+    world: World, requested: tuple[str, StatementContext]
 ) -> None:
-    sql, context = asked
+    sql, context = requested
     try:
         found = outcome(world, sql, context, planned=True)
     except Unbounded:

@@ -136,13 +136,13 @@ def test_ranges_contain_every_timestamp_that_matches_the_condition(zone: tzinfo,
     at = instants()[data.draw(st.integers(0, 5)) :: 6]
     try:
         holds = evaluate_condition(f"SELECT id FROM tasks WHERE {where}", at, zone)
-        made, _ = planned(f"SELECT id FROM tasks WHERE namespace = 'a' AND {where}", zone=zone)
+        created, _ = planned(f"SELECT id FROM tasks WHERE namespace = 'a' AND {where}", zone=zone)
     except Unbounded:
         return
     except SqlError:
         assume(False)
         return
-    (table,) = made.references.values()
+    (table,) = created.references.values()
     left_out = [
         at[int(str(position))]
         for position in holds

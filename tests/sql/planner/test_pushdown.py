@@ -48,12 +48,12 @@ def test_metadata_equality_produces_needles(predicate: str, needles: list[bytes]
 
 
 def test_outer_join_condition_filters_only_the_nullable_side() -> None:
-    made, _ = planned(
+    created, _ = planned(
         "SELECT 1 FROM tasks x LEFT JOIN tasks y ON y.namespace = 'a' AND y.deliver_at < '2022-04-16' "
         "AND x.metadata->'$.k' = 'v' AND y.metadata->'$.l' = 'w' "
         "WHERE x.namespace = 'a' AND x.deliver_at < '2022-04-16'"
     )
-    assert {table.alias: table.needles for table in made.references.values()} == {
+    assert {table.alias: table.needles for table in created.references.values()} == {
         "x": (),
         "y": (b'"l": "w"',),
     }
@@ -76,10 +76,10 @@ def test_outer_join_condition_filters_only_the_nullable_side() -> None:
     ],
 )
 def test_key_order_satisfies_order_by_with_limit(order: str, expected: tuple[bool, bool, bool]) -> None:
-    made, _ = planned(f"SELECT id, deliver_at FROM tasks {WHERE} {order}")
-    (table,) = made.references.values()
-    assert (made.sorted, table.descending, made.sorted_by_id) == expected
-    assert (table.batch_rows == 128) == made.sorted
+    created, _ = planned(f"SELECT id, deliver_at FROM tasks {WHERE} {order}")
+    (table,) = created.references.values()
+    assert (created.sorted, table.descending, created.sorted_by_id) == expected
+    assert (table.batch_rows == 128) == created.sorted
 
 
 @pytest.mark.parametrize(
@@ -96,9 +96,9 @@ def test_key_order_satisfies_order_by_with_limit(order: str, expected: tuple[boo
     ],
 )
 def test_sort_is_retained_when_key_order_is_insufficient(sql: str) -> None:
-    made, query = planned(sql)
-    assert not made.sorted
-    assert all(not table.descending for table in made.references.values())
+    created, query = planned(sql)
+    assert not created.sorted
+    assert all(not table.descending for table in created.references.values())
     assert query.args.get("order") is not None
 
 
@@ -127,8 +127,8 @@ def test_a_limit_without_order_reads_a_small_first_batch() -> None:
     ],
 )
 def test_count_min_and_max_are_computed_from_keys(shown: str, facts: tuple[KeyAggregate, ...] | None) -> None:
-    made, _ = planned(f"SELECT {shown} FROM tasks {WHERE}")
-    assert (made.shortcut.facts if made.shortcut else None) == facts
+    created, _ = planned(f"SELECT {shown} FROM tasks {WHERE}")
+    assert (created.shortcut.facts if created.shortcut else None) == facts
 
 
 @pytest.mark.parametrize(
@@ -145,8 +145,8 @@ def test_count_min_and_max_are_computed_from_keys(shown: str, facts: tuple[KeyAg
     ],
 )
 def test_key_shortcut_is_not_used_with_other_predicates(sql: str) -> None:
-    made, _ = planned(sql)
-    assert made.shortcut is None
+    created, _ = planned(sql)
+    assert created.shortcut is None
 
 
 def test_ids_bound_the_time_and_are_looked_up() -> None:

@@ -94,9 +94,9 @@ class World:
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    made = World(tmp_path_factory.mktemp("answers"))
-    yield made
-    made.close()
+    created = World(tmp_path_factory.mktemp("answers"))
+    yield created
+    created.close()
 
 
 @cache

@@ -35,14 +35,14 @@ def _options(program: str, data: Path) -> list[str]:
 
 def initialized_data(program: str, shared: Path) -> Path:
     """Return an empty MySQL data directory, initialized once for all processes that use ``shared``."""
-    data, made = shared / "mysql-data", shared / "mysql-data.made"
+    data, created = shared / "mysql-data", shared / "mysql-data.made"
     with (shared / "mysql-data.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not made.exists():
+        if not created.exists():
             shutil.rmtree(data, ignore_errors=True)
             command = [*_options(program, data), "--initialize-insecure"]
             subprocess.run(command, check=True, capture_output=True, timeout=180)
-            made.touch()
+            created.touch()
     return data
 
 

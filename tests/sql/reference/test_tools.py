@@ -168,9 +168,9 @@ def test_tool_statements_match_mysql(reference: Reference, tool: str) -> None:
         if NOT_COMPARED.match(one.sql) or theirs.outcome == 1298:
             continue
         compared += 1
-        told = difference(one, theirs)
-        if told is not None:
-            wrong.append(f"{one.sql}: {told}")
+        outcome = difference(one, theirs)
+        if outcome is not None:
+            wrong.append(f"{one.sql}: {outcome}")
     assert wrong == []
     assert compared
 

@@ -64,14 +64,14 @@ def difference(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> str | None:
     expected = theirs.answer(sql)
     if found == "error" or isinstance(expected, str):
         return None
-    told, wanted = (
+    outcome, wanted = (
         sorted(one[:2] for one in ours.warnings.conditions),
         sorted(one for one in theirs.warnings() if one[0] not in DEPRECATED),
     )
     if " OVER " in sql:
         # Both evaluate window keys repeatedly and warn each time. MySQL does so for every comparison.
-        told, wanted = sorted(set(told)), sorted(set(wanted))
-    return None if told == wanted else f"{sql}: {told[:3]} instead of {wanted[:3]}"
+        outcome, wanted = sorted(set(outcome)), sorted(set(wanted))
+    return None if outcome == wanted else f"{sql}: {outcome[:3]} instead of {wanted[:3]}"
 
 
 @pytest.mark.parametrize("form", FORMS)

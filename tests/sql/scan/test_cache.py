@@ -62,9 +62,9 @@ Row = dict[str, object]
 
 @pytest.fixture(scope="module")
 def engine() -> Iterator[Engine]:
-    made = Engine()
-    yield made
-    made.close()
+    created = Engine()
+    yield created
+    created.close()
 
 
 @dataclass
@@ -359,7 +359,7 @@ async def test_query_results_are_identical_with_and_without_the_cache(tmp_path: 
     machine = observed(tmp_path / "state", cache)
     odd = ("x ", "x", '"', "\\", "\n", "é", "😀", "</x>", "a/b", "\x01", "", " ", "null", "1", "ß")
 
-    def made() -> NewTask:
+    def created() -> NewTask:
         metadata = {"user": f"u{choose.randrange(9)}", "region": choose.choice("xyz")}
         if choose.random() < 0.7:
             metadata["odd"] = choose.choice(odd)
@@ -367,7 +367,7 @@ async def test_query_results_are_identical_with_and_without_the_cache(tmp_path: 
             "a", metadata, b"p" * choose.choice((3, 5000)), START_US + choose.randrange(3_600) * SECOND_US
         )
 
-    add_tasks(machine, [made() for _ in range(400)])
+    add_tasks(machine, [created() for _ in range(400)])
     cached, _ = create_service(machine)
     for _ in range(3):
         for sql in choose.sample(QUERIES, len(QUERIES)):
@@ -378,7 +378,7 @@ async def test_query_results_are_identical_with_and_without_the_cache(tmp_path: 
             if "ORDER BY" not in sql:
                 found, expected = [sorted(rows, key=repr) for rows in found], sorted(expected, key=repr)
             assert found == [expected, expected], f"seed {seed}: {sql}"
-        add_tasks(machine, [made() for _ in range(5)])
+        add_tasks(machine, [created() for _ in range(5)])
     assert cache.rows_found > 0
     cached.close()
     machine.close()

@@ -265,16 +265,16 @@ async def test_copy_is_unavailable_before_the_first_checkpoint(tmp_path: Path) -
 
 
 async def test_pending_read_fails_when_the_peer_disconnects(peer: LoggedPeer, copy: FollowerCopy) -> None:
-    asked = asyncio.Event()
+    requested = asyncio.Event()
 
     async def never(timeout_s: float) -> Index:
-        asked.set()
+        requested.set()
         await asyncio.sleep(WAIT_S * 2)
         return Index(0)
 
     peer.barrier = never  # type: ignore[method-assign]
     read = asyncio.create_task(copy.read_index(WAIT_S))
-    await asked.wait()
+    await requested.wait()
     assert peer.feed is not None
     await peer.feed.stop()
     with pytest.raises(CopyUnavailable):

@@ -184,9 +184,9 @@ async def test_copy_waits_until_its_peer_joins_the_cluster(
         peer.replica = 1
         peer.write("joined")
         await asyncio.wait_for(copy.wait_ready(), WAIT_S)
-        said = "".join(capfd.readouterr())
-        assert "feed_connection_failed" not in said
-        assert "sql_replica_disconnected" not in said
+        output = "".join(capfd.readouterr())
+        assert "feed_connection_failed" not in output
+        assert "sql_replica_disconnected" not in output
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)

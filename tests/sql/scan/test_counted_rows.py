@@ -71,8 +71,8 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[TaskMachin
         tasks = []
         for _ in range(400):
             keys = {"k": choose.choice(("a", "a ", "b", "B")), "n": f"{choose.randrange(20)}.5"}
-            kept = {name: value for name, value in keys.items() if choose.random() < 0.9}
-            tasks.append(NewTask("a", kept, b"", start_us + choose.randrange(9 * HOUR_US)))
+            cached = {name: value for name, value in keys.items() if choose.random() < 0.9}
+            tasks.append(NewTask("a", cached, b"", start_us + choose.randrange(9 * HOUR_US)))
         add_tasks(machine, tasks)
     service, _ = create_service(machine)
     yield machine, service
@@ -93,9 +93,9 @@ async def test_aggregates_over_counted_rows_match_uncached_results(
             times = (
                 f"deliver_at >= FROM_UNIXTIME({lo // 10**6}) AND deliver_at < FROM_UNIXTIME({hi // 10**6})"
             )
-            asked = sql.format(range=f"namespace = 'a' AND {times}")
+            requested = sql.format(range=f"namespace = 'a' AND {times}")
             cache, machine.observer = machine.observer, None
-            expected = sorted(await run_query(service, asked, context), key=repr)
+            expected = sorted(await run_query(service, requested, context), key=repr)
             machine.observer = cache
             for _ in range(2):
-                assert sorted(await run_query(service, asked, context), key=repr) == expected, asked
+                assert sorted(await run_query(service, requested, context), key=repr) == expected, requested

@@ -42,17 +42,17 @@ EVERYTHING = (TimeRange("shop", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),)
 
 @pytest.fixture(scope="module")
 def engine() -> Iterator[Engine]:
-    made = Engine()
-    yield made
-    made.close()
+    created = Engine()
+    yield created
+    created.close()
 
 
 def filled(directory: Path, cache: SegmentCache, rows: int = ROWS, namespace: str = "shop") -> TaskMachine:
     """Create a store with ``rows`` tasks that are one minute apart."""
-    made = TaskMachine(directory, with_due_index=False, observer=cache)
-    made.open()
-    add(made, range(rows), namespace)
-    return made
+    created = TaskMachine(directory, with_due_index=False, observer=cache)
+    created.open()
+    add(created, range(rows), namespace)
+    return created
 
 
 def add(machine: TaskMachine, numbers: range, namespace: str = "shop") -> None:
@@ -140,8 +140,8 @@ def test_prefetch_respects_the_memory_limit_and_evicts_nothing(
     cache = SegmentCache(SegmentSettings(max_bytes=max_bytes, max_rows=64, small_rows=8, min_cached_rows=16))
     machine = filled(tmp_path, cache)
     source = CachedSource(machine.store, None, cache, engine)
-    asked = TimeRange("shop", 10**15, 10**15 + 2 * HOUR_US)
-    list(source.scan(ScanRequest((asked,), ("attempts",))))
+    requested = TimeRange("shop", 10**15, 10**15 + 2 * HOUR_US)
+    list(source.scan(ScanRequest((requested,), ("attempts",))))
     left = cache.segments
     built(builder_over(machine, engine))
     most_of_a_segment = 64 * 100 + 1_000

@@ -43,9 +43,9 @@ WHOLE = ScanRequest((TimeRange("n", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),), ("sta
 
 @pytest.fixture(scope="module")
 def engine() -> Iterator[Engine]:
-    made = Engine()
-    yield made
-    made.close()
+    created = Engine()
+    yield created
+    created.close()
 
 
 def start_process(directory: Path, settings: SegmentSettings = SMALL) -> tuple[TaskMachine, SegmentCache]:

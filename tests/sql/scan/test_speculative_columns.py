@@ -33,15 +33,15 @@ def cache() -> SegmentCache:
 
 @pytest.fixture
 def machine(tmp_path: Path, cache: SegmentCache) -> Iterator[TaskMachine]:
-    made = TaskMachine(tmp_path, with_due_index=False, observer=cache)
-    made.open()
+    created = TaskMachine(tmp_path, with_due_index=False, observer=cache)
+    created.open()
     tasks = [
         NewTask("shop", {"region": f"r{n % 3}", "tenant": f"t{n % 50}", "order": f"{n:08d}"}, b"", 10**15 + n)
         for n in range(ROWS)
     ]
-    add_tasks(made, tasks)
-    yield made
-    made.close()
+    add_tasks(created, tasks)
+    yield created
+    created.close()
 
 
 def read(machine: TaskMachine, cache: SegmentCache, *columns: str) -> tuple[pa.Table, int]:

@@ -19,12 +19,12 @@ MAIL = namespace_prefix(b"mail")
 
 def record(state: State, at_us: int) -> bytes:
     """Return the record of a task with one attempt that entered ``state`` at ``at_us``."""
-    made = Record(
+    created = Record(
         new_record(created_at_us=START_US, due_us=START_US, metadata_text=b"{}", payload=b"", request_id=b"")
     )
-    made.state, made.attempts, made.last_attempt_at_us = state, 1, at_us
-    made.finished_at_us = at_us if state in (State.DEAD, State.DONE) else NONE
-    return made.encode()
+    created.state, created.attempts, created.last_attempt_at_us = state, 1, at_us
+    created.finished_at_us = at_us if state in (State.DEAD, State.DONE) else NONE
+    return created.encode()
 
 
 def found(index: StateIndex, view: str, *spaces: bytes) -> list[int]:

@@ -97,9 +97,9 @@ async def both(world: tuple[TaskMachine, QueryService], sql: str) -> tuple[list[
 @pytest.mark.parametrize("sql", TALLIED + NOT_TALLIED)
 async def test_state_counter_results_match_a_scan(world: tuple[TaskMachine, QueryService], sql: str) -> None:
     for one in ranges(random.Random(sql)):
-        asked = sql.format(range=one)
-        found, expected = await both(world, asked)
-        assert found == expected, asked
+        requested = sql.format(range=one)
+        found, expected = await both(world, requested)
+        assert found == expected, requested
 
 
 @pytest.mark.parametrize("sql", TALLIED + NOT_TALLIED)
@@ -108,7 +108,7 @@ async def test_rows_are_scanned_only_when_state_counters_are_insufficient(
 ) -> None:
     _, service = world
     everything = next(ranges(random.Random(0)))
-    asked = sql.format(range=everything)
-    query = parse(asked)
-    steps = await service.explain(query, asked, StatementContext(NOW_US), analyze=True)
+    requested = sql.format(range=everything)
+    query = parse(requested)
+    steps = await service.explain(query, requested, StatementContext(NOW_US), analyze=True)
     assert (("scanned", "0 rows") in steps) == (sql in TALLIED), steps

@@ -275,7 +275,7 @@ def test_limits_stop_a_scan_at_the_next_batch(machine: TaskMachine) -> None:
     add_tasks(machine, [NewTask("a", deliver_at_us=at) for at in range(1_000)])
     request = ScanRequest(whole("a"), ("id",), batch_rows=10)
     for limits, kind in (
-        (QueryLimits(ResourceLimits(scanned_rows_max=100)), LimitExceeded),
+        (QueryLimits(ResourceLimits(max_scanned_rows=100)), LimitExceeded),
         (QueryLimits(ResourceLimits(execution_time_ms=1)), TimedOut),
         (QueryLimits(), Interrupted),
     ):

@@ -23,11 +23,15 @@ READS = ["GRANT USAGE ON *.* TO `{}`@`%`", "GRANT SELECT ON `z4`.* TO `{}`@`%`"]
 
 
 def driver(user: str) -> FrontDriver:
-    made = FrontDriver(user)
-    made.front = Front(
-        made.runner, Z4Catalog(), made.connections, lambda: NOW_US, users=SimpleNamespace(by_name=USERS.get)
+    created = FrontDriver(user)
+    created.front = Front(
+        created.runner,
+        Z4Catalog(),
+        created.connections,
+        lambda: NOW_US,
+        users=SimpleNamespace(by_name=USERS.get),
     )
-    return made
+    return created
 
 
 @pytest.mark.parametrize(

@@ -96,7 +96,7 @@ class QueryClient:
 USERS: dict[str, User] = {}
 
 
-def asked(machine: TaskMachine, engine: Engine) -> QueryClient:
+def requested(machine: TaskMachine, engine: Engine) -> QueryClient:
     copy = DirectCopy(machine)
     service = CountingService(copy, engine, Z4Catalog())
     user = USERS.get if USERS else lambda name: User(name, frozenset({UserRole.ADMIN}))
@@ -108,18 +108,18 @@ def asked(machine: TaskMachine, engine: Engine) -> QueryClient:
 
 @pytest.fixture(scope="module")
 def engine() -> Iterator[Engine]:
-    made = Engine()
-    yield made
-    made.close()
+    created = Engine()
+    yield created
+    created.close()
 
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[TaskMachine]:
-    made = TaskMachine(tmp_path / "state", with_due_index=False, observer=SegmentCache())
-    made.open()
-    add_tasks(made, [NewTask("a", {"k": "v"}, b"", FIXED_US + n * SECOND_US) for n in range(30)])
-    yield made
-    made.close()
+    created = TaskMachine(tmp_path / "state", with_due_index=False, observer=SegmentCache())
+    created.open()
+    add_tasks(created, [NewTask("a", {"k": "v"}, b"", FIXED_US + n * SECOND_US) for n in range(30)])
+    yield created
+    created.close()
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -130,7 +130,7 @@ async def test_cached_result_always_matches_the_store(tmp_path: Path, engine: En
     machine = TaskMachine(tmp_path / "copy", with_due_index=False, observer=SegmentCache())
     machine.open()
     history = History(seed, witness)
-    again = asked(machine, engine)
+    again = requested(machine, engine)
     texts = []
     for form in FORMS:
         for namespace in NAMESPACES[:2]:
@@ -143,7 +143,7 @@ async def test_cached_result_always_matches_the_store(tmp_path: Path, engine: En
         machine.apply(history.log.entries[machine.applied_index :])
         for text in choose.sample(texts, 5):
             found = [await again.rows(text) for _ in range(choose.choice((1, 3)))]
-            expected = await asked(machine, engine).rows(text)
+            expected = await requested(machine, engine).rows(text)
             assert all(rows == expected for rows in found), f"seed {seed}: {text}"
     assert again.service.stood > 10
     machine.close()
@@ -151,7 +151,7 @@ async def test_cached_result_always_matches_the_store(tmp_path: Path, engine: En
 
 
 async def test_third_identical_query_is_served_from_the_cache(machine: TaskMachine, engine: Engine) -> None:
-    again = asked(machine, engine)
+    again = requested(machine, engine)
     sql = f"SELECT COUNT(*), MAX(id) FROM tasks WHERE {FIXED}"
     for _ in range(5):
         assert (await again.rows(sql))[0][0] == 30
@@ -162,7 +162,7 @@ async def test_third_identical_query_is_served_from_the_cache(machine: TaskMachi
 async def test_cached_result_uses_the_column_names_of_its_own_statement(
     machine: TaskMachine, engine: Engine
 ) -> None:
-    one = asked(machine, engine)
+    one = requested(machine, engine)
     await one.rows(f'PREPARE s FROM "SELECT COUNT(*), ? FROM tasks WHERE {FIXED}"')
     await one.rows("SET @panel = 'late'")
 
@@ -183,7 +183,7 @@ async def test_cached_result_uses_the_column_names_of_its_own_statement(
 async def test_cached_result_is_invalidated_only_by_changes_in_its_range(
     machine: TaskMachine, engine: Engine
 ) -> None:
-    again = asked(machine, engine)
+    again = requested(machine, engine)
     sql = f"SELECT COUNT(*) FROM tasks WHERE {FIXED}"
     for _ in range(3):
         await again.rows(sql)
@@ -217,7 +217,7 @@ async def test_cached_result_is_invalidated_only_by_changes_in_its_range(
 async def test_query_that_depends_on_more_than_tasks_is_never_cached(
     machine: TaskMachine, engine: Engine, sql: str
 ) -> None:
-    again = asked(machine, engine)
+    again = requested(machine, engine)
     for _ in range(4):
         await again.rows(sql)
     assert (again.service.ran, again.service.stood) == (4, 0)
@@ -236,12 +236,12 @@ async def test_query_that_depends_on_more_than_tasks_is_never_cached(
 async def test_results_are_cached_separately_for_different_settings(
     machine: TaskMachine, engine: Engine, setting: str, sql: str
 ) -> None:
-    again = asked(machine, engine)
+    again = requested(machine, engine)
     for _ in range(3):
         first = await again.rows(sql)
     other = again.front.open_session(2, "root", "localhost", "z4", {})
     await again.rows(setting, other)
-    fresh = asked(machine, engine)
+    fresh = requested(machine, engine)
     await fresh.rows(setting)
     for _ in range(3):
         assert await again.rows(sql, other) == await fresh.rows(sql)
@@ -254,7 +254,7 @@ async def test_cached_result_does_not_bypass_permissions(machine: TaskMachine, e
         ann=User("ann", frozenset({UserRole.READ}), Grant(("b",))),
     )
     try:
-        again = asked(machine, engine)
+        again = requested(machine, engine)
         ann = again.front.open_session(2, "ann", "localhost", "z4", {})
         sql = f"SELECT COUNT(*) FROM tasks WHERE {FIXED}"
         for _ in range(3):
@@ -271,7 +271,7 @@ async def test_cached_result_does_not_bypass_permissions(machine: TaskMachine, e
 async def test_linearizable_cache_hit_still_requests_a_read_index(
     machine: TaskMachine, engine: Engine
 ) -> None:
-    again = asked(machine, engine)
+    again = requested(machine, engine)
     await again.rows("SET z4_consistency = 'linearizable'")
     for _ in range(4):
         await again.rows(f"SELECT COUNT(*) FROM tasks WHERE {FIXED}")
@@ -282,7 +282,7 @@ async def test_linearizable_cache_hit_still_requests_a_read_index(
 async def test_cached_results_are_dropped_when_the_store_is_replaced(
     machine: TaskMachine, engine: Engine, tmp_path: Path
 ) -> None:
-    again = asked(machine, engine)
+    again = requested(machine, engine)
     sql = f"SELECT COUNT(*) FROM tasks WHERE {FIXED}"
     for _ in range(3):
         await again.rows(sql)
@@ -323,7 +323,7 @@ async def test_cached_result_is_encoded_like_an_uncached_one(
     machine: TaskMachine, engine: Engine, capabilities: int
 ) -> None:
     sql = f"SELECT id, deliver_at, attempts, payload FROM tasks WHERE {FIXED} ORDER BY id".encode()
-    again = asked(machine, engine)
+    again = requested(machine, engine)
     async with served(again.front) as port:
         async with raw(port) as other:
             await other.log_in(capabilities=capabilities ^ DEPRECATE_EOF, database=b"z4")
@@ -338,7 +338,7 @@ async def test_cached_result_is_encoded_like_an_uncached_one(
             execute = b"\x17" + statement + b"\0\1\0\0\0"
             binary = [await _reply(client, execute) for _ in range(3)]
     assert again.service.ran == 2
-    fresh = asked(machine, engine)
+    fresh = requested(machine, engine)
     async with served(fresh.front) as port, raw(port) as client:
         await client.log_in(capabilities=capabilities, database=b"z4")
         assert [await _reply(client, b"\x03" + sql)] * 3 == text

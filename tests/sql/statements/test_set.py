@@ -300,7 +300,7 @@ async def test_named_time_zones_are_accepted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("setting", "kept"),
+    ("setting", "cached"),
     [
         ("wait_timeout = 0", 1),
         ("wait_timeout = 99999999999", 31_536_000),
@@ -313,10 +313,10 @@ async def test_named_time_zones_are_accepted() -> None:
         ("wait_timeout = 10 - 5", 5),
     ],
 )
-async def test_numeric_values_are_clamped_to_their_range(setting: str, kept: float) -> None:
+async def test_numeric_values_are_clamped_to_their_range(setting: str, cached: float) -> None:
     driver = FrontDriver()
     await driver.run(f"SET {setting}")
-    assert await driver.rows(f"SELECT @@{setting.partition(' ')[0]}") == [(kept,)]
+    assert await driver.rows(f"SELECT @@{setting.partition(' ')[0]}") == [(cached,)]
     assert await driver.outcome("SELECT id FROM tasks") == "runner"
 
 

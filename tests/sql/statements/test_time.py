@@ -30,7 +30,7 @@ async def test_parse_time_is_deducted_from_the_timeout(monkeypatch: pytest.Monke
     await driver.run("SELECT id FROM namespaces")
     assert driver.runner.contexts[-1].limits.execution_time_ms == 20_000
     now_s = time.monotonic()
-    driver.session.began_s = now_s - 2
+    driver.session.started_s = now_s - 2
     monkeypatch.setattr("z4sql.sql.statements.session.time.monotonic", lambda: now_s)
     assert driver.session.context(0).limits.execution_time_ms == 18_000
 
@@ -38,5 +38,5 @@ async def test_parse_time_is_deducted_from_the_timeout(monkeypatch: pytest.Monke
 async def test_prepare_restarts_the_timeout_after_an_idle_period() -> None:
     driver = FrontDriver()
     await driver.run("SET max_execution_time = 20000")
-    driver.session.began_s -= 3_600
+    driver.session.started_s -= 3_600
     assert (await driver.front.prepare(driver.session, LONG)).parameter_count == 0

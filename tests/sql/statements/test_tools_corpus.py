@@ -40,10 +40,10 @@ async def front(machine: TaskMachine) -> AsyncIterator[Front]:
 
 async def difference(front: Front, statement: Statement) -> str | None:
     """Run ``statement`` and describe how its result differs from the recorded one, or return None."""
-    told = await record_result(front, statement)
-    if told.rows is not None and statement.count is not None:
-        told.count, told.rows = len(told.rows), None
-    return None if told == statement else f"{told.written()} instead of {statement.written()}"
+    outcome = await record_result(front, statement)
+    if outcome.rows is not None and statement.count is not None:
+        outcome.count, outcome.rows = len(outcome.rows), None
+    return None if outcome == statement else f"{outcome.written()} instead of {statement.written()}"
 
 
 @pytest.mark.parametrize("tool", TOOLS)

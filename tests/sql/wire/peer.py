@@ -146,7 +146,7 @@ class FixedFront:
     def statistics(self, session: SessionView) -> str:
         return "Uptime: 1  Threads: 1  Questions: 1"
 
-    def execute_at_once(self, session: SessionView, sql: str) -> SmallResult | None:
+    def try_execute_sync(self, session: SessionView, sql: str) -> SmallResult | None:
         return None
 
     async def execute(self, session: SessionView, sql: str) -> Result:

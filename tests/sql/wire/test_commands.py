@@ -301,7 +301,7 @@ async def test_decimal_parameter_with_too_many_digits_is_rejected(number: bytes)
 
 
 async def test_number_of_prepared_statements_is_limited() -> None:
-    async with serving(settings=WireSettings(prepared_statements_max=3)) as (port, _), raw(port) as client:
+    async with serving(settings=WireSettings(max_prepared_statements=3)) as (port, _), raw(port) as client:
         await client.log_in()
         ids = [(await prepare(client, "do nothing"))[0] for _ in range(3)]
         assert error_code(await client.ask(b"\x16do nothing")) == 1461

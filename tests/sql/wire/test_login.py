@@ -267,7 +267,7 @@ async def test_unauthenticated_connections_are_evicted_for_new_logins() -> None:
 
 
 async def test_connection_limit_applies_per_user() -> None:
-    async with serving(settings=WireSettings(connections_per_user_max=1)) as (port, _), raw(port) as one:
+    async with serving(settings=WireSettings(max_connections_per_user=1)) as (port, _), raw(port) as one:
         await one.log_in("ann")
         async with raw(port) as other:
             await other.log_in("bob")

@@ -89,12 +89,12 @@ class CommandDriver:
             front,
             capabilities=capabilities,
             codec="utf-8",
-            prepared_statements_max=1,
+            max_prepared_statements=1,
         )
 
     def at_once(self, text: str) -> bytes | None:
         self.stream.__init__()  # type: ignore[misc]
-        return self.stream.data if self.commands.run_at_once(b"\x03" + text.encode()) else None
+        return self.stream.data if self.commands.try_run_sync(b"\x03" + text.encode()) else None
 
     async def usually(self, text: str) -> bytes:
         self.stream.__init__()  # type: ignore[misc]
@@ -107,9 +107,9 @@ ADMINISTRATOR = User("root", frozenset({UserRole.ADMIN}))
 
 @pytest.fixture(scope="module")
 def engine() -> Iterator[Engine]:
-    made = Engine()
-    yield made
-    made.close()
+    created = Engine()
+    yield created
+    created.close()
 
 
 @pytest.mark.parametrize("seed", range(4))

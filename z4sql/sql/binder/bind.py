@@ -296,11 +296,11 @@ def cte_binding(node: exp.CTE) -> CommonTable:
 _Named = TypeVar("_Named")
 
 
-def _find_by_name(things: Mapping[str, _Named], name: str) -> _Named | None:
-    """Look up ``name`` in ``things``, falling back to a case-insensitive match, or return None."""
-    if name in things:
-        return things[name]
-    return next((each for known, each in things.items() if known.lower() == name.lower()), None)
+def _find_by_name(candidates: Mapping[str, _Named], name: str) -> _Named | None:
+    """Look up ``name`` in ``candidates``, falling back to a case-insensitive match, or return None."""
+    if name in candidates:
+        return candidates[name]
+    return next((each for known, each in candidates.items() if known.lower() == name.lower()), None)
 
 
 def unique_names(names: Sequence[str]) -> list[str]:

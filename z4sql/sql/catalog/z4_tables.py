@@ -60,7 +60,7 @@ TASKS = replace(_DEFINITIONS["tasks"], bounded=True, aliases={"queue": "namespac
 TASK_EVENTS = replace(
     _DEFINITIONS["task_events"],
     bounded=True,
-    one_row_a_key=False,
+    one_row_per_key=False,
     aliases={"queue": "namespace", "id": "task_id"},
 )
 NAMESPACES, LANES, SCHEDULES = (_DEFINITIONS[name] for name in ("namespaces", "lanes", "schedules"))

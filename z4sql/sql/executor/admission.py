@@ -13,26 +13,26 @@ class _User:
     """The admission state of one user.
 
     Attributes:
-        turns: The semaphore that limits the user's concurrent queries.
+        slots: The semaphore that limits the user's concurrent queries.
         present: The number of the user's queries that are running or waiting.
         waiting: The number of the user's queries that are waiting.
     """
 
-    turns: asyncio.Semaphore
+    slots: asyncio.Semaphore
     present: int = 0
     waiting: int = 0
 
 
 class Admission:
-    """Allows ``max_concurrency`` queries to run concurrently and ``waiting_max`` more to wait.
+    """Allows ``max_concurrency`` queries to run concurrently and ``max_waiting`` more to wait.
 
     A single user can take only about three quarters of each limit, because a query keeps its slot while its
     client is not reading the results. An instance must be used from a single event loop.
     """
 
-    def __init__(self, max_concurrency: int, waiting_max: int) -> None:
+    def __init__(self, max_concurrency: int, max_waiting: int) -> None:
         self._max_concurrency = max_concurrency
-        self._waiting_max = waiting_max
+        self._max_waiting = max_waiting
         self._slots = asyncio.Semaphore(max_concurrency)
         self._waiting = 0
         self._users: dict[str, _User] = {}
@@ -51,11 +51,11 @@ class Admission:
         share = self._users.setdefault(user, _User(asyncio.Semaphore(_share(self._max_concurrency))))
         share.present += 1
         try:
-            await self._acquire(share.turns, share, remaining_s)
+            await self._acquire(share.slots, share, remaining_s)
             try:
                 await self._acquire(self._slots, share, remaining_s)
             except BaseException:
-                share.turns.release()
+                share.slots.release()
                 raise
         except BaseException:
             self._leave(user, share)
@@ -65,7 +65,7 @@ class Admission:
         """Free a query slot that ``user`` acquired with `take`."""
         share = self._users[user]
         self._slots.release()
-        share.turns.release()
+        share.slots.release()
         self._leave(user, share)
 
     def _leave(self, user: str, share: _User) -> None:
@@ -73,16 +73,16 @@ class Admission:
         if not share.present:
             del self._users[user]
 
-    async def _acquire(self, turns: asyncio.Semaphore, share: _User, remaining_s: float | None) -> None:
-        if not turns.locked():
-            await turns.acquire()
+    async def _acquire(self, slots: asyncio.Semaphore, share: _User, remaining_s: float | None) -> None:
+        if not slots.locked():
+            await slots.acquire()
             return
-        if self._waiting >= self._waiting_max or share.waiting >= _share(self._waiting_max):
+        if self._waiting >= self._max_waiting or share.waiting >= _share(self._max_waiting):
             raise mysql_error(1040, f"queries: {self._waiting} wait; try again")
         self._waiting += 1
         share.waiting += 1
         try:
-            await asyncio.wait_for(turns.acquire(), remaining_s)
+            await asyncio.wait_for(slots.acquire(), remaining_s)
         except TimeoutError:
             raise TimedOut from None
         finally:

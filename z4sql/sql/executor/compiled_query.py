@@ -152,9 +152,9 @@ class CompiledQuery:
         self._mark_implied()
 
     @property
-    def is_brief(self) -> bool:
+    def is_small(self) -> bool:
         """Whether the query bypasses the engine and may read few enough rows to run on the event loop."""
-        return any(one.picked is not None and one.picked.reads_few for one in self._runnable.values())
+        return any(one.picked is not None and one.picked.can_read_directly for one in self._runnable.values())
 
     @property
     def tables(self) -> list[TableDefinition]:
@@ -174,10 +174,10 @@ class CompiledQuery:
         tracked, query = TrackedContext(context), self._query
         lowered = lower(self._bound, tracked.as_context, in_order=planned.sorted)
         zone = context.time_zone
-        made = _runnable(query, planned, lowered, projection(query, planned, lowered, context), zone)
-        self._runnable[planned.sorted] = made
+        built = _runnable(query, planned, lowered, projection(query, planned, lowered, context), zone)
+        self._runnable[planned.sorted] = built
         self.keeps = self.keeps and tracked.keyed
-        return made
+        return built
 
     def parameters(self, literals: Sequence[str]) -> tuple[int, ...]:
         """Choose which of the statement's literals become parameters, and return their indexes.
@@ -399,8 +399,8 @@ def _with_members(query: Node, scan: ScanRequest) -> tuple[Node, ScanRequest]:
     if "metadata" not in scan.columns:
         return query, scan
     changed, members, metadata = with_member_columns(query)
-    kept = [name for name in scan.columns if metadata or name != "metadata"]
-    wanted = scan.of((*kept, *members))
+    retained = [name for name in scan.columns if metadata or name != "metadata"]
+    wanted = scan.of((*retained, *members))
     if not members or is_selective(wanted) or not CachedSource.can_serve(wanted):
         return query, scan
     return changed, wanted

@@ -80,11 +80,11 @@ class QuerySettings:
 
     Attributes:
         max_concurrency: The maximum number of concurrent queries, each of which uses one thread.
-        waiting_max: The maximum number of queries that can wait for a slot.
+        max_waiting: The maximum number of queries that can wait for a slot.
     """
 
     max_concurrency: int = 8
-    waiting_max: int = 64
+    max_waiting: int = 64
 
 
 @dataclass(slots=True, frozen=True)
@@ -111,7 +111,7 @@ class QueryService:
         self._catalog = catalog
         self._settings = settings or QuerySettings()
         self._threads = ThreadPoolExecutor(self._settings.max_concurrency, thread_name_prefix="query")
-        self._admission = Admission(self._settings.max_concurrency, self._settings.waiting_max)
+        self._admission = Admission(self._settings.max_concurrency, self._settings.max_waiting)
         self._statements = StatementCache()
         self._builder = SegmentBuilder(copy, engine)
 
@@ -143,7 +143,7 @@ class QueryService:
             text: The SQL text from which ``query`` was parsed.
             context: The session's settings, permissions and limits.
             system_rows: Provides the rows of any system tables that the query reads.
-            keep: Whether to cache the compiled query for `run_again`. Set this only if ``text`` fully
+            keep: Whether to cache the compiled query for `run_cached`. Set this only if ``text`` fully
                 determines ``query``.
 
         Raises:
@@ -157,11 +157,11 @@ class QueryService:
     def known(self, text: str, modes: Set[str]) -> CachedShape | None:
         """Look up ``text`` in the statement cache, ignoring the values of its literals.
 
-        Return the match to pass to `run_again` or `run_at_once`, or None if there is none.
+        Return the match to pass to `run_cached` or `try_run_sync`, or None if there is none.
         """
         return self._statements.find(text, modes)
 
-    def run_at_once(self, known: CachedShape, context: StatementContext) -> SmallResult | None:
+    def try_run_sync(self, known: CachedShape, context: StatementContext) -> SmallResult | None:
         """Run a cached query synchronously, if it only selects columns of a few rows and need not wait.
 
         This reads only the following from ``context``: the user's permissions, the session's limits and
@@ -174,17 +174,17 @@ class QueryService:
         if limits.select_limit is not None or context.consistency is not Consistency.LOCAL:
             return None
         if (
-            0 < limits.scanned_rows_max < SMALL_RESULT_ROWS
-            or 0 < limits.result_bytes_max < _SMALL_RESULT_BYTES
+            0 < limits.max_scanned_rows < SMALL_RESULT_ROWS
+            or 0 < limits.max_result_bytes < _SMALL_RESULT_BYTES
         ):
             return None
         compiled = self._statements.compiled(known, context)
-        planned = None if compiled is None or not compiled.is_brief else compiled.plan(known.values, context)
+        planned = None if compiled is None or not compiled.is_small else compiled.plan(known.values, context)
         if compiled is None or planned is None or not planned.keyed:
             return None
         plan, grant = planned.plan, context.grant
         query = compiled.runnable(plan, context)
-        if query is None or query.picked is None or not query.picked.reads_few:
+        if query is None or query.picked is None or not query.picked.can_read_directly:
             return None
         if not grant.everything and not all(grant.allows(one.namespace) for one in plan.ranges):
             return None
@@ -197,7 +197,7 @@ class QueryService:
             return None
         return None if cells is None else SmallResult(query.lowered.columns, cells)
 
-    async def run_again(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
+    async def run_cached(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
         """Run a query from the statement cache, like `run`, given a match returned by `known`.
 
         Returns:
@@ -389,7 +389,7 @@ class QueryService:
             through_cache = picked.needles and CachedSource.can_serve(picked.request)
             read = self._cached(view, limits) if through_cache else source
             run = QueryRun(
-                lowered.columns, limits, context, lambda: picked.batches(read), brief=picked.is_brief
+                lowered.columns, limits, context, lambda: picked.batches(read), brief=picked.is_small
             )
         else:
             run = self._engine_run(request, planned, query, view, held)
@@ -505,12 +505,14 @@ def _whole_table(table: TableDefinition, view: CopyView, request: _Request) -> p
     if table.bounded:
         raise SqlError(f"Internal error: table '{table.name}' is missing from the query plan")
     if table.database == "z4":
-        told = request.live_rows.get(table.name)
+        step_rows = request.live_rows.get(table.name)
         if table.name == LANES.name:
             return build_lanes_table(table, view.store)
         if table.name == SCHEDULES.name:
             return build_schedules_table(table, view.store)
-        return build_namespaces_table(table, view.store) if told is None else build_table(table, told)
+        return (
+            build_namespaces_table(table, view.store) if step_rows is None else build_table(table, step_rows)
+        )
     return _system_table(table, request)
 
 

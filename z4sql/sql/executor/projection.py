@@ -65,12 +65,12 @@ class Projection:
         )
 
     @property
-    def is_brief(self) -> bool:
+    def is_small(self) -> bool:
         """Whether the first batches are quick to produce, regardless of the total number of rows."""
         return not self.needles and len(self.request.ranges) <= _SMALL_RESULT_RANGES
 
     @property
-    def reads_few(self) -> bool:
+    def can_read_directly(self) -> bool:
         """Whether `cells` can be used, provided that the ranges turn out to contain few rows."""
         few = self.stop is None or self.stop <= SMALL_RESULT_ROWS
         return few and not self.needles and self.request.ids is None
@@ -157,7 +157,7 @@ def projection(
     if any(value for clause, value in query.args.items() if clause not in clauses):
         return None
     (name, table), (use,) = next(iter(planned.references.items())), lowered.sources.values()
-    if not table.table.one_row_a_key or use.name != name or table.ids is not None:
+    if not table.table.one_row_per_key or use.name != name or table.ids is not None:
         return None
     needles = _exact_needles(table)
     if needles is None:

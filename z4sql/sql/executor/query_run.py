@@ -71,7 +71,7 @@ class QueryRun:
         self.dependencies: Dependencies | None = None
         """The data that the result depends on, for result caching, or None if it is not fully known."""
         self._limits = limits
-        self._result_bytes_max = context.limits.result_bytes_max
+        self._max_result_bytes = context.limits.max_result_bytes
         self._batches = batches
         self._produced: Iterator[pa.RecordBatch] | None = None
         self._sent_bytes = 0
@@ -96,7 +96,7 @@ class QueryRun:
             SqlError: If no thread can be started (1135).
         """
         if self._is_small:
-            ended, outcome = self._produce(at_once=True)
+            ended, outcome = self._produce(synchronous=True)
             if ended:
                 self._finish(outcome)
                 return
@@ -185,37 +185,37 @@ class QueryRun:
         """Produce the remaining batches in a worker thread, and then notify the event loop."""
         if self._ended.is_set():
             return
-        _, outcome = self._produce(at_once=False)
+        _, outcome = self._produce(synchronous=False)
         try:
             self._loop.call_soon_threadsafe(self._finish, outcome)
         except RuntimeError:
             # The event loop is closed, so no reader is waiting for the result.
             return
 
-    def _produce(self, *, at_once: bool) -> tuple[bool, SqlError | None]:
+    def _produce(self, *, synchronous: bool) -> tuple[bool, SqlError | None]:
         """Produce the remaining batches and queue them for the reader.
 
         Args:
-            at_once: True when called on the event loop. The method then stops after `_MAX_QUEUED_BATCHES`
+            synchronous: True when called on the event loop. The method then stops after `_MAX_QUEUED_BATCHES`
                 batches instead of blocking.
 
         Returns:
             Whether the query has finished, and its error if it failed.
         """
-        begun = 0
+        started = 0
         try:
             with collect_warnings(self.warnings), cancellation_scope(lambda: self._limits.stopped):
                 if self._produced is None:
                     self._produced = chain.from_iterable(map(_split, self._batches()))
                 for batch in self._produced:
                     self._require_sendable(batch)
-                    if not at_once:
+                    if not synchronous:
                         self._enqueue(batch)
                         continue
                     self._capacity.acquire(blocking=False)
                     self._queue.put_nowait(batch)
-                    begun += 1
-                    if begun == _MAX_QUEUED_BATCHES:
+                    started += 1
+                    if started == _MAX_QUEUED_BATCHES:
                         return False, None
         except SqlError as error:
             return True, self._limits.stopped or (self._failures[0] if self._failures else error)
@@ -234,9 +234,9 @@ class QueryRun:
         reserve(_ENCODING_COPIES * batch_bytes)
         self._sent_bytes += batch_bytes
         self._require_finite(batch)
-        if self._result_bytes_max and self._sent_bytes > self._result_bytes_max:
+        if self._max_result_bytes and self._sent_bytes > self._max_result_bytes:
             raise LimitExceeded(
-                f"The result is larger than {self._result_bytes_max} bytes; select fewer rows or columns"
+                f"The result is larger than {self._max_result_bytes} bytes; select fewer rows or columns"
             )
 
     def _require_finite(self, batch: pa.RecordBatch) -> None:
@@ -251,13 +251,13 @@ class QueryRun:
 
         Time spent waiting for the client does not count toward the query's timeout.
         """
-        has_room = self._capacity.acquire(blocking=False)
-        while not has_room:
+        has_capacity = self._capacity.acquire(blocking=False)
+        while not has_capacity:
             # Extend the deadline in advance so that it cannot expire during the wait.
             self._limits.extend(_POLL_S)
-            began_s = time.monotonic()
-            has_room = self._capacity.acquire(timeout=_POLL_S)
-            self._limits.extend(time.monotonic() - began_s - _POLL_S)
+            started_s = time.monotonic()
+            has_capacity = self._capacity.acquire(timeout=_POLL_S)
+            self._limits.extend(time.monotonic() - started_s - _POLL_S)
             if self._limits.stopped is not None:
                 raise self._limits.stopped
         self._loop.call_soon_threadsafe(self._queue.put_nowait, batch)
@@ -274,8 +274,8 @@ def _split(batch: pa.RecordBatch) -> list[pa.RecordBatch]:
 def _warnings(context: StatementContext) -> Warnings:
     if context.variable is None:
         return Warnings()
-    kept, concat = (context.variable(name) for name in ("max_error_count", "group_concat_max_len"))
-    return Warnings(int(str(kept)), int(str(concat)))
+    retained, concat = (context.variable(name) for name in ("max_error_count", "group_concat_max_len"))
+    return Warnings(int(str(retained)), int(str(concat)))
 
 
 class ScannedRelation:

@@ -145,7 +145,7 @@ N = TypeVar("N", bound=NodeHandler)
 _handlers: dict[type[exp.Expression], tuple[NodeHandler, frozenset[str]]] = {}
 
 
-def lowers(*kinds: type[exp.Expression], reads: str, gives: Rule | None = None) -> Callable[[N], N]:
+def lowers(*kinds: type[exp.Expression], reads: str, result_type: Rule | None = None) -> Callable[[N], N]:
     """Return a decorator that registers a function as the translator of syntax tree nodes.
 
     Args:
@@ -153,14 +153,14 @@ def lowers(*kinds: type[exp.Expression], reads: str, gives: Rule | None = None) 
         reads: The space-separated node arguments that the function takes into account. A node with any other
             argument set is rejected, because ignoring one, such as ``negate`` of ``Like``, would silently
             produce a wrong result.
-        gives: The rule that infers the node's type. Names and queries need none.
+        result_type: The rule that infers the node's type. Names and queries need none.
     """
 
     def register(handler: N) -> N:
         for kind in kinds:
             _handlers[kind] = (handler, frozenset(reads.split()))
-            if gives is not None:
-                define(kind, gives)
+            if result_type is not None:
+                define(kind, result_type)
         return handler
 
     return register
@@ -209,7 +209,7 @@ class Lowering:
         self.types = Types(self.context)
 
     @property
-    def gives(self) -> SqlType:
+    def result_type(self) -> SqlType:
         """The MySQL type of the current expression. Read it only after the operands have been lowered."""
         assert self.node is not None
         return self.types.of(self.node)
@@ -263,9 +263,9 @@ class Lowering:
         self.depth += 1
         if self.depth > _MAX_DEPTH:
             raise SqlError("The expression is nested too deeply", code=1436)
-        made = handler(self, node)
+        build = handler(self, node)
         self.depth -= 1
-        lowered = made if isinstance(made, Typed) else Typed(made, self.gives)
+        lowered = build if isinstance(build, Typed) else Typed(build, self.result_type)
         if _is_scalar_call(node) or compares_huge_values(node, self.operands):
             lowered = self.long_values.guard_call(node, lowered, self.operands)
         for grouped in groups:
@@ -309,7 +309,7 @@ class Lowering:
         yield
         self.in_aggregate = before
 
-    def taken_over(self) -> Operand:
+    def take_over_clause(self) -> Operand:
         """Return the pending OVER clause and clear it.
 
         A window function calls this before lowering its arguments, so that nested functions do not get the

@@ -99,7 +99,7 @@ def rewrite_for_counted_rows(
     read = [name for name in columns if name != "deliver_at" or name in named]
     read += named & {MINUTE, QUARTER_HOUR}
     known = all(name in _GROUPABLE_COLUMNS or is_member(name) for name in read)
-    adds = any(each.is_made_by(pattern) for each in changed.walk() for pattern in (SUM, AVERAGE))
+    adds = any(each.is_from_pattern(pattern) for each in changed.walk() for pattern in (SUM, AVERAGE))
     # Python functions may raise warnings, which must be counted once for each original row.
     if adds or not known or changed.weight.calls_python:
         return None
@@ -149,13 +149,15 @@ def _truncation_unit(node: Node) -> tuple[Node, str] | None:
             for coarse, unit in ((_BY_QUARTER_HOUR, QUARTER_HOUR), (_BY_MINUTE, MINUTE)):
                 if coarse.fullmatch(form):
                     return moment, unit
-        case Template(operands=(Node() as moment,)) if node.is_made_by("{}::date"):
+        case Template(operands=(Node() as moment,)) if node.is_from_pattern("{}::date"):
             return moment, QUARTER_HOUR
         case Template(operands=(Template(operands=(Node() as moment,)) as clock,)):
-            if node.is_made_by("(abs({})//3600000000)") and clock.is_made_by("(epoch_us({})%86400000000)"):
+            if node.is_from_pattern("(abs({})//3600000000)") and clock.is_from_pattern(
+                "(epoch_us({})%86400000000)"
+            ):
                 return moment, QUARTER_HOUR
         case Template(operands=(Template(operands=(Call(name="epoch_us") as epoch,)) as seconds, by)):
-            is_quotient = node.is_made_by("({} // {})") and seconds.is_made_by("({} // 1000000)")
+            is_quotient = node.is_from_pattern("({} // {})") and seconds.is_from_pattern("({} // 1000000)")
             if is_quotient and isinstance(by, Constant) and isinstance(by.value, int) and by.value > 0:
                 (at,), by_us = epoch.operands, by.value * 1_000_000
                 for unit, unit_us in UNITS_US.items():
@@ -166,12 +168,12 @@ def _truncation_unit(node: Node) -> tuple[Node, str] | None:
 
 def _of_many(node: Node) -> Node:
     rows = Column("", ROWS)
-    if node.is_made_by(COUNT_ROWS):
+    if node.is_from_pattern(COUNT_ROWS):
         return sql("coalesce(sum({}), 0)::bigint", rows)
     match node.operands:
-        case ("", value, "") if node.is_made_by(COUNT_VALUES):
+        case ("", value, "") if node.is_from_pattern(COUNT_VALUES):
             return sql("coalesce(sum({}) filter (where {} is not null), 0)::bigint", rows, value)
-        case ("", value, "") if node.is_made_by(SUM_OF_WHOLE):
+        case ("", value, "") if node.is_from_pattern(SUM_OF_WHOLE):
             return sql("sum({}::hugeint * {})", value, rows)
     return node
 

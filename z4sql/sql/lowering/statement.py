@@ -404,8 +404,12 @@ class _Select:
 
     def _where(self) -> Operand:
         node = self._query.args.get("where")
-        asked = None if node is None else without_implied(node.this)
-        return "" if asked is None else clause(" where {}", to_condition(self._lowering.expression(asked)))
+        requested = None if node is None else without_implied(node.this)
+        return (
+            ""
+            if requested is None
+            else clause(" where {}", to_condition(self._lowering.expression(requested)))
+        )
 
     def _group(self) -> Operand:
         group = self._query.args.get("group")

@@ -105,7 +105,7 @@ class Node:
             if isinstance(operand, Node):
                 yield from operand.walk()
 
-    def is_made_by(self, pattern: str) -> bool:
+    def is_from_pattern(self, pattern: str) -> bool:
         """Return whether this node is a `Template` that `sql` or `clause` created from ``pattern``."""
         return isinstance(self, Template) and self.pattern.text == pattern
 
@@ -297,9 +297,9 @@ class Template(_Function):
 
     def _substitute(self, operands: Sequence[Node | str | int]) -> str:
         parts = [self.pattern.start]
-        for at, is_enclosed, behind in self.pattern.places:
+        for at, is_enclosed, trailing in self.pattern.places:
             operand = operands[at]
-            parts += [str(operand) if is_enclosed else _as_atom(operand), behind]
+            parts += [str(operand) if is_enclosed else _as_atom(operand), trailing]
         return "".join(parts)
 
 
@@ -324,13 +324,13 @@ class Pattern:
         self.start, *rest = _PLACEHOLDER.split(text)
         numbers = [int(number or at) for at, number in enumerate(rest[::2])]
         self.places = tuple(
-            (number, is_clause or _is_enclosed(before, behind), behind)
-            for number, before, behind in zip(numbers, [self.start, *rest[1::2]], rest[1::2], strict=False)
+            (number, is_clause or _is_enclosed(before, trailing), trailing)
+            for number, before, trailing in zip(numbers, [self.start, *rest[1::2]], rest[1::2], strict=False)
         )
         self.is_atom = is_clause or _is_atom(text)
         operands = [f"operand_{number}_" for number in range(1 + max(numbers, default=-1))]
         # Add spaces so that adjacent operands are counted as separate tokens.
-        words = self.start + "".join(f" {operands[number]} {behind}" for number, _, behind in self.places)
+        words = self.start + "".join(f" {operands[number]} {trailing}" for number, _, trailing in self.places)
         self.shape = _shape_of(words, operands, _macros())
         if is_clause or _AGGREGATE.search(text):
             self.shape = self.shape._replace(repeats=False)
@@ -342,8 +342,8 @@ _PLACEHOLDER: Final = re.compile(r"\{(\d*)\}")
 _CALL: Final = re.compile(r"(\w+)\(\{\}(?:, *\{\})*\)")
 
 
-def _is_enclosed(before: str, behind: str) -> bool:
-    return before.rstrip()[-1:] in ("(", ",", "[") and behind.lstrip()[:1] in (")", ",", "]")
+def _is_enclosed(before: str, trailing: str) -> bool:
+    return before.rstrip()[-1:] in ("(", ",", "[") and trailing.lstrip()[:1] in (")", ",", "]")
 
 
 _QUOTED_TEXT: Final = re.compile(r"'(?:[^']|'')*'")

@@ -361,11 +361,13 @@ def to_time(value: Typed) -> Typed:
     """Convert ``value`` to a TIME. A datetime yields its time of day, and an invalid string NULL."""
     if value.kind is Kind.TIME:
         return value
-    gives = time(fsp(value.type))
+    result_type = time(fsp(value.type))
     if value.kind in _TIMES:
-        return Typed(sql(_TIMES[value.kind], value), gives)
+        return Typed(sql(_TIMES[value.kind], value), result_type)
     text = as_text(value)
-    return Typed(call("my_any_time" if constant_text(text) is None else "my_constant_time", text), gives)
+    return Typed(
+        call("my_any_time" if constant_text(text) is None else "my_constant_time", text), result_type
+    )
 
 
 def to_condition(value: Typed) -> Node:

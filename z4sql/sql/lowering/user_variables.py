@@ -143,7 +143,7 @@ def _type_of_assignment(types: Types, node: exp.Expression) -> SqlType:
     return INT if type_.kind is Kind.BOOL else type_
 
 
-@lowers(exp.PropertyEQ, reads="this expression", gives=_type_of_assignment)
+@lowers(exp.PropertyEQ, reads="this expression", result_type=_type_of_assignment)
 def _assignment(lowering: Lowering, node: exp.Expression) -> Typed:
     known = lowering.assigned_by.get(id(node))
     if known is None:
@@ -158,7 +158,7 @@ def _type_of_variable(types: Types, node: exp.Expression) -> SqlType:
     return replace(type_of_value(types.context.user_variables.get(name)), coercibility=IMPLICIT)
 
 
-@lowers(exp.Parameter, reads="this", gives=_type_of_variable)
+@lowers(exp.Parameter, reads="this", result_type=_type_of_variable)
 def _user_variable(lowering: Lowering, node: exp.Expression) -> Node | Typed:
     name = variable_name(node)
     if not node.meta.get(FIXED):
@@ -184,9 +184,9 @@ def _running(lowering: Lowering, name: str, value: exp.Expression) -> RunningTot
     ):
         raise _unsupported_assignment("that refers to itself other than in a running total")
     added = number(lowering.expression(step))
-    former = lowering.context.user_variables.get(name)
-    begun = number(Typed(constant(former), type_of_value(former)))
-    return RunningTotal(begun, operator, Typed(added.node, added.type))
+    previous = lowering.context.user_variables.get(name)
+    initial = number(Typed(constant(previous), type_of_value(previous)))
+    return RunningTotal(initial, operator, Typed(added.node, added.type))
 
 
 def _variables(item: exp.Expression) -> list[str]:

@@ -901,10 +901,10 @@ class MySQL(mysql.MySQL):
 
         def _name(self) -> _Node:
             """Parse an operand that starts with a name: a column, a function call or ``DATE'..'``."""
-            token, behind = self._curr, self._next.token_type
-            if behind is T.L_PAREN:
+            token, trailing = self._curr, self._next.token_type
+            if trailing is T.L_PAREN:
                 return self._call()
-            if behind is T.STRING and token.token_type is T.VAR and token.text.upper() in _TEMPORAL:
+            if trailing is T.STRING and token.token_type is T.VAR and token.text.upper() in _TEMPORAL:
                 return self._temporal_literal()
             parts = [self._identifier()]
             while self._match(T.DOT):

@@ -309,7 +309,7 @@ class Planner:
         if not is_single_table or block.select is not self._bound.query:
             return None
         definition = block.tables[0].definition
-        is_bounded = definition is not None and definition.bounded and definition.one_row_a_key
+        is_bounded = definition is not None and definition.bounded and definition.one_row_per_key
         return _SingleTableQuery(block) if is_bounded else None
 
 

@@ -16,7 +16,7 @@ class QueryLimits:
 
     def __init__(self, limits: ResourceLimits | None = None) -> None:
         limits = limits or ResourceLimits()
-        self._max_rows = limits.scanned_rows_max
+        self._max_rows = limits.max_scanned_rows
         self._deadline_s = (
             time.monotonic() + limits.execution_time_ms / 1000 if limits.execution_time_ms else 0
         )

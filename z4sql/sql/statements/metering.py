@@ -36,7 +36,7 @@ class Meter:
 
         A statement that returns rows is recorded when its last batch has been consumed or its stream fails.
         """
-        begun_s, rows = time.perf_counter(), 0
+        started_s, rows = time.perf_counter(), 0
         result: Result | None = None
 
         def passed(batch: pa.RecordBatch) -> pa.RecordBatch:
@@ -46,7 +46,7 @@ class Meter:
 
         def ended(error: BaseException | None) -> None:
             scanned_rows = result.scanned_rows() if isinstance(result, ResultSet) else 0
-            self.ended(sql, error, time.perf_counter() - begun_s, rows, scanned_rows)
+            self.ended(sql, error, time.perf_counter() - started_s, rows, scanned_rows)
 
         try:
             result = await work
@@ -86,14 +86,14 @@ class Meter:
         """
         if not self._statements:
             return None
-        taken: dict[str, object] = {
+        metrics: dict[str, object] = {
             "statements": [[*key, count] for key, count in self._statements.items()],
             "took_ms": [*self._took_ms.items()],
             "rows": self._rows,
             "scanned_rows": self._scanned_rows,
         }
         self._statements, self._took_ms, self._rows, self._scanned_rows = Counter(), Counter(), 0, 0
-        return taken
+        return metrics
 
 
 def _outcome(error: BaseException | None) -> str:

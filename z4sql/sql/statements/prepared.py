@@ -65,9 +65,9 @@ class PreparedStatement(Prepared):
         offsets = placeholders(source)
         names = prepared_names(source) if offsets else {}
         # Drop the tokens of a long statement, because they take many times as much memory as its text.
-        kept = source if len(source.text) <= _MAX_TEXT else replace(source, tokens=[])
+        stored = source if len(source.text) <= _MAX_TEXT else replace(source, tokens=[])
         shown = as_prepared(columns, names)
-        return cls(sql, len(offsets), shown, kept, offsets, find_limit_placeholders(source), names)
+        return cls(sql, len(offsets), shown, stored, offsets, find_limit_placeholders(source), names)
 
     def text(self, values: Sequence[Parameter]) -> str:
         """Return the statement's SQL text with `values` substituted for the placeholders.
@@ -278,20 +278,20 @@ def _value(cursor: Cursor, variables: Mapping[str, Parameter]) -> Parameter:
     return variables.get((cursor.string() if cursor.is_string else cursor.name()).lower())
 
 
-def require_capacity(texts_bytes: Sequence[int], text_bytes: int, statements_max: int) -> None:
+def require_capacity(texts_bytes: Sequence[int], text_bytes: int, max_statements: int) -> None:
     """Check that a session is allowed to prepare one more statement.
 
     Args:
         texts_bytes: The text length of each statement that the session has already prepared.
         text_bytes: The text length of the new statement.
-        statements_max: The maximum number of prepared statements.
+        max_statements: The maximum number of prepared statements.
 
     Raises:
         SqlError: If there would be too many statements (1461) or their total length would be too large
             (3170).
     """
-    if len(texts_bytes) >= statements_max:
-        raise mysql_error(1461, statements_max)
+    if len(texts_bytes) >= max_statements:
+        raise mysql_error(1461, max_statements)
     if text_bytes + sum(texts_bytes) > MAX_TOTAL_TEXT_BYTES:
         message = (
             f"The session's prepared statements exceed {MAX_TOTAL_TEXT_BYTES} bytes; close unused statements"

@@ -46,7 +46,7 @@ class CachedResult:
         return sum(batch.num_rows for batch in self.batches)
 
     @property
-    def held_bytes(self) -> int:
+    def size_bytes(self) -> int:
         """The estimated memory usage in bytes, including the encoded packets that may be added later."""
         return _ENTRY_OVERHEAD_BYTES + _WRITTEN_SHARE * sum(size_bytes(batch) for batch in self.batches)
 
@@ -126,22 +126,22 @@ class ResultCache:
 
         result.batches = ObservedBatches(result.batches, passed, ended)
 
-    def keep(self, text: str, context: StatementContext, answer: CachedResult) -> None:
-        """Cache `answer` for the query `text`, replacing any entry for the same session settings."""
+    def keep(self, text: str, context: StatementContext, cached_result: CachedResult) -> None:
+        """Cache `cached_result` for the query `text`, replacing any entry for the same session settings."""
         key = _key(text, context)
         self._evict(key)
-        self._entries[key] = answer
+        self._entries[key] = cached_result
         self._seen[text] = True
         self._seen.move_to_end(text)
-        self._size_bytes += answer.held_bytes
+        self._size_bytes += cached_result.size_bytes
         while self._size_bytes > _MAX_CACHE_BYTES:
             _, dropped = self._entries.popitem(last=False)
-            self._size_bytes -= dropped.held_bytes
+            self._size_bytes -= dropped.size_bytes
 
     def _evict(self, key: Hashable) -> None:
         found = self._entries.pop(key, None)
         if found is not None:
-            self._size_bytes -= found.held_bytes
+            self._size_bytes -= found.size_bytes
 
 
 def _key(text: str, context: StatementContext) -> Hashable:

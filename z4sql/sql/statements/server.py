@@ -137,7 +137,7 @@ class Front:
         """
         _as_session(session).database = self._known_database(name)
 
-    def execute_at_once(self, session: SessionView, sql: str) -> SmallResult | None:
+    def try_execute_sync(self, session: SessionView, sql: str) -> SmallResult | None:
         """Run a small query synchronously if the same query, possibly with other values, has run before.
 
         Returns:
@@ -150,11 +150,11 @@ class Front:
         user = self._users.by_name(own.user)
         if user is None or not user.has(UserRole.READ):
             return None
-        begun_s = time.perf_counter()
-        result = self._runner.run_at_once(known, own.settings(self._grant(own)))
+        started_s = time.perf_counter()
+        result = self._runner.try_run_sync(known, own.settings(self._grant(own)))
         if result is not None:
             rows = result.row_count
-            self.meter.ended(sql, None, time.perf_counter() - begun_s, rows, rows)
+            self.meter.ended(sql, None, time.perf_counter() - started_s, rows, rows)
             self._statements += 1
             own.diagnostics, own.found_rows, own.row_count = NO_DIAGNOSTICS, result.row_count, -1
         return result
@@ -177,7 +177,7 @@ class Front:
             SqlError: If the statement has an error that no parameter values can fix.
         """
         own = _as_session(session)
-        own.began_s = time.monotonic()
+        own.started_s = time.monotonic()
         with _record_errors(own):
             return await self._prepared(own, sql)
 
@@ -198,7 +198,7 @@ class Front:
     async def _finish_statement(self, session: Session, result: Awaitable[Result]) -> Result:
         """Await a statement's `result`, update the session, and convert it to the client's character set."""
         self._statements += 1
-        session.began_s = time.monotonic()
+        session.started_s = time.monotonic()
         with _record_errors(session):
             found = await result
             session.row_count = 0 if isinstance(found, Ok) else -1
@@ -239,13 +239,13 @@ class Front:
             raise
 
     async def _execute(self, session: Session, source: Statement) -> Result:
-        asks = reads_diagnostics(session.named_statements.meant(source))
-        if not asks:
+        reads_warnings = reads_diagnostics(session.named_statements.meant(source))
+        if not reads_warnings:
             session.diagnostics = NO_DIAGNOSTICS
         try:
             return await self._dispatch(session, source)
         except SqlError:
-            session.diagnostics = NO_DIAGNOSTICS if asks else session.diagnostics
+            session.diagnostics = NO_DIAGNOSTICS if reads_warnings else session.diagnostics
             raise
         except RecursionError:
             raise nesting_error() from None
@@ -274,7 +274,7 @@ class Front:
         name, text = read_prepare(source, session.user_variables)
         statements = session.named_statements
         statements.forget(name)
-        statements.require_room(text)
+        statements.require_capacity(text)
         statements.add(name, await self._prepared(session, text))
 
     async def _dispatch(self, session: Session, source: Statement) -> Result:
@@ -340,15 +340,15 @@ class Front:
             return None
         context = self._context(session)
         if has_result:
-            answer = await self._result_cache.find(text, context, self._runner.is_current)
-            if answer is not None:
-                session.diagnostics, session.found_rows = NO_DIAGNOSTICS, answer.rows
-                return answer.result()
+            cached_result = await self._result_cache.find(text, context, self._runner.is_current)
+            if cached_result is not None:
+                session.diagnostics, session.found_rows = NO_DIAGNOSTICS, cached_result.rows
+                return cached_result.result()
             known = self._runner.known(text, session.reading_modes)
         if known is None:
             return None
         session.diagnostics = NO_DIAGNOSTICS
-        result = await self._runner.run_again(known, context)
+        result = await self._runner.run_cached(known, context)
         if result is not None:
             result.batches = self._track_result(session, result)
             self._result_cache.watch(text, context, result)
@@ -365,11 +365,11 @@ class Front:
         query, window = without_limit(query, source)
         context = self._context(session, source.hints)
         view = self.server_state(session)
-        as_it_stands = (
+        verbatim = (
             query is parsed and not source.hints and ":=" not in source.text and INTO not in parsed.meta
         )
         result = await self._runner.run(
-            query, source.text, context, lambda table: static_rows(table, view), keep=as_it_stands
+            query, source.text, context, lambda table: static_rows(table, view), keep=verbatim
         )
         set_by = assigned_columns(query, len(result.columns))
 
@@ -378,7 +378,7 @@ class Front:
                 session.user_variables[name] = cell_value(batch.column(at), result.columns[at])
 
         result.batches = self._track_result(session, result, window, last_of if set_by else None)
-        if as_it_stands:
+        if verbatim:
             self._result_cache.watch(source.text, context, result)
         return result
 
@@ -447,7 +447,7 @@ class Front:
             if result.warnings.count:
                 session.diagnostics = Diagnostics.of(result.warnings)
             if error is not None:
-                session.diagnostics = session.diagnostics.ended_by(error)
+                session.diagnostics = session.diagnostics.with_error(error)
 
         return ObservedBatches(result.batches, passed, ended)
 
@@ -459,7 +459,7 @@ class Front:
     async def _set(self, session: Session, source: Statement) -> int:
         """Execute a SET statement and return the number of warnings."""
         warned = await set_statement(source, session, partial(self._values, session))
-        session.diagnostics = session.diagnostics.followed_by(warned)
+        session.diagnostics = session.diagnostics.with_conditions(warned)
         return session.diagnostics.count
 
     async def _set_for_statement(self, session: Session, source: Statement) -> Result:
@@ -628,7 +628,7 @@ def _record_errors(session: Session) -> Iterator[None]:
     try:
         yield
     except SqlError as error:
-        session.diagnostics, session.row_count = session.diagnostics.ended_by(error), -1
+        session.diagnostics, session.row_count = session.diagnostics.with_error(error), -1
         raise
 
 

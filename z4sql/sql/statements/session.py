@@ -89,13 +89,13 @@ class Diagnostics:
     def of(cls, warnings: Warnings) -> Diagnostics:
         return cls(tuple(warnings.conditions), warnings.count)
 
-    def followed_by(self, conditions: Sequence[RaisedCondition]) -> Diagnostics:
+    def with_conditions(self, conditions: Sequence[RaisedCondition]) -> Diagnostics:
         """Return a copy of these diagnostics with `conditions` appended."""
         return Diagnostics((*self.rows, *conditions), self.count + len(conditions))
 
-    def ended_by(self, error: SqlError) -> Diagnostics:
+    def with_error(self, error: SqlError) -> Diagnostics:
         """Return a copy of these diagnostics with the error that terminated the statement appended."""
-        return self.followed_by([RaisedCondition(error.code, error.message, _ERROR)])
+        return self.with_conditions([RaisedCondition(error.code, error.message, _ERROR)])
 
 
 NO_DIAGNOSTICS = Diagnostics()
@@ -130,7 +130,7 @@ class NamedStatements:
         """Remove the prepared statement called `name`, if it exists."""
         self._statements.pop(name.lower(), None)
 
-    def require_room(self, text: str) -> None:
+    def require_capacity(self, text: str) -> None:
         """Check that the session is allowed to prepare another statement with the given SQL text.
 
         Raises:
@@ -198,7 +198,7 @@ class Session:
         self.found_rows = 0
         self.row_count = -1
         """The value of ROW_COUNT(): 0 after a successful statement without a result set, otherwise -1."""
-        self.began_s = time.monotonic()
+        self.started_s = time.monotonic()
         """The start time of the current or most recent statement, in `time.monotonic` seconds."""
         self._facts: Mapping[str, Value] = {} if facts is None else facts
         self._limits = limits
@@ -341,7 +341,7 @@ class Session:
     def remaining_s(self) -> float | None:
         """The seconds left until the current statement's time limit, or None if there is no limit."""
         time_ms = self._time_ms(0)
-        return time_ms / 1000 - (time.monotonic() - self.began_s) if time_ms else None
+        return time_ms / 1000 - (time.monotonic() - self.started_s) if time_ms else None
 
     def _time_ms(self, hinted_time_ms: int) -> int:
         wanted_ms = hinted_time_ms or int(self.variable("max_execution_time") or 0)
@@ -352,14 +352,14 @@ class Session:
     def _current_limits(self, hinted_time_ms: int) -> ResourceLimits:
         server = self._limits
         time_ms = self._time_ms(hinted_time_ms)
-        spent_ms = int((time.monotonic() - self.began_s) * 1000)
+        spent_ms = int((time.monotonic() - self.started_s) * 1000)
         if time_ms and spent_ms > _READ_SOON_MS:
             # The time spent parsing a long statement counts toward its limit.
             time_ms = max(1, time_ms - spent_ms)
         select_limit = int(self.variable("sql_select_limit") or 0)
         return ResourceLimits(
             execution_time_ms=time_ms,
-            scanned_rows_max=server.scanned_rows_max,
-            result_bytes_max=server.result_bytes_max,
+            max_scanned_rows=server.max_scanned_rows,
+            max_result_bytes=server.max_result_bytes,
             select_limit=None if select_limit == SELECT_LIMIT_NONE else select_limit,
         )

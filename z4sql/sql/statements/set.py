@@ -174,9 +174,9 @@ class _Reader:
             raise access_denied("SUPER or SYSTEM_VARIABLES_ADMIN")
         variable.require_settable()
 
-        def check(asked: Scalar) -> Callable[[], None]:
-            value = validate_variable(variable, asked)
-            self.warned.extend(clamp_warning(variable, asked, value))
+        def check(requested: Scalar) -> Callable[[], None]:
+            value = validate_variable(variable, requested)
+            self.warned.extend(clamp_warning(variable, requested, value))
             return lambda: self._session.set_variable(variable.name, value)
 
         word = self._source.name(value[0]) if len(value) == 1 else ""

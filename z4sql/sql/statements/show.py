@@ -317,9 +317,11 @@ class Show:
             header = f"@@session.{kind.lower().removesuffix('s')}_count"
             return result_set((ResultColumn(header, UINT),), [(self._session.variable(header[10:]),)])
         diagnostics = self._session.diagnostics
-        told = diagnostics.errors if cursor.accept_any("WARNINGS", "ERRORS") == "ERRORS" else diagnostics.rows
+        reported = (
+            diagnostics.errors if cursor.accept_any("WARNINGS", "ERRORS") == "ERRORS" else diagnostics.rows
+        )
         skipped, wanted = cursor.limit()
-        rows = [(one.level, one.code, one.message) for one in told]
+        rows = [(one.level, one.code, one.message) for one in reported]
         level, message = text_columns("Level", "Message", nullable=False)
         columns = (level, ResultColumn("Code", UINT, nullable=False), message)
         return result_set(columns, rows[skipped:] if wanted is None else rows[skipped : skipped + wanted])
@@ -355,10 +357,10 @@ class Show:
         if not kind:
             raise self._cursor.problem()
         if kind in ("DATABASE", "SCHEMA"):
-            unless_there = cursor.accept("IF", "NOT", "EXISTS")
+            if_not_exists = cursor.accept("IF", "NOT", "EXISTS")
             name = cursor.name()
             cursor.end()
-            return create_database(self._database(name).lower(), unless_there=unless_there)
+            return create_database(self._database(name).lower(), if_not_exists=if_not_exists)
         if kind == "USER":
             return show_create_user(cursor, self._session)
         database, name = cursor.table_name()
@@ -415,9 +417,9 @@ _DATABASE_CHARACTER_SETS = {"information_schema": "utf8mb3"}
 _DEFAULT_CHARACTER_SET = "utf8mb4 COLLATE utf8mb4_0900_ai_ci"
 
 
-def create_database(name: str, *, unless_there: bool) -> ResultSet:
-    """Return the result of SHOW CREATE DATABASE. If `unless_there` is True, include IF NOT EXISTS."""
-    condition = "/*!32312 IF NOT EXISTS*/ " if unless_there else ""
+def create_database(name: str, *, if_not_exists: bool) -> ResultSet:
+    """Return the result of SHOW CREATE DATABASE. If `if_not_exists` is True, include IF NOT EXISTS."""
+    condition = "/*!32312 IF NOT EXISTS*/ " if if_not_exists else ""
     character_set = _DATABASE_CHARACTER_SETS.get(name, _DEFAULT_CHARACTER_SET)
     text = (
         f"CREATE DATABASE {condition}{quoted(name)} /*!40100 DEFAULT CHARACTER SET {character_set} */ "
@@ -618,13 +620,13 @@ def rewritten_query_note(query: exp.Expression) -> RaisedCondition:
     return RaisedCondition(1003, "/* select#1 */ " + query.sql("mysql", identify=True), "Note")
 
 
-def format_plan(steps: Sequence[tuple[str, str]], asked: PlanFormat) -> ResultSet:
-    """Return the result of EXPLAIN for the plan's (step, detail) pairs, in the format `asked`.
+def format_plan(steps: Sequence[tuple[str, str]], requested: PlanFormat) -> ResultSet:
+    """Return the result of EXPLAIN for the plan's (step, detail) pairs, in the format `requested`.
 
     The traditional format has one row per table and per other step, with the details in the Extra column.
     """
     explain = (ResultColumn("EXPLAIN", LONG_TEXT),)
-    match asked:
+    match requested:
         case PlanFormat.JSON:
             described = [{"step": step, "detail": detail} for step, detail in steps]
             block = {"query_block": {"select_id": 1, "steps": described}}

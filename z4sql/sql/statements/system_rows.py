@@ -332,7 +332,7 @@ class ServerState:
         known = self.processes() if self.is_restricted else self.connections.list()
         running = sum(one.info is not None for one in known)
         own = self.session.attributes if of_session else {}
-        told: dict[str, object] = {
+        reported: dict[str, object] = {
             **dict.fromkeys(_NEVER_COUNTED, 0),
             **dict.fromkeys(
                 ("Com_select", "Queries", "Questions"), 0 if self.is_restricted else self.statements
@@ -345,7 +345,7 @@ class ServerState:
             "Threads_connected": len(known),
             "Threads_running": max(1, running),
         }
-        return [(name, str(value)) for name, value in sorted(told.items())]
+        return [(name, str(value)) for name, value in sorted(reported.items())]
 
     def user_variables(self) -> Sequence[tuple[str, str | None]]:
         return [

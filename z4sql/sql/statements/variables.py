@@ -79,13 +79,15 @@ def validate_variable(variable: Variable, value: Scalar) -> Value:
             return _default_value(variable, value)
 
 
-def clamp_warning(variable: Variable, asked: Scalar, kept: Value) -> list[RaisedCondition]:
-    """Return a truncation warning if the requested number `asked` was clamped to `kept`, or an empty list."""
-    if not isinstance(asked, (int, float, Decimal)) or not isinstance(kept, (int, float)):
+def clamp_warning(variable: Variable, requested: Scalar, stored: Value) -> list[RaisedCondition]:
+    """Return a truncation warning if the requested number `requested` was clamped to `stored`, or an empty
+    list.
+    """
+    if not isinstance(requested, (int, float, Decimal)) or not isinstance(stored, (int, float)):
         return []
-    if asked == kept or variable.boolean:
+    if requested == stored or variable.boolean:
         return []
-    return [RaisedCondition(1292, f"Truncated incorrect {variable.name} value: '{asked}'")]
+    return [RaisedCondition(1292, f"Truncated incorrect {variable.name} value: '{requested}'")]
 
 
 def _default_value(variable: Variable, value: Scalar) -> Value:

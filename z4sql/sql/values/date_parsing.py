@@ -37,7 +37,7 @@ def read_time(text: str) -> tuple[int | None, bool]:
     dated = _FULL.match(stripped)
     if dated or _LONG.match(stripped):
         found = read_temporal(stripped)
-        if found is not None and not found.goes_on:
+        if found is not None and not found.has_trailing_text:
             return (found.moment - EPOCH) // MICROSECOND % DAY_US, True
         if found is None and dated:
             # MySQL checks the length of the month only for dates, so February 30 still has a valid time.

@@ -66,7 +66,7 @@ class Temporal:
     fsp: int
     is_date: bool
     offset_us: int | None = None
-    goes_on: bool = False
+    has_trailing_text: bool = False
     """Whether the string had trailing characters after the date or datetime."""
 
     @property
@@ -100,21 +100,21 @@ def parse_temporal(text: str) -> Temporal:
 def try_temporal(text: str) -> Temporal | None:
     """Parse a date or datetime literal, or return None if it is invalid or has trailing characters."""
     found = read_temporal(text)
-    return None if found is None or found.goes_on else found
+    return None if found is None or found.has_trailing_text else found
 
 
 class TemporalFields(NamedTuple):
     """The parts of a date or datetime string, before validation.
 
-    ``fields`` holds the year, month, day, hour, minute and second. ``goes_on`` is true if the string has
-    trailing characters.
+    ``fields`` holds the year, month, day, hour, minute and second. ``has_trailing_text`` is true if the
+    string has trailing characters.
     """
 
     fields: tuple[int, int, int, int, int, int]
     fraction: str
     is_date: bool
     zone: str | None
-    goes_on: bool
+    has_trailing_text: bool
 
 
 def read_temporal(text: str) -> Temporal | None:
@@ -128,7 +128,7 @@ def read_temporal(text: str) -> Temporal | None:
     except (ValueError, OverflowError):
         return None
     naive_us, fsp = (moment - EPOCH) // MICROSECOND, min(len(found.fraction), 6)
-    return Temporal(naive_us, fsp, found.is_date, _offset_us(found.zone), found.goes_on)
+    return Temporal(naive_us, fsp, found.is_date, _offset_us(found.zone), found.has_trailing_text)
 
 
 def split_temporal(text: str) -> TemporalFields | None:

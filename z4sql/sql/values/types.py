@@ -115,7 +115,7 @@ class TableDefinition:
     name: str
     columns: tuple[ColumnDefinition, ...]
     bounded: bool = False
-    one_row_a_key: bool = True
+    one_row_per_key: bool = True
     """Whether each key in the scanned ranges is exactly one row, so that rows can be counted by key."""
     live: bool = False
     """Whether the rows are requested from the peer at query time."""
@@ -206,13 +206,13 @@ def double_text(number: float, width: int = _WIDEST) -> bytes:
     if point > -_SURE_DIGITS and (point <= _SURE_DIGITS or exponent < 0) and len(written) <= width:
         return written.encode()
     power = f"e{point - 1}"
-    room = width - sign - len(power)
-    if len(digits) > 1 and len(digits) + 1 > room:
-        number = float(f"{number:.{room - 2}e}")
+    capacity = width - sign - len(power)
+    if len(digits) > 1 and len(digits) + 1 > capacity:
+        number = float(f"{number:.{capacity - 2}e}")
         digits = Decimal(repr(number)).normalize().as_tuple().digits
     first, *others = digits
-    behind = "." + "".join(map(str, others)) if others else ""
-    return f"{'-' * sign}{first}{behind}{power}".encode()
+    trailing = "." + "".join(map(str, others)) if others else ""
+    return f"{'-' * sign}{first}{trailing}{power}".encode()
 
 
 def time_text(microseconds: int, fsp: int) -> bytes:

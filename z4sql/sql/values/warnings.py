@@ -30,15 +30,15 @@ class RaisedCondition(NamedTuple):
 class Warnings:
     """The warnings of one query.
 
-    ``count`` is the total number of warnings, and ``conditions`` stores the first ``kept_max`` of them. Only
-    the query's thread may modify this object.
+    ``count`` is the total number of warnings, and ``conditions`` stores the first ``max_stored`` of them.
+    Only the query's thread may modify this object.
     """
 
-    __slots__ = ("_max_stored", "_once", "concat_bytes_max", "conditions", "count", "kept")
+    __slots__ = ("_max_stored", "_once", "conditions", "count", "kept", "max_concat_bytes")
 
-    def __init__(self, kept_max: int = MAX_CONDITIONS, concat_bytes_max: int = MAX_CONCAT_BYTES) -> None:
-        self._max_stored = kept_max
-        self.concat_bytes_max = concat_bytes_max
+    def __init__(self, max_stored: int = MAX_CONDITIONS, max_concat_bytes: int = MAX_CONCAT_BYTES) -> None:
+        self._max_stored = max_stored
+        self.max_concat_bytes = max_concat_bytes
         self.conditions: list[RaisedCondition] = []
         self.count = 0
         self._once: set[str] = set()
@@ -48,8 +48,8 @@ class Warnings:
     def add(self, code: int, messages: Iterable[str], count: int) -> None:
         """Record ``count`` warnings, consuming only as many ``messages`` as can still be stored."""
         self.count += count
-        room = self._max_stored - len(self.conditions)
-        for _, message in zip(range(min(room, count)), messages, strict=False):
+        capacity = self._max_stored - len(self.conditions)
+        for _, message in zip(range(min(capacity, count)), messages, strict=False):
             self.conditions.append(RaisedCondition(code, message))
 
     def precede(self, conditions: Sequence[RaisedCondition]) -> None:

@@ -41,14 +41,14 @@ class Commands:
         *,
         capabilities: Capabilities,
         codec: str,
-        prepared_statements_max: int,
+        max_prepared_statements: int,
     ) -> None:
         """Create a command handler for `session`.
 
         Args:
             capabilities: The protocol capabilities negotiated with the client.
             codec: The Python codec for the client's character set.
-            prepared_statements_max: The maximum number of open prepared statements.
+            max_prepared_statements: The maximum number of open prepared statements.
         """
         self.session = session
         self.capabilities = capabilities
@@ -57,13 +57,13 @@ class Commands:
         """The SQL text of the current or most recent command, or None if that command has no SQL text."""
         self.replies = ResponseWriter(stream, capabilities, session)
         self._front = front
-        self._statements = Statements(prepared_statements_max)
+        self._statements = Statements(max_prepared_statements)
 
     async def close(self) -> None:
         """Close all prepared statements and their cursors."""
         await self._statements.close_all()
 
-    def run_at_once(self, payload: bytes) -> bool:
+    def try_run_sync(self, payload: bytes) -> bool:
         """Try to execute the command `payload` synchronously, which is possible for some small queries.
 
         Returns:
@@ -76,10 +76,10 @@ class Commands:
             sql = read_query(payload[1:], self.capabilities, self.codec)
         except SqlError:
             return False
-        result = self._front.execute_at_once(self.session, sql)
+        result = self._front.try_execute_sync(self.session, sql)
         if result is None:
             return False
-        self.replies.brief_result(result)
+        self.replies.write_small_result(result)
         return True
 
     async def run(self, payload: bytes) -> None:
@@ -148,7 +148,7 @@ class Commands:
 
     async def _prepare(self, sql: str) -> None:
         self.text = sql
-        self._statements.require_room(len(sql))
+        self._statements.require_capacity(len(sql))
         prepared = await self._front.prepare(self.session, sql)
         statement = self._statements.add(prepared, len(sql))
         counts = (len(prepared.columns), prepared.parameter_count)
@@ -192,8 +192,8 @@ class Commands:
         statement_id, parameter = struct.unpack_from("<IH", body)
         statement = self._statements.find(statement_id)
         if statement is not None:
-            bytes_max = self.session.max_allowed_packet
-            self._statements.add_long_data(statement, parameter, body[6:], bytes_max)
+            max_bytes = self.session.max_allowed_packet
+            self._statements.add_long_data(statement, parameter, body[6:], max_bytes)
 
     def _text(self, data: bytes) -> str:
         return decode_text(data, self.codec)

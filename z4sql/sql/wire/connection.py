@@ -166,7 +166,7 @@ class Connection:
         if self._running is not None:
             return
         if self._stream is not None and self._commands is not None:
-            self._stream.say_last(error_packet(mysql_error(1053)))
+            self._stream.send_final_packet(error_packet(mysql_error(1053)))
         else:
             self.abort()
 
@@ -237,7 +237,7 @@ class Connection:
         credentials: Credentials,
         capabilities: Capabilities,
         *,
-        ask_again: bool = False,
+        request_again: bool = False,
     ) -> User | None:
         # The timeout lets `_on_disconnect` interrupt an attempt that is waiting for the throttle.
         try:
@@ -251,7 +251,7 @@ class Connection:
                     host=self.host,
                     capabilities=capabilities,
                     nonce=self._nonce,
-                    ask_again=ask_again,
+                    request_again=request_again,
                 )
         finally:
             self._authenticating = None
@@ -260,15 +260,17 @@ class Connection:
         self, name: str, user: User | None, database: str | None, attributes: dict[str, str]
     ) -> SessionView:
         own, held = user.max_connections if user else 0, self._registry.count_of(name)
-        for allowed in (self._settings.connections_per_user_max, own):
+        for allowed in (self._settings.max_connections_per_user, own):
             if allowed and held >= allowed:
                 raise mysql_error(1226, name, allowed)
         free = self._settings.connections_max - sum(one.user is not None for one in self._registry)
         if not is_within_share(user, held, free):
             raise mysql_error(1226, name, held)
-        said = {name: value for name, value in attributes.items() if not name.startswith(OWN_ATTRIBUTES)}
+        client_attributes = {
+            name: value for name, value in attributes.items() if not name.startswith(OWN_ATTRIBUTES)
+        }
         return self._front.open_session(
-            self.connection_id, name, self.host, database, said | self._server_attributes
+            self.connection_id, name, self.host, database, client_attributes | self._server_attributes
         )
 
     def _serve_as(self, stream: PacketStream, session: SessionView, login: LoginRequest) -> Commands:
@@ -278,7 +280,7 @@ class Connection:
             self._front,
             capabilities=login.capabilities,
             codec=login.codec,
-            prepared_statements_max=self._settings.prepared_statements_max,
+            max_prepared_statements=self._settings.max_prepared_statements,
         )
         return self._commands
 
@@ -294,7 +296,7 @@ class Connection:
             command = payload[0] if payload else None
             if command == Command.COM_QUIT:
                 return
-            if self._commands.run_at_once(payload):
+            if self._commands.try_run_sync(payload):
                 self._record_command(_IDLE)
                 await stream.flush()
                 continue
@@ -305,7 +307,7 @@ class Connection:
                 await self._execute_command(stream, self._commands, payload)
             self._record_command(_IDLE)
             if self._draining:
-                stream.say_last(error_packet(mysql_error(1053)))
+                stream.send_final_packet(error_packet(mysql_error(1053)))
                 return
 
     def _record_command(self, command: str) -> None:
@@ -371,7 +373,9 @@ class Connection:
             return
         request = read_change_user(body, self._commands.capabilities, self._commands.codec)
         async with asyncio.timeout(self._settings.login_timeout_s):
-            user = await self._authenticate(stream, request.credentials, request.capabilities, ask_again=True)
+            user = await self._authenticate(
+                stream, request.credentials, request.capabilities, request_again=True
+            )
         await self._end_session()
         session = self._open_session(request.credentials.user, user, request.database, request.attributes)
         self._serve_as(stream, session, request).replies.ok()

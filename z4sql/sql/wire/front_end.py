@@ -33,7 +33,7 @@ class FrontEnd(Protocol):
 
     def use_database(self, session: SessionView, name: str) -> None: ...
 
-    def execute_at_once(self, session: SessionView, sql: str) -> SmallResult | None:
+    def try_execute_sync(self, session: SessionView, sql: str) -> SmallResult | None:
         """Run a query synchronously if it is known to be small. Return None if it requires `execute`."""
         ...
 

@@ -106,8 +106,8 @@ def _read(body: bytes) -> _Request:
 
 
 class _CachedResponse(NamedTuple):
-    begun_s: float
-    answer: asyncio.Task[bytes]
+    started_s: float
+    response: asyncio.Task[bytes]
 
 
 class _Query:
@@ -184,7 +184,7 @@ class JsonQueries:
         """Stop listening, cancel all running queries and wait for them to exit."""
         if self._server is not None:
             self._server.close()
-        running = [*self._running, *(kept.answer for kept in self._cache.values())]
+        running = [*self._running, *(kept.response for kept in self._cache.values())]
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
@@ -197,20 +197,20 @@ class JsonQueries:
         try:
             user, host, size = json.loads(await reader.readline())
             body = await reader.readexactly(size)
-            answering = asyncio.create_task(self._respond(user, host, body))
-            leaving = asyncio.create_task(reader.read(1))
+            response_task = asyncio.create_task(self._respond(user, host, body))
+            disconnect_task = asyncio.create_task(reader.read(1))
             try:
-                await asyncio.wait((answering, leaving), return_when=asyncio.FIRST_COMPLETED)
-                if answering.done():
-                    status, answer = answering.result()
-                    writer.write(b"%d %d\n" % (status, len(answer)))
-                    writer.write(answer)
+                await asyncio.wait((response_task, disconnect_task), return_when=asyncio.FIRST_COMPLETED)
+                if response_task.done():
+                    status, response = response_task.result()
+                    writer.write(b"%d %d\n" % (status, len(response)))
+                    writer.write(response)
                     await writer.drain()
             finally:
                 # Cancel the query if the caller has disconnected.
-                leaving.cancel()
-                answering.cancel()
-                await asyncio.wait((answering,))
+                disconnect_task.cancel()
+                response_task.cancel()
+                await asyncio.wait((response_task,))
         except (OSError, ValueError, asyncio.IncompleteReadError, asyncio.CancelledError):
             # The peer disconnected or this process is stopping. Keep asyncio from logging that as an error.
             pass
@@ -243,20 +243,20 @@ class JsonQueries:
         """
         now_s = time.monotonic()
         kept = self._cache.get(key)
-        if kept is None or (now_s - kept.begun_s) * 1000 > request.max_age_ms:
+        if kept is None or (now_s - kept.started_s) * 1000 > request.max_age_ms:
             self._cache.pop(key, None)
-            answer = asyncio.create_task(self._run(key[0], host, connection_id, request))
-            kept = self._cache[key] = _CachedResponse(now_s, answer)
-            answer.add_done_callback(partial(self._on_query_done, key))
+            response = asyncio.create_task(self._run(key[0], host, connection_id, request))
+            kept = self._cache[key] = _CachedResponse(now_s, response)
+            response.add_done_callback(partial(self._on_query_done, key))
             while len(self._cache) > _MAX_CACHED_RESPONSES:
                 del self._cache[next(iter(self._cache))]
-        return await asyncio.shield(kept.answer)
+        return await asyncio.shield(kept.response)
 
-    def _on_query_done(self, key: tuple[str, bytes], answer: asyncio.Task[bytes]) -> None:
+    def _on_query_done(self, key: tuple[str, bytes], response: asyncio.Task[bytes]) -> None:
         """Evict a finished query from the cache if it failed or its response is too large."""
-        failed = answer.cancelled() or answer.exception() is not None
+        failed = response.cancelled() or response.exception() is not None
         kept = self._cache.get(key)
-        if kept and kept.answer is answer and (failed or len(answer.result()) > _MAX_CACHED_BYTES):
+        if kept and kept.response is response and (failed or len(response.result()) > _MAX_CACHED_BYTES):
             del self._cache[key]
 
     async def _run(self, user: str, host: str, connection_id: int, request: _Request) -> bytes:
@@ -281,7 +281,7 @@ class JsonQueries:
             self._front.close_session(session)
 
     async def _execute(self, session: SessionView, request: _Request) -> bytes:
-        begun_s = time.perf_counter()
+        started_s = time.perf_counter()
         await self._front.execute(
             session,
             f"SET max_execution_time = {request.timeout_ms}, sql_select_limit = {request.max_rows + 1}, "
@@ -300,21 +300,21 @@ class JsonQueries:
         rows, truncated = await _rows(result, request.max_rows)
         columns = () if isinstance(result, Ok) else result.columns
         warnings = () if isinstance(result, Ok) else result.warnings.conditions
-        answer = {
+        response = {
             "columns": [{"name": column.name, "type": column.type.kind.name.lower()} for column in columns],
             "rows": rows,
             "truncated": truncated,
-            "elapsed_ms": round((time.perf_counter() - begun_s) * 1e3, 1),
+            "elapsed_ms": round((time.perf_counter() - started_s) * 1e3, 1),
             "lag_ms": self._position.lag_ms,
             "warnings": [{"code": one.code, "message": one.message} for one in warnings],
         }
         if len(rows) * len(columns) < _ROWS:
-            return json.dumps(answer).encode()
-        return await asyncio.to_thread(lambda: json.dumps(answer).encode())
+            return json.dumps(response).encode()
+        return await asyncio.to_thread(lambda: json.dumps(response).encode())
 
 
-async def _rows(result: Result, rows_max: int) -> tuple[list[list[object]], bool]:
-    """Return up to `rows_max` rows as JSON values, and whether the row or size limit truncated them."""
+async def _rows(result: Result, max_rows: int) -> tuple[list[list[object]], bool]:
+    """Return up to `max_rows` rows as JSON values, and whether the row or size limit truncated them."""
     rows: list[list[object]] = []
     if isinstance(result, ResultSet):
         types = [column.type for column in result.columns]
@@ -325,12 +325,12 @@ async def _rows(result: Result, rows_max: int) -> tuple[list[list[object]], bool
                 fitting = batch.num_rows
                 if batch_bytes > left_bytes:
                     fitting = fitting * left_bytes // batch_bytes
-                fitting = min(fitting, rows_max - len(rows))
-                taken = batch.slice(0, fitting)
+                fitting = min(fitting, max_rows - len(rows))
+                consumed = batch.slice(0, fitting)
                 if batch_bytes <= _MAX_INLINE_BYTES:
-                    rows += _batch_rows(taken, types)
+                    rows += _batch_rows(consumed, types)
                 else:
-                    rows += await asyncio.to_thread(_batch_rows, taken, types)
+                    rows += await asyncio.to_thread(_batch_rows, consumed, types)
                 if fitting < batch.num_rows:
                     return rows, True
                 left_bytes -= batch_bytes
@@ -377,7 +377,7 @@ def _json_value(value: float | Decimal | None) -> object:
 
 
 def _error_body(error: SqlError) -> bytes:
-    told: dict[str, object] = {"code": error.code, "state": error.state, "message": error.message}
+    response_body: dict[str, object] = {"code": error.code, "state": error.state, "message": error.message}
     if isinstance(error, Unbounded) and error.corrected:
-        told["corrected"] = error.corrected
-    return json.dumps(told).encode()
+        response_body["corrected"] = error.corrected
+    return json.dumps(response_body).encode()

@@ -64,12 +64,12 @@ class Credentials:
 
     Attributes:
         plugin: The client's authentication plugin, or None if it does not support plugins.
-        answer: The client's response to the password challenge.
+        response: The client's response to the password challenge.
     """
 
     user: str
     plugin: str | None
-    answer: bytes
+    response: bytes
 
 
 class LoginThrottled(SqlError):
@@ -91,8 +91,8 @@ class Accounts:
         self._throttle = LoginThrottle(first_delay_s)
         self.log = AccessLog("sql")
 
-    async def verify(self, name: str, host: str, answer: bytes, plugin: str, nonce: bytes) -> User:
-        """Return the user if `answer` is the correct response of `plugin` to the challenge `nonce`.
+    async def verify(self, name: str, host: str, response: bytes, plugin: str, nonce: bytes) -> User:
+        """Return the user if `response` is the correct response of `plugin` to the challenge `nonce`.
 
         Raises:
             AccessDenied: If the user is unknown or lacks the ``read`` role, or the password is wrong.
@@ -109,11 +109,11 @@ class Accounts:
         is_known = user is not None
         if user is None or not user.passwords or not user.has(UserRole.READ):
             user = _DUMMY_USER
-        matches = [_is_valid_response(answer, password, plugin, nonce) for password in user.passwords]
+        matches = [_is_valid_response(response, password, plugin, nonce) for password in user.passwords]
         if user is _DUMMY_USER or not any(matches):
             self._throttle.record_failure(name, host, is_known=is_known)
             self.log.record_failure(name, host, "WRONG_PASSWORD", is_known=is_known)
-            raise AccessDenied(name, host, "YES" if answer else "NO")
+            raise AccessDenied(name, host, "YES" if response else "NO")
         self.log.record_login(name, host)
         return user
 
@@ -126,7 +126,7 @@ async def authenticate(
     host: str,
     capabilities: Capabilities,
     nonce: bytes,
-    ask_again: bool = False,
+    request_again: bool = False,
 ) -> User | None:
     """Complete the challenge-response exchange that the greeting started.
 
@@ -134,8 +134,8 @@ async def authenticate(
         accounts: The accounts to check against. The user must have a password and read permission. If this is
             None, any user name and password are accepted.
         nonce: The challenge that was sent in the greeting.
-        ask_again: Whether to send a new challenge even if the client uses the greeting's plugin. This is set
-            for COM_CHANGE_USER.
+        request_again: Whether to send a new challenge even if the client uses the greeting's plugin. This is
+            set for COM_CHANGE_USER.
 
     Returns:
         The authenticated user, or None if authentication is disabled.
@@ -145,29 +145,31 @@ async def authenticate(
             produce the same message.
         LoginThrottled: If the password was not checked because of earlier failures.
     """
-    answer = credentials.answer
+    response = credentials.response
     plugin = NATIVE_PLUGIN
     if capabilities & Capabilities.CLIENT_PLUGIN_AUTH:
         plugin = NATIVE_PLUGIN if credentials.plugin == NATIVE_PLUGIN else SHA2_PLUGIN
-        if ask_again or credentials.plugin != SHA2_PLUGIN:
+        if request_again or credentials.plugin != SHA2_PLUGIN:
             nonce = new_nonce()
             stream.put(b"\xfe" + plugin.encode() + b"\0" + nonce + b"\0")
             await stream.flush()
-            answer = await stream.read(MAX_LOGIN_PACKET_BYTES)
-    if answer == b"\0":
-        answer = b""  # Some clients send a single NUL to mean "no password".
-    user = None if accounts is None else await accounts.verify(credentials.user, host, answer, plugin, nonce)
-    if plugin == SHA2_PLUGIN and answer:
+            response = await stream.read(MAX_LOGIN_PACKET_BYTES)
+    if response == b"\0":
+        response = b""  # Some clients send a single NUL to mean "no password".
+    user = (
+        None if accounts is None else await accounts.verify(credentials.user, host, response, plugin, nonce)
+    )
+    if plugin == SHA2_PLUGIN and response:
         stream.put(_FAST_AUTH_SUCCESS)
     return user
 
 
-def _is_valid_response(answer: bytes, password: PasswordHashes, plugin: str, nonce: bytes) -> bool:
-    """Return True if `answer` is the correct response to the challenge `nonce` for this password."""
+def _is_valid_response(response: bytes, password: PasswordHashes, plugin: str, nonce: bytes) -> bool:
+    """Return True if `response` is the correct response to the challenge `nonce` for this password."""
     if plugin == SHA2_PLUGIN:
-        hashed = _xor(answer, _sha256(password.sha2 + nonce), 32)
+        hashed = _xor(response, _sha256(password.sha2 + nonce), 32)
         return hmac.compare_digest(_sha256(hashed), password.sha2)
-    hashed = _xor(answer, _sha1(nonce + password.native), 20)
+    hashed = _xor(response, _sha1(nonce + password.native), 20)
     return hmac.compare_digest(_sha1(hashed), password.native)
 
 
@@ -179,12 +181,13 @@ def _sha1(data: bytes) -> bytes:
     return hashlib.sha1(data).digest()  # noqa: S324 - what mysql_native_password is made of
 
 
-def _xor(answer: bytes, mask: bytes, length: int) -> bytes:
-    """Return `answer` XOR `mask`.
+def _xor(response: bytes, mask: bytes, length: int) -> bytes:
+    """Return `response` XOR `mask`.
 
-    An `answer` of the wrong length is replaced by zeros, so that it fails the check but takes the same time.
+    An `response` of the wrong length is replaced by zeros, so that it fails the check but takes the same
+    time.
     """
-    padded = answer[:length].ljust(length, b"\0") if len(answer) == length else bytes(length)
+    padded = response[:length].ljust(length, b"\0") if len(response) == length else bytes(length)
     return bytes(a ^ b for a, b in zip(padded, mask, strict=True))
 
 
@@ -248,22 +251,22 @@ def read_login(packet: bytes, *, encrypted: bool) -> LoginRequest:
 
 
 def _read_login(reader: PacketReader, *, encrypted: bool) -> LoginRequest:
-    said = Capabilities(reader.uint(4))
-    if not said & Capabilities.CLIENT_PROTOCOL_41:
+    client_capabilities = Capabilities(reader.uint(4))
+    if not client_capabilities & Capabilities.CLIENT_PROTOCOL_41:
         raise mysql_error(1043)
-    if said & Capabilities.CLIENT_SSL and not encrypted:
+    if client_capabilities & Capabilities.CLIENT_SSL and not encrypted:
         raise mysql_error(1043)
-    capabilities = said & SERVER_CAPABILITIES
+    capabilities = client_capabilities & SERVER_CAPABILITIES
     reader.uint(4)
     codec = text_codec(reader.uint(1))
     reader.take(23)
     user = _text(reader.bytes_null(), codec)
     if capabilities & Capabilities.CLIENT_PLUGIN_AUTH_LENENC_CLIENT_DATA:
-        answer = reader.bytes_len()
+        response = reader.bytes_len()
     elif capabilities & Capabilities.CLIENT_SECURE_CONNECTION:
-        answer = reader.take(reader.uint(1))
+        response = reader.take(reader.uint(1))
     else:
-        answer = reader.bytes_null()
+        response = reader.bytes_null()
     database = None
     if capabilities & Capabilities.CLIENT_CONNECT_WITH_DB:
         database = _text(reader.bytes_null(), codec) or None
@@ -271,7 +274,7 @@ def _read_login(reader: PacketReader, *, encrypted: bool) -> LoginRequest:
     if capabilities & Capabilities.CLIENT_PLUGIN_AUTH:
         plugin = _text(reader.bytes_null(), codec)
     attributes = _read_attributes(reader, codec, capabilities)
-    return LoginRequest(capabilities, codec, Credentials(user, plugin, answer), database, attributes)
+    return LoginRequest(capabilities, codec, Credentials(user, plugin, response), database, attributes)
 
 
 def read_change_user(packet: bytes, capabilities: Capabilities, codec: str) -> LoginRequest:
@@ -283,9 +286,9 @@ def read_change_user(packet: bytes, capabilities: Capabilities, codec: str) -> L
     reader = PacketReader(packet)
     user = _text(reader.bytes_null(), codec)
     if capabilities & Capabilities.CLIENT_SECURE_CONNECTION:
-        answer = reader.take(reader.uint(1))
+        response = reader.take(reader.uint(1))
     else:
-        answer = reader.bytes_null()
+        response = reader.bytes_null()
     database = _text(reader.bytes_null(), codec) or None
     plugin = None
     attributes: dict[str, str] = {}
@@ -295,7 +298,7 @@ def read_change_user(packet: bytes, capabilities: Capabilities, codec: str) -> L
         if capabilities & Capabilities.CLIENT_PLUGIN_AUTH and reader.remaining:
             plugin = _text(reader.bytes_null(), codec)
             attributes = _read_attributes(reader, codec, capabilities)
-    return LoginRequest(capabilities, codec, Credentials(user, plugin, answer), database, attributes)
+    return LoginRequest(capabilities, codec, Credentials(user, plugin, response), database, attributes)
 
 
 def _read_attributes(reader: PacketReader, codec: str, capabilities: Capabilities) -> dict[str, str]:

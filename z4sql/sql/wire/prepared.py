@@ -276,17 +276,17 @@ class OpenStatement:
             raise mysql_error(1421, self.statement_id)
         return self.cursor
 
-    def add_long_data(self, parameter: int, data: bytes, bytes_max: int) -> None:
+    def add_long_data(self, parameter: int, data: bytes, max_bytes: int) -> None:
         """Append `data` to the value of the parameter with the index `parameter`.
 
-        `bytes_max` limits the total size of all parameters. An error is saved for the next execution instead
+        `max_bytes` limits the total size of all parameters. An error is saved for the next execution instead
         of being raised.
         """
         if self.long_data_error is not None:
             return
         if parameter >= self.prepared.parameter_count:
             self.long_data_error = mysql_error(1210, "mysqld_stmt_send_long_data")
-        elif self.long_data_bytes + len(data) > bytes_max:
+        elif self.long_data_bytes + len(data) > max_bytes:
             self.long_data.clear()
             self.long_data_error = mysql_error(1105)
         else:
@@ -303,11 +303,11 @@ class OpenStatement:
         Raises:
             SqlError: If an error occurred while they were being received.
         """
-        taken, error = {place: bytes(data) for place, data in self.long_data.items()}, self.long_data_error
+        consumed, error = {place: bytes(data) for place, data in self.long_data.items()}, self.long_data_error
         self.long_data, self.long_data_error = {}, None
         if error is not None:
             raise error
-        return taken
+        return consumed
 
     async def reset(self) -> None:
         """Discard the long data and close the cursor, but keep the parameter types.
@@ -327,24 +327,24 @@ class Execution:
 
 
 class Statements:
-    """The prepared statements of one connection by ID, limited to `statements_max` statements."""
+    """The prepared statements of one connection by ID, limited to `max_statements` statements."""
 
-    def __init__(self, statements_max: int) -> None:
+    def __init__(self, max_statements: int) -> None:
         self._statements: dict[int, OpenStatement] = {}
-        self._statements_max = statements_max
+        self._max_statements = max_statements
         self._last_id = 0
 
     def __iter__(self) -> Iterator[OpenStatement]:
         return iter(tuple(self._statements.values()))
 
-    def require_room(self, text_bytes: int) -> None:
+    def require_capacity(self, text_bytes: int) -> None:
         """Check that the connection is allowed to prepare another statement of `text_bytes` bytes.
 
         Raises:
             SqlError: If there would be too many statements (1461) or their total length would be too large
                 (3170).
         """
-        require_capacity([one.text_bytes for one in self], text_bytes, self._statements_max)
+        require_capacity([one.text_bytes for one in self], text_bytes, self._max_statements)
 
     def add(self, prepared: Prepared, text_bytes: int) -> OpenStatement:
         """Register a prepared statement under a new ID and return its state.
@@ -353,7 +353,7 @@ class Statements:
             SqlError: If the statement has too many placeholders for the response's 16-bit count (1390), or
                 `require_capacity` rejects it.
         """
-        self.require_room(text_bytes)
+        self.require_capacity(text_bytes)
         if prepared.parameter_count > _MAX_PLACEHOLDERS:
             raise mysql_error(1390)
         while True:
@@ -364,13 +364,13 @@ class Statements:
         self._statements[statement.statement_id] = statement
         return statement
 
-    def add_long_data(self, statement: OpenStatement, parameter: int, data: bytes, bytes_max: int) -> None:
-        """Append `data` to a parameter of `statement`. `bytes_max` limits the long data of all statements.
+    def add_long_data(self, statement: OpenStatement, parameter: int, data: bytes, max_bytes: int) -> None:
+        """Append `data` to a parameter of `statement`. `max_bytes` limits the long data of all statements.
 
         See `OpenStatement.add_long_data`.
         """
         others = sum(one.long_data_bytes for one in self if one is not statement)
-        statement.add_long_data(parameter, data, bytes_max - others)
+        statement.add_long_data(parameter, data, max_bytes - others)
 
     def find(self, statement_id: int) -> OpenStatement | None:
         """Return the statement with the given ID, or None if there is none."""

@@ -586,7 +586,7 @@ class ResponseWriter:
             self._stream.put(definition)
         self.end(status=CURSOR_EXISTS)
 
-    def brief_result(self, result: SmallResult) -> None:
+    def write_small_result(self, result: SmallResult) -> None:
         """Write a small, fully computed result set in the text protocol."""
         columns = result.columns
         head = self._framed_definitions(columns)
@@ -623,8 +623,8 @@ class ResponseWriter:
 
     async def _write_cached(self, result: ResultSet, packets: Packets, encode: RowEncoder) -> None:
         """Write a cached result, reusing its encoded bytes from `packets` or saving them there."""
-        manner = (encode, self._capabilities, self._json_as_text, self._status())
-        known = packets.get(manner)
+        encoding_key = (encode, self._capabilities, self._json_as_text, self._status())
+        known = packets.get(encoding_key)
         if known is not None:
             # Consume the batches anyway, so that the wrappers that count rows still see them.
             async for _ in result.batches:
@@ -634,7 +634,7 @@ class ResponseWriter:
         await self._write_batches(result, encode)
         written = self._stream.reply
         if written is not None and len(packets) < _MAX_CACHED_ENCODINGS:
-            packets[manner] = written, self._stream.sequence - 1 & 0xFF
+            packets[encoding_key] = written, self._stream.sequence - 1 & 0xFF
 
     async def _write_batches(self, result: ResultSet, encode: RowEncoder) -> None:
         batch = await anext(result.batches, None)

@@ -136,15 +136,15 @@ class WireServer:
 
         Return False if there is no such connection.
         """
-        strangers = [
+        unauthenticated = [
             one
             for one in self.connections
             if isinstance(one, Connection) and one.user is None and one not in self._dropped
         ]
-        if not strangers:
+        if not unauthenticated:
             return False
-        [(busiest, _)] = Counter(one.host for one in strangers).most_common(1)
-        oldest = next(one for one in strangers if one.host == busiest)
+        [(busiest, _)] = Counter(one.host for one in unauthenticated).most_common(1)
+        oldest = next(one for one in unauthenticated if one.host == busiest)
         self._dropped.add(oldest)
         oldest.abort()
         return True

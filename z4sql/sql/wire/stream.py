@@ -27,7 +27,7 @@ class WireSettings:
     tls_required_remotely: bool = False
     """Whether TLS is required for connections that do not come from a loopback address."""
     connections_max: int = 512
-    connections_per_user_max: int = 0
+    max_connections_per_user: int = 0
     """The maximum number of connections per user, or 0 for no limit."""
     login_timeout_s: float = 10.0
     failed_login_pause_s: float = FIRST_DELAY_S
@@ -37,7 +37,7 @@ class WireSettings:
     write_timeout_s: float = 600.0
     """The time, in seconds, that a client may leave a full send buffer unread before it is disconnected."""
     linger_s: float = 0.5
-    prepared_statements_max: int = 1024
+    max_prepared_statements: int = 1024
     """The maximum number of prepared statements per connection."""
 
     def requires_tls(self, host: str) -> bool:
@@ -105,12 +105,12 @@ class PacketStream:
         self.sequence = 0
         writer.transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
 
-    async def read(self, bytes_max: int, idle_timeout_s: float | None = None) -> bytes:
+    async def read(self, max_bytes: int, idle_timeout_s: float | None = None) -> bytes:
         """Read and return the next payload, reassembling it if it spans several packets.
 
         Raises:
             TimeoutError: If no packet arrives within `idle_timeout_s` seconds.
-            PacketTooLarge: If the payload would exceed `bytes_max`. The oversized packet is not read.
+            PacketTooLarge: If the payload would exceed `max_bytes`. The oversized packet is not read.
             SqlError: If a packet has the wrong sequence number (1156).
             ClientLost: If the client disconnects, or stalls in the middle of a packet.
         """
@@ -125,7 +125,7 @@ class PacketStream:
                 raise mysql_error(1156)
             self.sequence = self.sequence + 1 & 0xFF
             total += length
-            if total > bytes_max:
+            if total > max_bytes:
                 raise PacketTooLarge
             parts.append(await self._soon(length))
             if length < MAX_PAYLOAD:
@@ -229,7 +229,7 @@ class PacketStream:
         except (TimeoutError, OSError):
             return
 
-    def say_last(self, payload: bytes) -> None:
+    def send_final_packet(self, payload: bytes) -> None:
         """Send a final, unsolicited packet to an idle client, and close the connection."""
         if not self._writer.is_closing():
             self._writer.write(frame(payload, 0).data)

@@ -40,13 +40,13 @@ async def main():
             await cursor.execute(sql, parameters)
             return await cursor.fetchall()
 
-    async def fails(name, told):
+    async def fails(name, outcome):
         try:
             await rows(STATEMENTS[name])
         except errors.MySQLError as error:
-            report(told, error.args[0])
+            report(outcome, error.args[0])
             return error.args[1]
-        report(told, "no error")
+        report(outcome, "no error")
         return ""
 
     for name in ("databases", "tables", "columns", "answered"):

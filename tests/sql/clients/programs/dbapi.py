@@ -72,13 +72,13 @@ def main():
         cursor.execute(STATEMENTS[name])
         return cursor.fetchall()
 
-    def fails(name, told):
+    def fails(name, outcome):
         try:
             rows(name)
         except failures as error:
-            report(told, code_of(error))
+            report(outcome, code_of(error))
             return str(error)
-        report(told, "no error")
+        report(outcome, "no error")
         return ""
 
     for name in ("databases", "tables", "columns"):

@@ -194,11 +194,13 @@ async def test_precision_with_thousands_of_digits_is_rejected(service: QueryServ
     assert refused.value.code == 1426
 
 
-@pytest.mark.parametrize("told", ["x", "[1]", '["a", 1, 2]', "{}", "null"])
-async def test_client_text_in_an_error_is_not_parsed_as_a_z4_error(service: QueryService, told: str) -> None:
+@pytest.mark.parametrize("outcome", ["x", "[1]", '["a", 1, 2]', "{}", "null"])
+async def test_client_text_in_an_error_is_not_parsed_as_a_z4_error(
+    service: QueryService, outcome: str
+) -> None:
     with pytest.raises(SqlError) as refused:
-        await run_query(service, f"SELECT 'a' REGEXP '(refused by z4: {told}'")
-    assert refused.value.code == PATTERNS["a{" if "{" in told else "("]
+        await run_query(service, f"SELECT 'a' REGEXP '(refused by z4: {outcome}'")
+    assert refused.value.code == PATTERNS["a{" if "{" in outcome else "("]
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ def argument(lowering: Lowering, node: exp.Expression) -> Typed:
 
 @function("COUNT", INT)
 def _count(lowering: Lowering, arguments: Arguments) -> Node:
-    (counted,), over = arguments, lowering.taken_over()
+    (counted,), over = arguments, lowering.take_over_clause()
     if isinstance(counted, exp.Distinct):
         values = [argument(lowering, each) for each in counted.expressions]
         keys = comma_list(map(group_key, values))
@@ -93,7 +93,7 @@ def _type_of_sum(types: Types, arguments: Arguments, digits: int = 0) -> SqlType
 
 @function("SUM", _type_of_sum)
 def _sum(lowering: Lowering, arguments: Arguments) -> Node:
-    over, (word, node) = lowering.taken_over(), _value(arguments)
+    over, (word, node) = lowering.take_over_clause(), _value(arguments)
     value = argument(lowering, node)
     if value.kind is Kind.NULL:
         return clause("sum(null::double){}", over)
@@ -106,8 +106,8 @@ def _build_sum(word: str, value: Typed, over: Operand) -> Node:
 
 @function("AVG", partial(_type_of_sum, digits=DIVISION_DIGITS))
 def _avg(lowering: Lowering, arguments: Arguments) -> Typed:
-    over, (word, node) = lowering.taken_over(), _value(arguments)
-    value, type_ = number(argument(lowering, node)), lowering.gives
+    over, (word, node) = lowering.take_over_clause(), _value(arguments)
+    value, type_ = number(argument(lowering, node)), lowering.result_type
     # Floating-point arithmetic uses the unrounded average.
     mean = clause(AVERAGE, word, value.double, over)
     if type_.kind is Kind.DOUBLE:
@@ -126,7 +126,7 @@ def _type_of_extreme(types: Types, arguments: Arguments) -> SqlType:
 
 
 def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node | Typed:
-    over = lowering.taken_over()
+    over = lowering.take_over_clause()
     value = argument(lowering, _value(arguments)[1])
     if value.kind is Kind.NULL:
         return sql("null::varchar")
@@ -161,7 +161,7 @@ def as_timestamp(lowering: Lowering, value: Typed, utc: Node) -> Typed:
     return Typed(to_local(utc, lowering.context.time_zone), value.type, stored=utc)
 
 
-def _register_native(names: str, gives: TypeRule, pattern: str, *readers: Reader) -> None:
+def _register_native(names: str, result_type: TypeRule, pattern: str, *readers: Reader) -> None:
     """Register aggregate or window functions that DuckDB provides directly.
 
     ``pattern`` has one placeholder for each argument, which is converted by the matching item of ``readers``,
@@ -169,9 +169,9 @@ def _register_native(names: str, gives: TypeRule, pattern: str, *readers: Reader
     """
     is_aggregate = SIGNATURES[names.split(maxsplit=1)[0]].kind == "aggregate"
 
-    @function(names, gives)
+    @function(names, result_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
-        over, read = lowering.taken_over(), argument if is_aggregate else Lowering.expression
+        over, read = lowering.take_over_clause(), argument if is_aggregate else Lowering.expression
         values = [reader(read(lowering, each)) for reader, each in zip(readers, arguments, strict=True)]
         return clause(pattern, *values, over)
 
@@ -206,7 +206,7 @@ def _concat_arguments(node: exp.Expression) -> tuple[bool, Arguments]:
 @lowers(
     exp.GroupConcat,
     reads="this separator",
-    gives=lambda types, node: common_type(types.each(_concat_arguments(node)[1])),
+    result_type=lambda types, node: common_type(types.each(_concat_arguments(node)[1])),
 )
 def _group_concat(lowering: Lowering, node: exp.Expression) -> Node:
     orders = node.this.expressions if isinstance(node.this, exp.Order) else []
@@ -358,13 +358,13 @@ def _row_count_argument(lowering: Lowering, node: exp.Expression, name: str, lea
 
 @function("NTILE", INT)
 def _ntile(lowering: Lowering, arguments: Arguments) -> Node:
-    over = lowering.taken_over()
+    over = lowering.take_over_clause()
     return clause("ntile({}){}", _row_count_argument(lowering, arguments[0], "ntile", 1), over)
 
 
 @function("NTH_VALUE", _first_type)
 def _nth_value(lowering: Lowering, arguments: Arguments) -> Node:
-    over = lowering.taken_over()
+    over = lowering.take_over_clause()
     value, row = (
         lowering.expression(arguments[0]),
         _row_count_argument(lowering, arguments[1], "nth_value", 1),
@@ -380,12 +380,12 @@ def _lag_or_lead(name: str) -> None:
         ),
     )
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
-        over = lowering.taken_over()
+        over = lowering.take_over_clause()
         value = lowering.expression(arguments[0])
         counts = [_row_count_argument(lowering, each, name.lower(), 0) for each in arguments[1:2]]
         given: list[Operand] = [value, *counts]
         if len(arguments) > 2:
-            default, type_ = lowering.expression(arguments[2]), lowering.gives
+            default, type_ = lowering.expression(arguments[2]), lowering.result_type
             given = [convert(value, type_), *counts, convert(default, type_)]
         return clause("{}({}){}", name.lower(), comma_list(given), over)
 
@@ -397,7 +397,7 @@ _lag_or_lead("LEAD")
 @lowers(
     exp.Window,
     reads="this partition_by order spec alias over first",
-    gives=lambda types, node: types.of(node.this),
+    result_type=lambda types, node: types.of(node.this),
 )
 def _window(lowering: Lowering, node: exp.Expression) -> Typed:
     called = node.this
@@ -406,7 +406,7 @@ def _window(lowering: Lowering, node: exp.Expression) -> Typed:
         raise unsupported("<window function>(DISTINCT ..)")
     lowering.over = clause(" over ({})", window_specification(lowering, node))
     value = lowering.expression(called)
-    if lowering.taken_over():
+    if lowering.take_over_clause():
         raise unsupported(f"{name.lower()} as window function")
     return value.like(clause("({})", value))
 
@@ -444,7 +444,7 @@ def window_specification(lowering: Lowering, node: exp.Expression) -> Node:
 
 
 def _resolve_window(
-    node: exp.Expression, defined: Mapping[str, exp.Expression], behind: tuple[str, ...]
+    node: exp.Expression, defined: Mapping[str, exp.Expression], trailing: tuple[str, ...]
 ) -> _Window:
     own = _Window(node.args.get("partition_by") or (), node.args.get("order"), node.args.get("spec"))
     alias = node.args.get("alias")
@@ -453,9 +453,9 @@ def _resolve_window(
     base = defined.get(alias.name.lower())
     if base is None:
         raise mysql_error(3579, alias.name)
-    if alias.name.lower() in behind:
+    if alias.name.lower() in trailing:
         raise mysql_error(3580)
-    inherited = _resolve_window(base, defined, (*behind, alias.name.lower()))
+    inherited = _resolve_window(base, defined, (*trailing, alias.name.lower()))
     if own == _Window():
         return inherited
     name = window_name(node)
@@ -493,13 +493,13 @@ def _check_bounds(name: str, kind: str, bounds: Sequence[tuple[object, str]], ke
 
     ``keys`` holds the kind of the only ORDER BY key, or NULL if there is not exactly one key.
     """
-    (start, before), (end, behind) = bounds
+    (start, before), (end, trailing) = bounds
     offsets = [isinstance(each, exp.Interval) for each in (start, end) if isinstance(each, exp.Expression)]
     in_range = kind == "RANGE" and bool(offsets)
     problems = {
         3584: start == "UNBOUNDED" and before == "FOLLOWING",
-        3585: end == "UNBOUNDED" and behind == "PRECEDING",
-        3586: _PLACES[before] > _PLACES[behind],
+        3585: end == "UNBOUNDED" and trailing == "PRECEDING",
+        3586: _PLACES[before] > _PLACES[trailing],
         3587: in_range and not keys <= NUMBERS | _DATES | {Kind.TIME},
         3589: in_range and keys <= NUMBERS and any(offsets),
         3588: in_range and not keys <= NUMBERS and not all(offsets),

@@ -107,8 +107,12 @@ def _to_charset(value: Typed, name: str) -> Node:
         return as_bytes(value)
     if value.kind is Kind.BINARY and name == "latin1":
         return call("my_latin1", value)
-    text, lacking = as_text(value).node, _REPLACED.get(name)
-    return sql("regexp_replace({}, {}, '?', 'g')", text, constant(lacking)) if lacking else text
+    text, unsupported_pattern = as_text(value).node, _REPLACED.get(name)
+    return (
+        sql("regexp_replace({}, {}, '?', 'g')", text, constant(unsupported_pattern))
+        if unsupported_pattern
+        else text
+    )
 
 
 def _to_unsigned(value: Typed) -> Node:
@@ -228,7 +232,7 @@ def _type_of_cast(types: Types, node: exp.Expression) -> SqlType:
     return resolve_type(target)
 
 
-@lowers(exp.Cast, reads="this to", gives=_type_of_cast)
+@lowers(exp.Cast, reads="this to", result_type=_type_of_cast)
 def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
     target = node.args["to"]
     kind, sizes = target.this.name, sizes_of(target)
@@ -239,7 +243,7 @@ def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
         return constant(EPOCH + timedelta(microseconds=local_us))
     if kind == "JSON":
         return as_json(member(lowering, node.this)).node
-    value, type_ = lowering.expression(node.this), lowering.gives
+    value, type_ = lowering.expression(node.this), lowering.result_type
     if type_.kind in (Kind.STRING, Kind.BINARY) and sizes and sizes[0] > PACKET_BYTES:
         name = constant("cast_as_binary" if type_.kind is Kind.BINARY else "cast_as_char")
         return sql("my_too_long({}, '')::varchar::{}", name, engine_type(type_))
@@ -294,7 +298,7 @@ def _collation(name: str) -> Collation:
 @lowers(
     exp.Collate,
     reads="this expression",
-    gives=lambda types, node: with_collation(
+    result_type=lambda types, node: with_collation(
         types.of(node.this), _collation(node.expression.name.lower()), EXPLICIT
     ),
 )

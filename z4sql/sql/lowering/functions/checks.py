@@ -25,21 +25,27 @@ from z4sql.sql.values.warnings import (
 )
 
 
-def _warning(name: str, arguments: str, code: int, form: str, gives: str = "TINYINT") -> _OverColumns:
+def _warning(name: str, arguments: str, code: int, form: str, result_type: str = "TINYINT") -> _OverColumns:
     """Register a function that raises the warning ``code`` for each row that has no NULL argument.
 
-    The arguments fill the placeholders of the message ``form``. The function returns zeros if ``gives`` is
-    TINYINT, and NULLs of that type otherwise.
+    The arguments fill the placeholders of the message ``form``. The function returns zeros if ``result_type``
+    is TINYINT, and NULLs of that type otherwise.
     """
 
     def warned(*columns: pa.Array) -> pa.Array:
-        there = reduce(pc.and_, [column.is_valid() for column in columns])
-        rows = zip(*(column.filter(there) for column in columns if "{" in form), strict=True)
-        told = (form.format(*(truncate_for_message(cell.as_py()) for cell in row)) for row in rows)
+        present_mask = reduce(pc.and_, [column.is_valid() for column in columns])
+        rows = zip(*(column.filter(present_mask) for column in columns if "{" in form), strict=True)
+        warning_texts = (form.format(*(truncate_for_message(cell.as_py()) for cell in row)) for row in rows)
         if (warnings := current_warnings()) is not None:
-            warnings.add(code, told if "{" in form else repeat(form), pc.sum(there).as_py() or 0)
-        size = len(there)
-        return pa.array(np.zeros(size, np.int8)) if gives == "TINYINT" else pa.nulls(size, _NULLS[gives])
+            warnings.add(
+                code, warning_texts if "{" in form else repeat(form), pc.sum(present_mask).as_py() or 0
+            )
+        size = len(present_mask)
+        return (
+            pa.array(np.zeros(size, np.int8))
+            if result_type == "TINYINT"
+            else pa.nulls(size, _NULLS[result_type])
+        )
 
     # DuckDB checks the number of parameters, so a variadic function cannot be registered directly.
     def warned_of_one(column: pa.Array) -> pa.Array:
@@ -48,7 +54,7 @@ def _warning(name: str, arguments: str, code: int, form: str, gives: str = "TINY
     def warned_of_two(first: pa.Array, second: pa.Array) -> pa.Array:
         return warned(first, second)
 
-    return over_columns(name, arguments, gives)(warned_of_two if " " in arguments else warned_of_one)
+    return over_columns(name, arguments, result_type)(warned_of_two if " " in arguments else warned_of_one)
 
 
 _OverColumns = Callable[..., pa.Array]
@@ -99,7 +105,7 @@ def fits_packet(function: str, size_bytes: int) -> bool:
 def cut_concat(texts: pa.Array, separators: pa.Array) -> pa.Array:
     """Truncate GROUP_CONCAT results to ``group_concat_max_len`` bytes, with a warning for each one cut."""
     warnings = current_warnings()
-    most = MAX_CONCAT_BYTES if warnings is None else warnings.concat_bytes_max
+    most = MAX_CONCAT_BYTES if warnings is None else warnings.max_concat_bytes
     sizes = pc.binary_length(texts)
     if (pc.max(sizes).as_py() or 0) <= most:
         return texts

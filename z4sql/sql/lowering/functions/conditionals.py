@@ -39,7 +39,7 @@ def _type_of_choice(types: Types, nodes: Arguments) -> SqlType:
 def _operands(lowering: Lowering, nodes: Arguments) -> list[Typed]:
     """Translate alternative results. If the result is a datetime, each TIME gets the current date."""
     values = [lowering.expression(node) for node in nodes]
-    if lowering.gives.kind not in TIMESTAMP_KINDS:
+    if lowering.result_type.kind not in TIMESTAMP_KINDS:
         return values
     return [to_datetime(one, lowering.day_of(one)) if one.kind is Kind.TIME else one for one in values]
 
@@ -48,7 +48,7 @@ def _combine_results(
     lowering: Lowering, values: Sequence[Typed], built: Callable[[Sequence[Node]], Node]
 ) -> Typed:
     """Convert ``values`` to the result type, and combine them into one expression with ``built``."""
-    type_ = lowering.gives
+    type_ = lowering.result_type
     scales = {value.type.scale for value in values if value.kind is not Kind.NULL}
     # When displayed as a string, each decimal keeps its own scale.
     is_mixed = type_.kind is Kind.DECIMAL and len(scales) > 1
@@ -71,7 +71,9 @@ def _results(node: exp.Expression) -> list[exp.Expression]:
     return [*(branch.args["true"] for branch in node.args["ifs"]), node.args.get("default") or exp.Null()]
 
 
-@lowers(exp.Case, reads="this ifs default", gives=lambda types, node: _type_of_choice(types, _results(node)))
+@lowers(
+    exp.Case, reads="this ifs default", result_type=lambda types, node: _type_of_choice(types, _results(node))
+)
 def _case(lowering: Lowering, node: exp.Expression) -> Typed:
     tested = [lowering.expression(branch.this) for branch in node.args["ifs"]]
     values = _operands(lowering, _results(node))
@@ -102,7 +104,9 @@ def _is_null(lowering: Lowering, arguments: Arguments) -> Node:
 @function("IFNULL", _type_of_choice)
 @function("COALESCE", _type_of_choice)
 def _coalesce(lowering: Lowering, arguments: Arguments) -> Node:
-    return call("coalesce", *(convert(value, lowering.gives) for value in _operands(lowering, arguments)))
+    return call(
+        "coalesce", *(convert(value, lowering.result_type) for value in _operands(lowering, arguments))
+    )
 
 
 @function("NULLIF", lambda types, arguments: types.of(arguments[0]))
@@ -117,7 +121,7 @@ def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node:
     If any argument is a date, all are compared as dates. Otherwise, if any is a string, all are compared as
     strings. MySQL manual: Comparison Functions.
     """
-    values, type_ = _operands(lowering, arguments), lowering.gives
+    values, type_ = _operands(lowering, arguments), lowering.result_type
     if type_.kind is Kind.STRING and any(value.kind in _DATED for value in values):
         values = _format_as_dates(lowering, values)
     converted = [Typed(convert(value, type_), type_) for value in values]

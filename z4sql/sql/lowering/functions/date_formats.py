@@ -223,8 +223,8 @@ def _first_week(year: int, mode: int) -> int:
     weekday = (first + 6) % 7 if mode & 1 else first % 7
     # Depending on the mode, week 1 is the first week that starts in the year or the first with four days in
     # it.
-    has_to_begin = bool(mode & 1) == bool(mode & 4)
-    return first - weekday + 7 * (weekday > (0 if has_to_begin else 3))
+    must_start_week = bool(mode & 1) == bool(mode & 4)
+    return first - weekday + 7 * (weekday > (0 if must_start_week else 3))
 
 
 def _week(moment: datetime, mode: int, *, in_year: bool) -> tuple[int, int]:
@@ -278,10 +278,10 @@ def _type_of_parsed(types: Types, arguments: Arguments) -> SqlType:
 @function("STR_TO_DATE", _type_of_parsed)
 def _str_to_date(lowering: Lowering, arguments: Arguments) -> Node:
     text, pattern = (as_text(lowering.expression(each)) for each in arguments)
-    if lowering.gives.kind is Kind.TIME:
+    if lowering.result_type.kind is Kind.TIME:
         return call("my_str_to_time", text, pattern)
     parsed = call("my_str_to_date", text, pattern)
-    return sql("{}::date", parsed) if lowering.gives.kind is Kind.DATE else parsed
+    return sql("{}::date", parsed) if lowering.result_type.kind is Kind.DATE else parsed
 
 
 @in_python("my_str_to_date", warns=True)
@@ -292,10 +292,10 @@ def str_to_date(text: str, pattern: str) -> datetime | None:
     """
     kind = "datetime" if _CLOCK_PARTS.search(pattern) else "date"
 
-    def made(parts: Mapping[str, str]) -> datetime:
+    def build(parts: Mapping[str, str]) -> datetime:
         return datetime.combine(_day(parts), time()) + _clock(parts)
 
-    return _parse_with_pattern(text, pattern, ("datetime", kind), made)
+    return _parse_with_pattern(text, pattern, ("datetime", kind), build)
 
 
 @in_python("my_str_to_time", warns=True)
@@ -305,9 +305,9 @@ def str_to_time(text: str, pattern: str) -> int | None:
 
 
 def _parse_with_pattern(
-    text: str, pattern: str, kinds: tuple[str, str], made: Callable[[Mapping[str, str]], _T]
+    text: str, pattern: str, kinds: tuple[str, str], build: Callable[[Mapping[str, str]], _T]
 ) -> _T | None:
-    """Match ``text`` against ``pattern`` and build a value with ``made``, or return None if it is invalid.
+    """Match ``text`` against ``pattern`` and build a value with ``build``, or return None if it is invalid.
 
     ``kinds`` holds the type names for two warnings: an invalid value, and trailing characters.
     """
@@ -317,7 +317,7 @@ def _parse_with_pattern(
         if found is None:
             raise ValueError
         parts = zip(letters, found.groups(), strict=True)
-        value = made({letter: part for letter, part in parts if part is not None})
+        value = build({letter: part for letter, part in parts if part is not None})
     except (ValueError, OverflowError):
         warn(1411, f"Incorrect {kinds[0]} value: '{truncate_for_message(text)}' for function str_to_date")
         return None

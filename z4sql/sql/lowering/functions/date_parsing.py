@@ -38,48 +38,48 @@ _DATED: Final = re.compile(r"\s*(?:\d{1,4}[^\d\s:]+\d{1,2}[^\d\s]+\d|\d{8}(?!\d)
 # Conversions that DuckDB calls. The variants for constants warn once rather than once per row.
 
 
-def _register_parsers(kind: str, tell: Callable[[int, str], None]) -> None:
+def _register_parsers(kind: str, on_warning: Callable[[int, str], None]) -> None:
     """Register the functions that parse a string as a datetime, date or time.
 
-    ``kind`` becomes part of their names, and ``tell`` records their warnings.
+    ``kind`` becomes part of their names, and ``on_warning`` records their warnings.
     """
 
     @in_python(f"my_{kind}_datetime", warns=True)
     def any_datetime(text: str) -> datetime | None:
-        found = _datetime_with_warnings(text, tell)
+        found = _datetime_with_warnings(text, on_warning)
         return None if found is None else found.moment
 
     @in_python(f"my_{kind}_day", warns=True)
     def any_day(text: str) -> datetime | None:
         """Parse a datetime for a caller that needs only the date, with the warning for invalid dates."""
         found = read_temporal(text)
-        if found is None or found.goes_on:
-            tell(1292, f"Truncated incorrect date value: '{truncate_for_message(text)}'")
+        if found is None or found.has_trailing_text:
+            on_warning(1292, f"Truncated incorrect date value: '{truncate_for_message(text)}'")
         return None if found is None else found.moment
 
     @in_python(f"my_{kind}_time", warns=True)
     def any_time(text: str) -> int | None:
-        return _time_with_warnings(text, tell)
+        return _time_with_warnings(text, on_warning)
 
 
 _register_parsers("any", warn)
 _register_parsers("constant", warn_once)
 
 
-def _datetime_with_warnings(text: str, tell: Callable[[int, str], None] = warn) -> Temporal | None:
+def _datetime_with_warnings(text: str, on_warning: Callable[[int, str], None] = warn) -> Temporal | None:
     found = read_temporal(text)
     if found is None:
-        tell(1292, f"Incorrect datetime value: '{truncate_for_message(text)}'")
-    elif found.goes_on:
+        on_warning(1292, f"Incorrect datetime value: '{truncate_for_message(text)}'")
+    elif found.has_trailing_text:
         kind = "date" if found.is_date else "datetime"
-        tell(1292, f"Truncated incorrect {kind} value: '{truncate_for_message(text)}'")
+        on_warning(1292, f"Truncated incorrect {kind} value: '{truncate_for_message(text)}'")
     return found
 
 
-def _time_with_warnings(text: str, tell: Callable[[int, str], None] = warn) -> int | None:
+def _time_with_warnings(text: str, on_warning: Callable[[int, str], None] = warn) -> int | None:
     microseconds, whole = read_time(text)
     if not whole:
-        tell(1292, f"Truncated incorrect time value: '{truncate_for_message(text)}'")
+        on_warning(1292, f"Truncated incorrect time value: '{truncate_for_message(text)}'")
     return microseconds
 
 

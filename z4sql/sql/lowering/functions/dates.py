@@ -123,12 +123,12 @@ def _digits(name: str, arguments: Arguments) -> int:
     return digits
 
 
-def _clock(names: str, name: str, *, is_utc: bool, gives: Callable[[int], SqlType]) -> None:
+def _clock(names: str, name: str, *, is_utc: bool, result_type: Callable[[int], SqlType]) -> None:
     """Register functions that return the statement's start time, truncated to the requested precision."""
 
-    @function(names, lambda _, arguments: gives(_digits(name, arguments)))
+    @function(names, lambda _, arguments: result_type(_digits(name, arguments)))
     def handler(lowering: Lowering, _arguments: Arguments) -> Node:
-        type_ = lowering.gives
+        type_ = lowering.result_type
         shown_us = lowering.context.now_us if is_utc else lowering.now_local_us
         shown_us -= shown_us % 10 ** (MAX_FSP - type_.scale)
         shown = EPOCH + timedelta(microseconds=shown_us)
@@ -137,12 +137,12 @@ def _clock(names: str, name: str, *, is_utc: bool, gives: Callable[[int], SqlTyp
         return constant(shown.date() if type_ is DATE else shown)
 
 
-_clock("CURRENT_TIMESTAMP LOCALTIME LOCALTIMESTAMP NOW SYSDATE", "NOW", is_utc=False, gives=datetime)
-_clock("CURRENT_TIME CURTIME", "CURTIME", is_utc=False, gives=time)
-_clock("CURDATE CURRENT_DATE", "CURDATE", is_utc=False, gives=lambda _: DATE)
-_clock("UTC_TIMESTAMP", "UTC_TIMESTAMP", is_utc=True, gives=datetime)
-_clock("UTC_TIME", "UTC_TIME", is_utc=True, gives=time)
-_clock("UTC_DATE", "UTC_DATE", is_utc=True, gives=lambda _: DATE)
+_clock("CURRENT_TIMESTAMP LOCALTIME LOCALTIMESTAMP NOW SYSDATE", "NOW", is_utc=False, result_type=datetime)
+_clock("CURRENT_TIME CURTIME", "CURTIME", is_utc=False, result_type=time)
+_clock("CURDATE CURRENT_DATE", "CURDATE", is_utc=False, result_type=lambda _: DATE)
+_clock("UTC_TIMESTAMP", "UTC_TIMESTAMP", is_utc=True, result_type=datetime)
+_clock("UTC_TIME", "UTC_TIME", is_utc=True, result_type=time)
+_clock("UTC_DATE", "UTC_DATE", is_utc=True, result_type=lambda _: DATE)
 
 
 # --- dates, times, and their parts
@@ -160,13 +160,13 @@ def _timestamp(lowering: Lowering, arguments: Arguments) -> Node:
 formula("TIME", _time_type, "{}", to_time)
 
 
-def _register_date_function(names: str, pattern: str, gives: SqlType = INT, *, zeros: str = "") -> None:
+def _register_date_function(names: str, pattern: str, result_type: SqlType = INT, *, zeros: str = "") -> None:
     """Register functions that use only the date of their arguments and translate to ``pattern``.
 
     ``zeros`` is the SQL pattern for dates with a zero month or day. See `with_zeros`.
     """
 
-    @function(names, gives)
+    @function(names, result_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         if zeros:
             value = lowering.expression(arguments[0])
@@ -233,7 +233,7 @@ _register_week_function("WEEK", {0: "my_week_sunday", 3: "weekofyear"}, "my_week
 _register_week_function("YEARWEEK", {0: "my_year_week"}, "my_year_week_in")
 
 
-@lowers(exp.Extract, reads="this expression", gives=INT)
+@lowers(exp.Extract, reads="this expression", result_type=INT)
 def _extract(lowering: Lowering, node: exp.Expression) -> Node:
     unit = node.this.name
     if unit in _DATE_PARTS:
@@ -381,7 +381,7 @@ def shift(
     A ``unit`` of None means days. The result is NULL if it is outside the supported range of dates.
     """
     name, value = "DAY" if unit is None else unit.name, lowering.expression(base)
-    change, type_ = interval(lowering, amount, name, sign), lowering.gives
+    change, type_ = interval(lowering, amount, name, sign), lowering.result_type
     if value.kind is Kind.NULL:
         return sql("null::{}", engine_type(type_))
     if type_.kind is Kind.TIME:
@@ -479,10 +479,10 @@ def _unix_timestamp(lowering: Lowering, arguments: Arguments) -> Node | Typed:
     # An invalid or out-of-range datetime gives 0.
     utc_us = call("epoch_us", utc) if is_stored else sql("my_unix_us({} is null, {})", given, utc)
     whole = sql("({} // 1000000)", utc_us)
-    if lowering.gives.kind is Kind.INT:
+    if lowering.result_type.kind is Kind.INT:
         return whole
     exact = sql("({}::decimal(24,0)*0.000001::decimal(7,6))::decimal(20,6)", utc_us)
-    return Typed(exact, lowering.gives, whole=whole)
+    return Typed(exact, lowering.result_type, whole=whole)
 
 
 def _type_of_unix_time(types: Types, arguments: Arguments) -> SqlType:

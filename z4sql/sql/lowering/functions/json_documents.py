@@ -807,16 +807,16 @@ def constant_path_legs(nodes: Sequence[exp.Expression]) -> tuple[tuple[Leg, ...]
     return tuple(map(path_legs, constants)) if len(constants) == len(nodes) else None
 
 
-def paths(lowering: Lowering, nodes: Sequence[exp.Expression], *, one_place: bool = False) -> Paths:
+def paths(lowering: Lowering, nodes: Sequence[exp.Expression], *, single_match: bool = False) -> Paths:
     """Translate the path arguments of a JSON function, validating them now if they are all literals.
 
     Raises:
-        SqlError: If a path is invalid (3143), or if ``one_place`` is true and a path has a wildcard or range
-            (3149).
+        SqlError: If a path is invalid (3143), or if ``single_match`` is true and a path has a wildcard or
+            range (3149).
     """
     texts, legs = list(map(path_text, nodes)), constant_path_legs(nodes)
     if legs is not None:
-        if one_place:
+        if single_match:
             list(map(require_single_match, legs))
         return Paths(Constant(json.dumps(texts, ensure_ascii=False)), legs)
     written = [

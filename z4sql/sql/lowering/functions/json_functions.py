@@ -105,7 +105,7 @@ def _json_keys(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 def _document_at_path(
-    lowering: Lowering, arguments: Arguments, path: int, function_: str, *, one_place: bool = True
+    lowering: Lowering, arguments: Arguments, path: int, function_: str, *, single_match: bool = True
 ) -> Typed:
     """Translate a call's first argument as a document, and apply the optional path argument to it.
 
@@ -113,7 +113,9 @@ def _document_at_path(
     """
     value = _document(lowering, arguments[0], 1, function_)
     return (
-        extract(value, paths(lowering, arguments[path:], one_place=one_place)) if arguments[path:] else value
+        extract(value, paths(lowering, arguments[path:], single_match=single_match))
+        if arguments[path:]
+        else value
     )
 
 
@@ -177,7 +179,7 @@ def _register_edit(name: str, mode: str) -> None:
         text = _text_of(_document(lowering, document_, 1, name.lower()))
         changes = []
         for at in range(0, len(edits), step):
-            path = paths(lowering, (edits[at],), one_place=True).listed
+            path = paths(lowering, (edits[at],), single_match=True).listed
             new = constant("null") if mode == "remove" else member_text(lowering, edits[at + 1])
             changes.append(_build_container([path, new]))
         return sql("my_json_edit({}, {}, {})::json", constant(mode), text, _build_container(changes))
@@ -220,7 +222,9 @@ def _json_quote(lowering: Lowering, arguments: Arguments) -> Node:
 
 @function("JSON_LENGTH", INT)
 def _json_length(lowering: Lowering, arguments: Arguments) -> Node:
-    return call("my_json_length", _document_at_path(lowering, arguments, 1, "json_length", one_place=False))
+    return call(
+        "my_json_length", _document_at_path(lowering, arguments, 1, "json_length", single_match=False)
+    )
 
 
 @function("JSON_CONTAINS", BOOL)
@@ -279,8 +283,8 @@ def _json_valid(lowering: Lowering, arguments: Arguments) -> Node:
     return sql("(case when {} is not null then {} end)", value, valid)
 
 
-def _of_document(name: str, pattern: str, gives: SqlType) -> None:
-    @function(name, gives)
+def _of_document(name: str, pattern: str, result_type: SqlType) -> None:
+    @function(name, result_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         return sql(pattern, _text_of(_document(lowering, arguments[0], 1, name.lower())))
 
@@ -322,7 +326,7 @@ declare_unsupported(
 )
 
 
-@lowers(exp.JSONArrayContains, reads="this expression", gives=BOOL)
+@lowers(exp.JSONArrayContains, reads="this expression", result_type=BOOL)
 def _member_of(lowering: Lowering, node: exp.Expression) -> Node:
     """Translate ``value MEMBER OF (array)``. MySQL manual: MEMBER OF()."""
     value = member(lowering, node.this)
@@ -333,7 +337,7 @@ def _member_of(lowering: Lowering, node: exp.Expression) -> Node:
 
 @function("JSON_ARRAYAGG", JSON)
 def _json_array_aggregate(lowering: Lowering, arguments: Arguments) -> Node:
-    over = lowering.taken_over()
+    over = lowering.take_over_clause()
     with lowering.within_aggregate():
         text = member_text(lowering, arguments[0])
     return sql("{}::json", _build_container([clause("string_agg({}, ', '){}", text, over)]))
@@ -342,7 +346,7 @@ def _json_array_aggregate(lowering: Lowering, arguments: Arguments) -> Node:
 @function("JSON_OBJECTAGG", JSON)
 def _object_aggregate(lowering: Lowering, arguments: Arguments) -> Node:
     name, cell = arguments
-    over = lowering.taken_over()
+    over = lowering.take_over_clause()
     with lowering.within_aggregate():
         name_text, text = _name_text(lowering.expression(name)), member_text(lowering, cell)
     members = clause("string_agg({} || ', ' || {}, ', '){}", name_text, text, over)
@@ -400,12 +404,12 @@ def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> N
     return call("encode", fitting) if type_.kind is Kind.BINARY else fitting
 
 
-def _single_match(found: Typed, asked: Paths, *, column: bool) -> Typed:
+def _single_match(found: Typed, requested: Paths, *, column: bool) -> Typed:
     """Unwrap the single match of a path that has a wildcard or range.
 
     If there are several matches, a JSON_TABLE column gets the whole array and JSON_VALUE gets NULL.
     """
-    if asked.legs is None or not any(isinstance(leg, tuple) for leg in asked.legs[0]):
+    if requested.legs is None or not any(isinstance(leg, tuple) for leg in requested.legs[0]):
         return found
     first = sql("my_json_find({}, {})", _text_of(found), constant('["$[0]"]'))
     only = "(case when my_json_length({0})=1 then {1}::json else {2} end)"
@@ -425,22 +429,22 @@ _NUMBERS: Final = {
 }
 
 
-def _error_literal(code: int, *told: object) -> Node:
+def _error_literal(code: int, *error_literal: object) -> Node:
     """Return the MySQL error ``code`` as an encoded string literal for DuckDB's ``error()`` function."""
-    return constant(str(udf_error(code, *told)))
+    return constant(str(udf_error(code, *error_literal)))
 
 
 class _ErrorClauses(NamedTuple):
     """The ON EMPTY and ON ERROR clauses of JSON_VALUE or of a JSON_TABLE column.
 
     Attributes:
-        said: The action or DEFAULT expression of each clause, under the keys "empty" and "error".
+        clauses: The action or DEFAULT expression of each clause, under the keys "empty" and "error".
         problems: The encoded error to raise for each of these keys.
         target: The SQL type of the result.
         default: A function that translates a DEFAULT expression to that type.
     """
 
-    said: Mapping[str, object]
+    clauses: Mapping[str, object]
     problems: Mapping[str, Node]
     target: exp.Expression
     default: Callable[[exp.Expression], Node]
@@ -454,7 +458,7 @@ class _ErrorClauses(NamedTuple):
             document_: The parsed document, which is NULL if the argument is not valid JSON.
             found: The JSON value at the path, which is NULL if nothing matches.
         """
-        if not any(self.said.get(event) for event in self.problems):
+        if not any(self.clauses.get(event) for event in self.problems):
             return value
         pattern = (
             "(case when {0} is null then null when {1} is null then {5} when {2} is null then {4}"
@@ -463,17 +467,17 @@ class _ErrorClauses(NamedTuple):
         return sql(pattern, given, document_, found, value, *map(self._fallback, self.problems))
 
     def _fallback(self, event: str) -> Node:
-        said = self.said.get(event)
+        clauses = self.clauses.get(event)
         failure = sql("error({})::{}", self.problems[event], engine_type(resolve_type(self.target)))
-        if isinstance(said, exp.Expression) and not isinstance(said, exp.Var):
-            return call("coalesce", self.default(said), failure)
-        return failure if str(said).startswith("ERROR") else sql("null")
+        if isinstance(clauses, exp.Expression) and not isinstance(clauses, exp.Var):
+            return call("coalesce", self.default(clauses), failure)
+        return failure if str(clauses).startswith("ERROR") else sql("null")
 
 
 @lowers(
     exp.JSONValue,
     reads="this path returning empty error",
-    gives=lambda _, node: (
+    result_type=lambda _, node: (
         resolve_type(node.args["returning"]) if node.args.get("returning") else TEXT_BIN_0900
     ),
 )
@@ -482,21 +486,23 @@ def _json_value(lowering: Lowering, node: exp.Expression) -> Node:
     value = document(given, 1, "json_value")
     if given.kind is Kind.STRING and str(node.args.get("error")) != "ERROR":
         value = Typed(sql("my_json_or_null({}, 'json_value')::json", given), JSON)
-    asked, target = paths(lowering, (node.args["path"],)), node.args.get("returning")
-    found, target = extract(value, asked), target or exp.DataType(this=exp.DType.CHAR)
+    requested, target = paths(lowering, (node.args["path"],)), node.args.get("returning")
+    found, target = extract(value, requested), target or exp.DataType(this=exp.DType.CHAR)
 
-    def default(said: exp.Expression) -> Node:
-        return _as_type(Typed(sql("{}::json", json_text(lowering.expression(said))), JSON), target)
+    def default(clauses: exp.Expression) -> Node:
+        return _as_type(Typed(sql("{}::json", json_text(lowering.expression(clauses))), JSON), target)
 
     shown = _SHOWN_TYPES.get(target.this.name, target.this.name)
     outside = UdfError(1690, f"{shown} value is out of range in 'json_value'", "22003")
     error = constant(str(outside))
-    if asked.legs is None or names_of(asked.legs) is None:
+    if requested.legs is None or names_of(requested.legs) is None:
         error = sql(
             "(case when my_json_length({}) > 1 then {} else {} end)", found, _error_literal(3967), error
         )
     handled = _ErrorClauses(node.args, {"empty": _error_literal(3966), "error": error}, target, default)
-    return handled.or_else(_as_type(_single_match(found, asked, column=False), target), given, value, found)
+    return handled.or_else(
+        _as_type(_single_match(found, requested, column=False), target), given, value, found
+    )
 
 
 def json_table(lowering: Lowering, node: exp.Expression) -> Node:
@@ -538,14 +544,14 @@ def _cell(lowering: Lowering, column: exp.Expression, level: int) -> Node:
     if column.args.get("ordinality"):
         return sql("{}::ubigint", number)
     target, value = column.args["kind"], Typed(sql("{}::json", row), JSON)
-    asked = paths(lowering, (column.args["path"],))
-    found = _single_match(extract(value, asked), asked, column=True)
+    requested = paths(lowering, (column.args["path"],))
+    found = _single_match(extract(value, requested), requested, column=True)
     if column.args.get("exists"):
         exists = sql("(case when {} is not null then ({} is not null)::int::json end)", row, found)
         return _as_type(Typed(exists, JSON), target, column=True)
 
-    def default(said: exp.Expression) -> Node:
-        return _as_type(document(Typed(constant(said.name), TEXT), 1, "JSON_TABLE"), target, column=True)
+    def default(clauses: exp.Expression) -> Node:
+        return _as_type(document(Typed(constant(clauses.name), TEXT), 1, "JSON_TABLE"), target, column=True)
 
     error, number_type = _error_literal(3669, column.name), _NUMBERS.get(resolve_type(target).kind)
     if number_type is not None:

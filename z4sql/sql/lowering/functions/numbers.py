@@ -73,7 +73,7 @@ def _round_or_truncate(
     that does the same for doubles.
     """
     value, places = _rounding_operand(lowering.expression(arguments[0])), _places(lowering.context, arguments)
-    type_ = engine_type(lowering.gives)
+    type_ = engine_type(lowering.result_type)
     if isinstance(places, Null):
         return sql("null::{}", type_)
     if isinstance(places, int):
@@ -127,7 +127,7 @@ def _ceil_or_floor(names: str, name: str) -> None:
         value = unrounded(_rounding_operand(lowering.expression(arguments[0])))
         if value.kind is not Kind.DECIMAL:
             return call(name, value) if value.kind is Kind.DOUBLE else value.node
-        return sql("{}::{}", call(name, value), engine_type(lowering.gives))
+        return sql("{}::{}", call(name, value), engine_type(lowering.result_type))
 
 
 _ceil_or_floor("CEIL CEILING", "ceil")

@@ -96,12 +96,12 @@ def _type_of_constant(types: Types, node: exp.Expression) -> SqlType:
     return replace(type_, collation=types.context.collation) if type_.kind is Kind.STRING else type_
 
 
-@lowers(exp.Literal, exp.Boolean, exp.Null, reads="this is_string", gives=_type_of_constant)
+@lowers(exp.Literal, exp.Boolean, exp.Null, reads="this is_string", result_type=_type_of_constant)
 def _literal(_lowering: Lowering, node: exp.Expression) -> Node:
     return Constant(_value_of(node))
 
 
-@lowers(exp.HexString, exp.BitString, reads="this is_integer", gives=BINARY)
+@lowers(exp.HexString, exp.BitString, reads="this is_integer", result_type=BINARY)
 def _bytes(_lowering: Lowering, node: exp.Expression) -> Typed:
     """Translate a hexadecimal or bit literal, which is a binary string except in a numeric context.
 
@@ -148,7 +148,7 @@ def _numbers(lowering: Lowering, node: exp.Expression) -> tuple[Typed, Typed]:
     return number(lowering.expression(node.this)), number(lowering.expression(node.expression))
 
 
-@lowers(exp.Add, exp.Sub, reads="this expression", gives=_type_of_sum)
+@lowers(exp.Add, exp.Sub, reads="this expression", result_type=_type_of_sum)
 def _sum(lowering: Lowering, node: exp.Expression) -> Node:
     moved, by, sign = node.this, node.expression, -1 if isinstance(node, exp.Sub) else 1
     if isinstance(moved, exp.Interval) and sign > 0:
@@ -163,12 +163,12 @@ def _of_numbers(rule: Callable[[SqlType, SqlType], SqlType]) -> Rule:
     return lambda types, node: rule(types.number(node.this), types.number(node.expression))
 
 
-@lowers(exp.Mul, reads="this expression", gives=_of_numbers(partial(arithmetic_type, is_product=True)))
+@lowers(exp.Mul, reads="this expression", result_type=_of_numbers(partial(arithmetic_type, is_product=True)))
 def _multiply(lowering: Lowering, node: exp.Expression) -> Node:
     return build_arithmetic(*_numbers(lowering, node), "*").node
 
 
-@lowers(exp.Interval, reads="this", gives=INT)
+@lowers(exp.Interval, reads="this", result_type=INT)
 def _interval(lowering: Lowering, node: exp.Expression) -> Node:
     """Translate INTERVAL(N, N1, N2, ...), which counts the ascending bounds that are at most N.
 
@@ -191,9 +191,9 @@ def _type_of_negative(types: Types, node: exp.Expression) -> SqlType:
     return type_of_value(-int(known.value)) if isinstance(known, Number) else INT
 
 
-@lowers(exp.Neg, reads="this", gives=_type_of_negative)
+@lowers(exp.Neg, reads="this", result_type=_type_of_negative)
 def _negate(lowering: Lowering, node: exp.Expression) -> Node | Typed:
-    value, type_ = number(lowering.expression(node.this)), lowering.gives
+    value, type_ = number(lowering.expression(node.this)), lowering.result_type
     known = value.constant
     # Do not fold larger doubles into constants, because MySQL rejects them where an integer is required.
     if isinstance(known, (int, Decimal)) or (isinstance(known, float) and abs(known) <= INT_MAX):
@@ -215,7 +215,7 @@ def _type_of_quotient(left: SqlType, right: SqlType) -> SqlType:
     return decimal(left.scale + DIVISION_DIGITS, digits)
 
 
-@lowers(exp.Div, reads="this expression", gives=_of_numbers(_type_of_quotient))
+@lowers(exp.Div, reads="this expression", result_type=_of_numbers(_type_of_quotient))
 def _divide(lowering: Lowering, node: exp.Expression) -> Node:
     (left, right), warns = _numbers(lowering, node), _warns_on_zero_divisor(lowering)
     if Kind.DOUBLE in (left.kind, right.kind):
@@ -227,7 +227,7 @@ def _integer_quotient_type(left: SqlType, right: SqlType) -> SqlType:
     return UINT if Kind.UINT in (left.kind, right.kind) else INT
 
 
-@lowers(exp.IntDiv, reads="this expression", gives=_of_numbers(_integer_quotient_type))
+@lowers(exp.IntDiv, reads="this expression", result_type=_of_numbers(_integer_quotient_type))
 def _integer_divide(lowering: Lowering, node: exp.Expression) -> Node:
     (left, right), warns = _numbers(lowering, node), _warns_on_zero_divisor(lowering)
     kinds = {left.kind, right.kind}
@@ -242,7 +242,7 @@ def _integer_divide(lowering: Lowering, node: exp.Expression) -> Node:
         whole = sql("({} // {})", unscaled(left, scale), by)
     else:
         whole = sql("({} // {})", left, divisor(left, right, right.node, warns=warns))
-    return sql("{}::{}", whole, engine_type(lowering.gives))
+    return sql("{}::{}", whole, engine_type(lowering.result_type))
 
 
 def remainder_type(left: SqlType, right: SqlType) -> SqlType:
@@ -251,7 +251,7 @@ def remainder_type(left: SqlType, right: SqlType) -> SqlType:
     return UINT if type_.kind in (Kind.INT, Kind.UINT) and left.kind is Kind.UINT else type_
 
 
-@lowers(exp.Mod, reads="this expression", gives=_of_numbers(remainder_type))
+@lowers(exp.Mod, reads="this expression", result_type=_of_numbers(remainder_type))
 def _modulo(lowering: Lowering, node: exp.Expression) -> Node:
     return remainder(lowering, *_numbers(lowering, node))
 
@@ -281,13 +281,13 @@ _BITWISE: Final[dict[type[exp.Expression], str]] = {
 }
 
 
-@lowers(*_BITWISE, reads="this expression", gives=UINT)
+@lowers(*_BITWISE, reads="this expression", result_type=UINT)
 def _bitwise(lowering: Lowering, node: exp.Expression) -> Node:
     operands = [bits_of(lowering.expression(each)) for each in node.iter_expressions()]
     return sql(_BITWISE[type(node)], *operands)
 
 
-@lowers(exp.And, exp.Or, reads="this expression", gives=BOOL)
+@lowers(exp.And, exp.Or, reads="this expression", result_type=BOOL)
 def _chain(lowering: Lowering, node: exp.Expression) -> Node:
     """Translate a chain of AND or OR conditions, flattening the parser's nested binary nodes."""
     kind, parts = type(node), []
@@ -298,14 +298,14 @@ def _chain(lowering: Lowering, node: exp.Expression) -> Node:
     return sql("({})", join_operands(f" {kind.key} ", conditions))
 
 
-@lowers(exp.Xor, reads="this expression", gives=BOOL)
+@lowers(exp.Xor, reads="this expression", result_type=BOOL)
 def _xor(lowering: Lowering, node: exp.Expression) -> Node:
     return sql(
         "({} <> {})", *(to_condition(lowering.expression(side)) for side in (node.this, node.expression))
     )
 
 
-@lowers(exp.Not, reads="this", gives=BOOL)
+@lowers(exp.Not, reads="this", result_type=BOOL)
 def _not(lowering: Lowering, node: exp.Expression) -> Node:
     return sql("(not {})", to_condition(lowering.expression(node.this)))
 
@@ -453,7 +453,7 @@ def _timestamp_constant(naive_us: int) -> Node:
     return sql("(timestamp {})", quoted(naive_text(naive_us)))
 
 
-@lowers(*COMPARISONS, reads="this expression", gives=BOOL)
+@lowers(*COMPARISONS, reads="this expression", result_type=BOOL)
 def _comparison(lowering: Lowering, node: exp.Expression) -> Node:
     compared = _quantified if isinstance(node.expression, (exp.All, exp.Any)) else _compare_nodes
     return compared(lowering, COMPARISONS[type(node)], node.this, node.expression)
@@ -537,7 +537,7 @@ def _columns_of(
     return lowered, [Typed(Column(relation, f"c{at}"), type_) for at, type_ in enumerate(types)]
 
 
-@lowers(exp.Between, reads="this low high", gives=BOOL)
+@lowers(exp.Between, reads="this low high", result_type=BOOL)
 def _between(lowering: Lowering, node: exp.Expression) -> Node:
     """Translate BETWEEN, which compares all three operands as one type and does not use JSON ordering."""
     nodes = (node.this, node.args["low"], node.args["high"])
@@ -556,13 +556,13 @@ def _between(lowering: Lowering, node: exp.Expression) -> Node:
 
 
 @function("ROW", NULL)
-@lowers(exp.Tuple, reads="expressions", gives=NULL)
+@lowers(exp.Tuple, reads="expressions", result_type=NULL)
 def _row(_lowering: Lowering, _node: object) -> Node:
     """Raise error 1241 for a row constructor that is used where a single value is required."""
     raise mysql_error(1241, 1)
 
 
-@lowers(exp.In, reads="this expressions query", gives=BOOL)
+@lowers(exp.In, reads="this expressions query", result_type=BOOL)
 def _in(lowering: Lowering, node: exp.Expression) -> Node:
     if node.args.get("query") is not None:
         return _in_query(lowering, node.this, node.args["query"])
@@ -620,12 +620,12 @@ def _in_query(lowering: Lowering, node: exp.Expression, query: exp.Expression) -
     return sql("({} in ({}))", shown, found)
 
 
-@lowers(exp.Exists, reads="this", gives=BOOL)
+@lowers(exp.Exists, reads="this", result_type=BOOL)
 def _exists(lowering: Lowering, node: exp.Expression) -> Node:
     return sql("exists({})", lowering.query(node.this))
 
 
-@lowers(exp.Is, reads="this expression", gives=BOOL)
+@lowers(exp.Is, reads="this expression", result_type=BOOL)
 def _is(lowering: Lowering, node: exp.Expression) -> Node:
     value = lowering.expression(node.this)
     if isinstance(node.expression, exp.Null):
@@ -633,7 +633,7 @@ def _is(lowering: Lowering, node: exp.Expression) -> Node:
     return sql("({} is {})", to_condition(value), "true" if node.expression.this else "false")
 
 
-@lowers(exp.Like, reads="this expression negate escape", gives=BOOL)
+@lowers(exp.Like, reads="this expression negate escape", result_type=BOOL)
 def _like(lowering: Lowering, node: exp.Expression) -> Node:
     given = node.args.get("escape") or exp.Null()
     escape = "\\" if isinstance(given, exp.Null) else given.name

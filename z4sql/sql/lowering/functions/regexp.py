@@ -109,18 +109,18 @@ def _syntax(pattern: str, at: int) -> UdfError:
 
 
 def _matches(  # noqa: PLR0917 - as above
-    text: str, pattern: str, position: int, mode: str, name: str, behind: int = 1
+    text: str, pattern: str, position: int, mode: str, name: str, trailing: int = 1
 ) -> Iterator[regex.Match[str]]:
     """Yield the matches in ``text``, starting at the 1-based ``position``.
 
-    ``position`` may exceed the length of the string by at most ``behind``.
+    ``position`` may exceed the length of the string by at most ``trailing``.
 
     Raises:
         Rejected: If the pattern is invalid, the position is out of range (3686), or matching times out
             (3699).
     """
     found = _compile(pattern, mode, name)
-    if position < 1 or position > max(len(text) + behind, 1):
+    if position < 1 or position > max(len(text) + trailing, 1):
         raise udf_error(3686)
     try:
         yield from found.finditer(text, position - 1, timeout=_MATCH_TIMEOUT_S, concurrent=True)
@@ -136,18 +136,18 @@ def regexp_like(text: str, pattern: str, mode: str) -> bool:
 
 @in_python("my_regexp_instr", copies=8)
 def regexp_instr(  # noqa: PLR0917 - as MySQL has them
-    text: str, pattern: str, position: int, occurrence: int, behind: int, mode: str
+    text: str, pattern: str, position: int, occurrence: int, trailing: int, mode: str
 ) -> int:
     """Implement REGEXP_INSTR: return the 1-based position of a match, or 0 if there is none.
 
-    If ``behind`` is 1, the result is the position after the end of the match instead of its start.
+    If ``trailing`` is 1, the result is the position after the end of the match instead of its start.
     """
-    if behind not in (0, 1):
+    if trailing not in (0, 1):
         raise UdfError(1210, "Incorrect arguments to regexp_instr: return_option must be 1 or 0.")
     found = next(
         islice(_matches(text, pattern, position, mode, "regexp_instr", 0), max(occurrence, 1) - 1, None), None
     )
-    return 0 if found is None else found.span()[behind] + 1
+    return 0 if found is None else found.span()[trailing] + 1
 
 
 @in_python("my_regexp_substr", copies=8)
@@ -266,7 +266,7 @@ def _regexp_like(lowering: Lowering, arguments: Arguments) -> Node:
     return call("my_regexp_like", text, pattern, _mode(lowering, letter, arguments, 2))
 
 
-def _search(name: str, gives: TypeRule, texts: int, defaults: Sequence[int]) -> None:
+def _search(name: str, result_type: TypeRule, texts: int, defaults: Sequence[int]) -> None:
     """Register a REGEXP function that is implemented in Python.
 
     It takes ``texts`` string arguments, then optional integers with the given ``defaults``, and then an
@@ -274,14 +274,14 @@ def _search(name: str, gives: TypeRule, texts: int, defaults: Sequence[int]) -> 
     """
     numbers_end = texts + len(defaults)
 
-    @function(name, gives)
+    @function(name, result_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         text, pattern, letter = _operands(lowering, arguments, name.lower())
         new = [as_text(lowering.expression(node)) for node in arguments[2:texts]]
         numbers = [integer(lowering.expression(node)) for node in arguments[texts:numbers_end]]
         mode = _mode(lowering, letter, arguments, numbers_end)
         found = call(f"my_{name.lower()}", text, pattern, *new, *numbers, *defaults[len(numbers) :], mode)
-        return call("my_octets", found) if lowering.gives.kind is Kind.BINARY else found
+        return call("my_octets", found) if lowering.result_type.kind is Kind.BINARY else found
 
 
 _search("REGEXP_INSTR", INT, 2, (1, 1, 0))

@@ -36,7 +36,7 @@ class Function:
     """The implementation of a function. ``lower`` is None if it is absent or has a special syntax."""
 
     signature: Signature
-    gives: TypeRule = NULL
+    result_type: TypeRule = NULL
     lower: FunctionHandler | None = None
     is_steady: bool = True
     """Whether the function is deterministic and has no side effects."""
@@ -47,23 +47,23 @@ class Function:
 _functions: dict[str, Function] = {}
 
 
-def function(names: str, gives: TypeRule, *, is_steady: bool = True) -> Callable[[F], F]:
+def function(names: str, result_type: TypeRule, *, is_steady: bool = True) -> Callable[[F], F]:
     """Return a decorator that registers the translation of MySQL functions into DuckDB SQL.
 
     Args:
         names: The function names, separated by spaces. Each must be listed in ``values/signatures.txt``.
-        gives: The result type, or a rule that derives it from the arguments.
+        result_type: The result type, or a rule that derives it from the arguments.
         is_steady: Whether the functions are deterministic and have no side effects.
     """
 
     def register(handler: F) -> F:
-        declare(names, gives, is_steady=is_steady, lower=handler)
+        declare(names, result_type, is_steady=is_steady, lower=handler)
         return handler
 
     return register
 
 
-def over_values(names: str, gives: TypeRule, *readers: Reader) -> Callable[[W], W]:
+def over_values(names: str, result_type: TypeRule, *readers: Reader) -> Callable[[W], W]:
     """Return a decorator like `function`, for a translation that needs only the argument values.
 
     Each argument is lowered, converted by the matching item of ``readers``, and passed positionally.
@@ -74,34 +74,34 @@ def over_values(names: str, gives: TypeRule, *readers: Reader) -> Callable[[W], 
             values = map(lowering.expression, arguments)
             return write(*(reader(value) for reader, value in zip(readers, values, strict=False)))
 
-        declare(names, gives, lower=handler)
+        declare(names, result_type, lower=handler)
         return write
 
     return register
 
 
-def formula(names: str, gives: TypeRule, pattern: str, *readers: Reader) -> None:
+def formula(names: str, result_type: TypeRule, pattern: str, *readers: Reader) -> None:
     """Register MySQL functions that translate to the single SQL expression ``pattern``.
 
     Each argument is converted by the matching item of ``readers`` and fills a placeholder, as in `tree.sql`.
     Omitted arguments are NULL.
     """
 
-    @over_values(names, gives, *readers)
+    @over_values(names, result_type, *readers)
     def written(*operands: Operand) -> Node:
         return sql(pattern, *operands, *[constant(None)] * (len(readers) - len(operands)))
 
 
 def declare(
-    names: str, gives: TypeRule = NULL, *, is_steady: bool = True, lower: FunctionHandler | None = None
+    names: str, result_type: TypeRule = NULL, *, is_steady: bool = True, lower: FunctionHandler | None = None
 ) -> None:
     """Register the space-separated functions ``names`` with a result type and the translator ``lower``.
 
-    Omit ``gives`` and ``lower`` for a function with special syntax, which the parser represents by a
+    Omit ``result_type`` and ``lower`` for a function with special syntax, which the parser represents by a
     dedicated node.
     """
     for name in names.split():
-        _functions[name] = Function(SIGNATURES[name], gives, lower, is_steady)
+        _functions[name] = Function(SIGNATURES[name], result_type, lower, is_steady)
 
 
 def declare_unsupported(names: str, instead: str = "") -> None:
@@ -126,17 +126,17 @@ def all_functions() -> Mapping[str, Function]:
 
 def _type_of_call(types: Types, node: exp.Expression) -> SqlType:
     found = find_function(node.name)
-    rule = NULL if found is None else found.gives
+    rule = NULL if found is None else found.result_type
     return rule if isinstance(rule, SqlType) else rule(types, node.expressions)
 
 
-@lowers(exp.Anonymous, exp.AnonymousAggFunc, gives=_type_of_call, reads="this expressions")
+@lowers(exp.Anonymous, exp.AnonymousAggFunc, result_type=_type_of_call, reads="this expressions")
 def _lower_call(lowering: Lowering, node: exp.Expression) -> Node | Typed:
     found = find_function(node.name)
     if found is None:
         raise UnknownFunction(f"FUNCTION {lowering.context.database or 'z4'}.{node.name} does not exist")
     if found.lower is None:
-        refused = unsupported(f"{found.signature.name}()")
-        raise Unsupported(f"{refused}: {found.instead}") if found.instead else refused
+        unsupported_error = unsupported(f"{found.signature.name}()")
+        raise Unsupported(f"{unsupported_error}: {found.instead}") if found.instead else unsupported_error
     lowering.steady = lowering.steady and found.is_steady
     return found.lower(lowering, node.expressions)

@@ -47,7 +47,7 @@ def _type_of_variable(types: Types, node: exp.Expression) -> SqlType:
     return UINT if is_unsigned else type_of_value(value)
 
 
-@lowers(exp.SessionParameter, reads="this kind", gives=_type_of_variable)
+@lowers(exp.SessionParameter, reads="this kind", result_type=_type_of_variable)
 def _session_variable(lowering: Lowering, node: exp.Expression) -> Node:
     return constant(_variable(lowering.context, node))
 
@@ -55,10 +55,10 @@ def _session_variable(lowering: Lowering, node: exp.Expression) -> Node:
 def _register_session_function(names: str, value: Callable[[StatementContext], object]) -> None:
     """Register functions that take no arguments and return ``value(context)`` as a constant."""
 
-    def gives(types: Types, _: Arguments) -> SqlType:
+    def result_type(types: Types, _: Arguments) -> SqlType:
         return replace(type_of_value(value(types.context)), coercibility=3)
 
-    @function(names, gives)
+    @function(names, result_type)
     def handler(lowering: Lowering, _arguments: Arguments) -> Node:
         return constant(value(lowering.context))
 

@@ -83,7 +83,7 @@ class _StringArguments(NamedTuple):
     texts: list[Typed]
     type: SqlType
 
-    def gives(self, text: Node) -> Node:
+    def result_type(self, text: Node) -> Node:
         """Convert the computed string to the result type, encoding it again if the arguments were binary."""
         return call("my_octets", text) if self.type.kind is Kind.BINARY else text
 
@@ -148,10 +148,10 @@ def _register_string_function(
     def texts(arguments: Arguments) -> Arguments:
         return [each for at, each in enumerate(arguments) if at not in numbers]
 
-    def gives(types: Types, arguments: Arguments) -> SqlType:
+    def result_type(types: Types, arguments: Arguments) -> SqlType:
         return _string_result_type(types, texts(arguments), like_first=like_first)
 
-    @function(name, gives)
+    @function(name, result_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         found = _texts(lowering, texts(arguments))
         left = iter(found.texts)
@@ -159,7 +159,7 @@ def _register_string_function(
             integer(lowering.expression(each)) if at in numbers else next(left)
             for at, each in enumerate(arguments)
         ]
-        return found.gives(sql(pattern, *operands))
+        return found.result_type(sql(pattern, *operands))
 
 
 _register_string_function(
@@ -176,11 +176,11 @@ _register_string_function("REPLACE", "my_replaced({}, {}, {})", like_first=True)
 _register_string_function("SUBSTRING_INDEX", "my_substring_index({}, {}, {})", numbers=(2,))
 
 
-def _concat(name: str, made: Callable[[Sequence[Typed]], Node]) -> None:
+def _concat(name: str, build: Callable[[Sequence[Typed]], Node]) -> None:
     @function(name, _string_result_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         found = _texts(lowering, arguments)
-        return found.gives(made(found.texts))
+        return found.result_type(build(found.texts))
 
 
 def concatenate(texts: Sequence[Typed]) -> Node:
@@ -222,24 +222,24 @@ def _substring(lowering: Lowering, arguments: Arguments) -> Node:
         # Position 0 and positions before the start give an empty string.
         outside = sql("{0}=0 or {0}<-length({1})", begin, value)
         part = sql("(case when {} then left({}, 0) else {} end)", outside, value, part)
-    return found.gives(part)
+    return found.result_type(part)
 
 
 def _pad(name: str) -> None:
-    def gives(types: Types, arguments: Arguments) -> SqlType:
+    def result_type(types: Types, arguments: Arguments) -> SqlType:
         return _string_result_type(types, arguments[::2], like_first=True)
 
-    @function(name.upper(), gives)
+    @function(name.upper(), result_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         found = _texts(lowering, arguments[::2])
         (value, fill), length = found.texts, integer(lowering.expression(arguments[1]))
         # MySQL assumes four bytes for each character when it compares the result with max_allowed_packet.
         width = call("my_width", constant(name), length, 1 if found.type.kind is Kind.BINARY else 4)
         if constant_text(fill):
-            return found.gives(call(name, value, width, fill))
+            return found.result_type(call(name, value, width, fill))
         # DuckDB rejects an empty padding string, even if no row uses the result.
         pattern = sql("case when {0}='' then ' ' else {0} end", fill)
-        return found.gives(call("my_padded", call(name, value, width, pattern), value, length, fill))
+        return found.result_type(call("my_padded", call(name, value, width, pattern), value, length, fill))
 
 
 _pad("lpad")
@@ -253,8 +253,8 @@ def _trims(name: str, position: str) -> None:
         found = _texts(lowering, arguments)
         text, *pieces = found.texts
         if pieces and len(constant_text(pieces[0]) or "") != 1:
-            return found.gives(call("my_trim", text, pieces[0], constant(position)))
-        return found.gives(call(name.lower(), text, pieces[0] if pieces else constant(" ")))
+            return found.result_type(call("my_trim", text, pieces[0], constant(position)))
+        return found.result_type(call(name.lower(), text, pieces[0] if pieces else constant(" ")))
 
 
 _trims("TRIM", "BOTH")
@@ -286,7 +286,7 @@ def _locate(lowering: Lowering, arguments: Arguments) -> Node:
 def _elt(lowering: Lowering, arguments: Arguments) -> Node:
     at, found = integer(lowering.expression(arguments[0])), _texts(lowering, arguments[1:])
     branches = [clause("when {} then {}", position, text) for position, text in enumerate(found.texts, 1)]
-    return found.gives(clause("(case {} {} end)", at, join_operands(" ", branches)))
+    return found.result_type(clause("(case {} {} end)", at, join_operands(" ", branches)))
 
 
 @function("MAKE_SET", lambda types, arguments: _string_result_type(types, arguments[1:]))
@@ -301,7 +301,7 @@ def _make_set(lowering: Lowering, arguments: Arguments) -> Node:
         joined_ = call("concat_ws", constant(","), *members)
         return sql("(case when {} is not null then {} end)", values[0], joined_)
 
-    return found.gives(evaluate_once([Typed(bits, UINT)], chosen))
+    return found.result_type(evaluate_once([Typed(bits, UINT)], chosen))
 
 
 @function("EXPORT_SET", lambda types, arguments: _string_result_type(types, arguments[1:4]))
@@ -311,7 +311,7 @@ def _export_set(lowering: Lowering, arguments: Arguments) -> Node:
     separator = given[0].node if given else constant(",")
     count = integer(lowering.expression(arguments[4])) if len(arguments) > 4 else constant(64)
     bits = sql("my_reinterpreted({})", bits)
-    return found.gives(call("my_exported", bits, on, off, separator, count))
+    return found.result_type(call("my_exported", bits, on, off, separator, count))
 
 
 @in_python("my_exported", warns=True, copies=1)
@@ -379,7 +379,7 @@ def _ord(value: Typed) -> Node:
 @function("STRCMP", INT)
 def _strcmp(lowering: Lowering, arguments: Arguments) -> Node:
     found = _texts(lowering, arguments)
-    one, other = (Typed(found.gives(text.node), found.type) for text in found.texts)
+    one, other = (Typed(found.result_type(text.node), found.type) for text in found.texts)
     equal, less = compare(lowering, "=", one, other), compare(lowering, "<", one, other)
     return sql("(case when {0} then 0 when {1} then -1 when not {1} then 1 end)::bigint", equal, less)
 
@@ -448,8 +448,10 @@ def soundex(text: str) -> str:
         return ""
     first = letters[0].upper() if letters[0].isascii() else letters[0]
     sounds = [sound for sound in (_SOUNDS.get(letter.upper(), "") for letter in letters[1:]) if sound]
-    heard = [sound for before, sound in pairwise([_SOUNDS.get(first, ""), *sounds]) if sound != before]
-    return (first + "".join(heard)).ljust(4, "0")
+    previous_sound = [
+        sound for before, sound in pairwise([_SOUNDS.get(first, ""), *sounds]) if sound != before
+    ]
+    return (first + "".join(previous_sound)).ljust(4, "0")
 
 
 @in_python("my_char")

@@ -49,7 +49,7 @@ async def test_view_matches_its_query_over_all_namespaces(
 ) -> None:
     monkeypatch.setattr(nearest, "_MAX_INDEX_CHUNKS", 10_000)
     for module in (z4_tables, nearest, state_index):
-        monkeypatch.setattr(module, "VIEW_ROWS_MAX", max_rows)
+        monkeypatch.setattr(module, "MAX_VIEW_ROWS", max_rows)
     monkeypatch.setattr(state_index, "_READ_CHUNK_ROWS", 7)
     witness = opened(tmp_path / "witness")
     history = History(seed, witness)
@@ -115,23 +115,23 @@ async def test_view_is_correct_before_the_state_index_is_built(
 
 
 @pytest.fixture
-def looked(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+def cursor_moves(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Record every cursor movement in any store."""
     steps: list[object] = []
-    moved = StoreCursor._progress
+    moved = StoreCursor._moved
 
-    def grouping(cursor: StoreCursor, move: Callable[[], None]) -> Item | None:
+    def record_move(cursor: StoreCursor, move: Callable[[], None]) -> Item | None:
         steps.append(move)
         return moved(cursor, move)
 
-    monkeypatch.setattr(StoreCursor, "_progress", grouping)
+    monkeypatch.setattr(StoreCursor, "_moved", record_move)
     return steps
 
 
 async def test_due_next_reads_only_tasks_near_the_current_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, looked: list[object]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cursor_moves: list[object]
 ) -> None:
-    monkeypatch.setattr(nearest, "VIEW_ROWS_MAX", 3)
+    monkeypatch.setattr(nearest, "MAX_VIEW_ROWS", 3)
     segments = SegmentCache()
     machine = TaskMachine(tmp_path / "state", with_due_index=False, observer=segments)
     machine.open()
@@ -139,15 +139,15 @@ async def test_due_next_reads_only_tasks_near_the_current_time(
     service, _ = create_service(machine)
     found = await run_query(service, "SELECT metadata->>'$.n' FROM due_next", StatementContext(NOW_US + 1))
     assert {row[0] for row in found} == {"-1", "0", "1"}
-    assert len(looked) < 10
+    assert len(cursor_moves) < 10
     service.close()
     machine.close()
 
 
 async def test_due_next_skips_distant_namespaces_until_they_change(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, looked: list[object]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cursor_moves: list[object]
 ) -> None:
-    monkeypatch.setattr(nearest, "VIEW_ROWS_MAX", 3)
+    monkeypatch.setattr(nearest, "MAX_VIEW_ROWS", 3)
     machine = TaskMachine(tmp_path / "state", with_due_index=False, observer=SegmentCache())
     machine.open()
     minute_us = 60_000_000
@@ -155,16 +155,16 @@ async def test_due_next_skips_distant_namespaces_until_they_change(
     service, _ = create_service(machine)
 
     async def due_next(after_us: int) -> list[str]:
-        looked.clear()
+        cursor_moves.clear()
         found = await run_query(
             service, "SELECT namespace FROM due_next", StatementContext(NOW_US + after_us)
         )
         return sorted(str(name) for (name,) in found)
 
     assert await due_next(0) == ["n001", "n002", "n003"]
-    assert len(looked) > 200
+    assert len(cursor_moves) > 200
     assert await due_next(1) == ["n001", "n002", "n003"]
-    assert len(looked) < 30
+    assert len(cursor_moves) < 30
     add_tasks(machine, [NewTask("n150", {}, b"", NOW_US + 2)])
     assert await due_next(3) == ["n001", "n002", "n150"]
     # The nearest tasks change as time advances.
@@ -176,7 +176,7 @@ async def test_due_next_skips_distant_namespaces_until_they_change(
 async def test_retried_tasks_do_not_hide_tasks_that_are_due_earlier(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nearest, "VIEW_ROWS_MAX", 3)
+    monkeypatch.setattr(nearest, "MAX_VIEW_ROWS", 3)
     machine = TaskMachine(tmp_path / "state", with_due_index=False, observer=SegmentCache())
     machine.open()
     log, minute_us = TaskLog(), 60_000_000

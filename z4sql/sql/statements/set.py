@@ -53,7 +53,7 @@ class _Assignment:
         expression: The SQL text of the expression to evaluate.
     """
 
-    validate_variable: Callable[[Scalar], Callable[[], None]]
+    checked: Callable[[Scalar], Callable[[], None]]
     value: Scalar = None
     expression: str = ""
 

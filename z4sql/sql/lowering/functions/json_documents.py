@@ -778,7 +778,7 @@ class Paths(NamedTuple):
         legs: The parsed steps of each path, or None unless all the paths are constants.
     """
 
-    as_array: Node
+    listed: Node
     legs: tuple[tuple[Leg, ...], ...] | None
 
     @property

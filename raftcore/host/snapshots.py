@@ -501,7 +501,7 @@ class IncomingSnapshots:
             runner,
             InstallSnapshot(source, meta),
             replica_directory,
-            former=previous,
+            previous=previous,
         )
         return restore
 
@@ -564,7 +564,7 @@ class IncomingSnapshots:
 class _Pull:
     """The download and installation of one snapshot.
 
-    The files are stored in ``place/<id>/files``, so that the download can resume after a restart.
+    The files are stored in ``replica_directory/<id>/files``, so that a download can resume after a restart.
     """
 
     def __init__(

@@ -30,7 +30,7 @@ def state_directory(parent: Path, shard: ShardId, node: NodeId) -> Path:
         node: The ID of the replica.
 
     Returns:
-        The path ``place/state-<shard>-<node>``. The directory is not created.
+        The path ``parent/state-<shard>-<node>``. The directory is not created.
     """
     return parent / f"state-{shard}-{node}"
 

@@ -540,7 +540,7 @@ class Reconciler:
                 )
                 return
             except (Unreachable, PeerRejected, OutcomeUnknown) as error:
-                log.debug("leadership_transfer_failed", shard=shard, asked=member.name, reason=str(error))
+                log.debug("leadership_transfer_failed", shard=shard, peer=member.name, reason=str(error))
 
     async def _on_leadership_request(self, request: bytes) -> bytes:
         """Handle a request to transfer a shard's leadership to a host that votes in the first shard.

@@ -260,7 +260,7 @@ async def test_join_is_rejected_when_name_is_taken_or_secret_is_wrong(
     await hosts.start("peer2", called="peer1")
     await hosts.start("peer3", secret="guessed")
     await until(lambda: "duplicate peer name" in hosts.running["peer2"].not_member_reason)
-    await until(lambda: "cluster secret does not match" in hosts.running["peer3"].not_member_reason)
+    await until(lambda: "secrets of the two peers do not match" in hosts.running["peer3"].not_member_reason)
     assert len(hosts.running["peer1"].status().membership.members) == 1
 
 
@@ -277,7 +277,7 @@ async def test_host_with_a_duplicate_name_does_not_replace_a_restarting_member(
     hosts.addresses["copied"] = free_address()
     known = listed if has_led else [hosts.addresses[leader]]
     await hosts.start("copied", called=name, join=known)
-    await until(lambda: f"{name} is a member, and answers at" in hosts.running["copied"].not_member_reason)
+    await until(lambda: f"member {name} is running at" in hosts.running["copied"].not_member_reason)
     await hosts.stop(name)
     await until(lambda: "less than 10 minutes ago" in hosts.running["copied"].not_member_reason)
     await hosts.start(name, join=listed)

@@ -88,7 +88,7 @@ async def test_unbounded_query_error_names_the_column_and_suggests_a_fix(small: 
         Unbounded, match=r"requires a filter on deliver_at.*Suggested query: SELECT \* FROM tasks WHERE "
     ):
         await small.rows("SELECT * FROM tasks WHERE namespace = 'welcome_emails'")
-    with pytest.raises(Unbounded, match="requires a filter on namespace: "):
+    with pytest.raises(Unbounded, match=r"requires a filter on namespace\. "):
         await small.rows("SELECT * FROM tasks WHERE deliver_at BETWEEN '2022-04-16' AND '2022-04-17'")
 
 

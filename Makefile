@@ -13,7 +13,7 @@ MYSQL := $(if $(Z4_REFERENCE_SERVER),,.mysql/mysqld)
 PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --timeout 300
 
 .PHONY: help setup upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
-	test-console fuzz bench bench-reads bench-queues bench-consensus bench-backups bench-stalls screenshots proto \
+	test-console fuzz bench bench-reads bench-queues bench-single bench-consensus bench-backups bench-stalls screenshots proto \
 	docs settings-doc compose_up compose_down clean
 
 ## List the targets.
@@ -133,6 +133,10 @@ bench-consensus: $(STAMP)
 ## Benchmark delivery throughput and lateness against Redis and beanstalkd.
 bench-queues: $(STAMP)
 	$(BIN)/python -m benchmarks.queues $(ARGS)
+
+## Benchmark one producer and one worker, over gRPC and JSON, against Redis.
+bench-single: $(STAMP)
+	$(BIN)/python -m benchmarks.single_client $(ARGS)
 
 ## Benchmark backup and restore, and their effect on creates.
 bench-backups: $(STAMP)

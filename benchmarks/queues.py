@@ -117,18 +117,6 @@ async def _consume(address: str, namespace: str, count: int) -> list[float]:
     return consumer.lateness_s
 
 
-def _measure(
-    report: Report, load: str, system: str, cpu: CpuMeter, count: int, run: Callable[[], object]
-) -> None:
-    cpu.wait_until_idle()
-    cpu.take_us()
-    started_s = time.perf_counter()
-    run()
-    per_second = count / (time.perf_counter() - started_s)
-    report.add(load, system, per_second, cpu.take_us(count))
-    print(f"{system:<28} {load:<26} {per_second:>9,.0f}/s", flush=True)
-
-
 def _measure_z4(report: Report, system: str, cluster: BenchmarkCluster, count: int, lane: str = "") -> None:
     """Create and deliver `count` tasks. `lane` is "group" or "limit_key" if every task should have one."""
     address, namespace = cluster.address, uuid4().hex[:8]
@@ -136,7 +124,7 @@ def _measure_z4(report: Report, system: str, cluster: BenchmarkCluster, count: i
     for number, task in enumerate(tasks if lane else ()):
         setattr(task, lane, f"customer {number % _LANES}")
     batches = list(_encode_batches(tasks))
-    measure = partial(_measure, report, system=system, cpu=cluster.cpu, count=count)
+    measure = partial(report.measure, system=system, cpu=cluster.cpu, count=count)
     measure(CREATE, run=lambda: uvloop.run(_create(address, batches)))
     measure(DELIVER, run=lambda: uvloop.run(_consume(address, namespace, count)))
 
@@ -151,7 +139,7 @@ def _measure_other(report: Report, system: str, count: int) -> None:
         tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
         closing(start(Path(directory))) as queue,
     ):
-        measure = partial(_measure, report, system=system, cpu=CpuMeter(queue.pids), count=count)
+        measure = partial(report.measure, system=system, cpu=CpuMeter(queue.pids), count=count)
         measure(CREATE, run=lambda: [queue.create(batch) for batch in batches])
         measure(DELIVER, run=lambda: [queue.consume(len(batch)) for batch in batches])
 

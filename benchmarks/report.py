@@ -8,8 +8,11 @@ import statistics
 import subprocess
 import sys
 import sysconfig
+import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+
+from benchmarks.processes import CpuMeter
 
 
 def print_environment(*version_commands: Sequence[str]) -> None:
@@ -45,6 +48,16 @@ class Report:
         """Record the result of one pass."""
         self._rates[load][system].append(per_second)
         self._cpu_us[load, system].append(cpu_us)
+
+    def measure(self, load: str, system: str, cpu: CpuMeter, count: int, run: Callable[[], object]) -> None:
+        """Time `run`, which processes `count` tasks, and record the result as one pass."""
+        cpu.wait_until_idle()
+        cpu.take_us()
+        started_s = time.perf_counter()
+        run()
+        per_second = count / (time.perf_counter() - started_s)
+        self.add(load, system, per_second, cpu.take_us(count))
+        print(f"{system:<28} {load:<34} {per_second:>9,.0f}/s", flush=True)
 
     def print_summary(self, baseline: str) -> None:
         """Print each result, with its ratio to that of the system `baseline` in the same pass."""

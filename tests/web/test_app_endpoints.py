@@ -160,13 +160,13 @@ def test_http_status_matches_error_code(port: int, path: str, status: int, code:
         "",
         "text/plain",
         "application/x-www-form-urlencoded",
-        "application/proto",
+        "application/connect+proto",
         "application/json; charset=latin1",
     ],
 )
 def test_non_json_content_type_is_rejected_to_prevent_csrf(port: int, content_type: str) -> None:
     response = ask(port, CREATE, b'{"namespace": "json"}', {"content-type": content_type})
-    assert (response.status, response.headers["accept-post"]) == (415, "application/json")
+    assert (response.status, response.headers["accept-post"]) == (415, "application/json, application/proto")
     assert (
         ask(
             port, CREATE, b'{"namespace": "json"}', {"content-type": "Application/JSON; charset=utf-8"}

@@ -130,7 +130,7 @@ def _decode_error(result: pb.CreateTaskResult) -> Z4Error:
     """Return the reason why a task of a batch was not created."""
     if result.task_id:
         return UniqueKeyHeld(result.message, result.task_id)
-    return error_from_status(result.status, result.message, result.reason)
+    return error_from_status(result.status, result.message, result.reason, result.field)
 
 
 class Batcher:

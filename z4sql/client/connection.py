@@ -9,6 +9,8 @@ import json
 import math
 import os
 import select
+import ssl
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -23,7 +25,6 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
-from google.protobuf.wrappers_pb2 import StringValue
 from grpc import StatusCode
 
 from z4sql.client.discovery import Discovery, ProbeResult
@@ -71,18 +72,13 @@ _PERMANENT_CODES = frozenset(
     }
 )
 _WRITES = frozenset(rpc for rpc in Rpc if rpc.declaration.idempotency is not Idempotency.READ_ONLY)
-_OVERLOAD_CODES = frozenset({StatusCode.RESOURCE_EXHAUSTED})
 _DETAILS_KEY = "grpc-status-details-bin"
 """The trailer that is present in errors from a peer, and absent in errors that gRPC generates."""
 _STATUS_DETAILS_FIELD = 3
 _NEVER_SENT = ("failed to connect to all addresses", "errors resolving", "DNS resolution failed")
 """The prefixes of gRPC's error messages for a request that was never sent because there was no connection."""
 _OUTCOME_UNKNOWN = (
-    "the connection failed during the call, so the write may have been applied; "
-    "check the result, or retry with the same request_id"
-)
-_OUTCOME_UNKNOWN_CLOSED = (
-    "the client was closed during the call, so the write may have been applied; "
+    "the call was interrupted, so the write may have been applied; "
     "check the result, or retry with the same request_id"
 )
 _PROBE_TIMEOUT_S = 10.0
@@ -91,42 +87,120 @@ _PROBE_GRACE_S = 1.0
 _FIRST_ATTEMPT_TIMEOUT_S = 3.0
 _INITIAL_BACKOFF_S = 0.02
 _MAX_BACKOFF_S = 0.5
-_CHANNEL_CLOSED_BACKOFF_S = 0.1
 
 
-def _read_peer_message(error: grpc.aio.AioRpcError) -> str:
-    """Return the error message if a peer sent it, or an empty string if gRPC generated the error."""
-    if any(key == _DETAILS_KEY for key, _ in error.trailing_metadata() or ()):
-        return error.details() or ""
-    return ""
+@dataclass(eq=False)
+class AttemptFailed(Exception):
+    """The failure of one attempt of a call, over gRPC or HTTP."""
+
+    code: StatusCode
+    message: str
+    reason: str = ""
+    """The reason that a peer reported. It is empty if the transport generated the error."""
+    field: str = ""
+    was_sent: bool = True
+
+    @classmethod
+    def from_rpc_error(cls, error: grpc.aio.AioRpcError) -> AttemptFailed:
+        """Convert a gRPC error, including the details that a peer attached."""
+        message = error.details() or error.code().name
+        failure = cls(error.code(), message, was_sent=not message.startswith(_NEVER_SENT))
+        # The generated classes for `google.rpc.Status` and its details would need another dependency.
+        status = next((value for key, value in error.trailing_metadata() or () if key == _DETAILS_KEY), b"")
+        for detail in map(AnyMessage.FromString, _read_fields(status, _STATUS_DETAILS_FIELD)):
+            for first in _read_fields(detail.value, 1)[:1]:
+                if detail.TypeName() == "google.rpc.ErrorInfo":
+                    failure.reason = first.decode()
+                elif detail.TypeName() == "google.rpc.BadRequest":
+                    failure.field = b"".join(_read_fields(first, 1)).decode()
+        return failure
+
+    @property
+    def is_retryable(self) -> bool:
+        """Return True if the peer was unreachable or unavailable, so that another attempt may succeed."""
+        return self.code in _RETRYABLE_CODES
+
+    @property
+    def may_have_executed(self) -> bool:
+        """Return True if a peer may have executed the attempt in spite of the failure."""
+        if self.reason:
+            return self.code is StatusCode.DEADLINE_EXCEEDED or self.reason == "OUTCOME_UNKNOWN"
+        return self.is_retryable and self.was_sent
+
+    def to_error(self) -> Z4Error:
+        """Return the public exception for this failure."""
+        if self.code is StatusCode.UNIMPLEMENTED and not self.reason:
+            return Z4Error("the peer does not support this call; upgrade all peers of the cluster")
+        return error_from_status(self.code.value[0], self.message, self.reason, self.field)
+
+    def to_probe_error(self) -> Z4Error:
+        """Return the value for `Discovery.probe_error`."""
+        return Unavailable(self.message, reason=self.reason) if self.reason else Z4Error(self.message)
 
 
-def _read_reason(error: grpc.aio.AioRpcError) -> str:
-    """Return the reason in the details of a peer's error, or an empty string if there is none."""
-    # The generated classes for `google.rpc.Status` and `ErrorInfo` would need another dependency.
-    status = next((value for key, value in error.trailing_metadata() or () if key == _DETAILS_KEY), b"")
-    fields = UnknownFieldSet(Empty.FromString(status))
-    for index in range(len(fields)):
-        if fields[index].field_number == _STATUS_DETAILS_FIELD:
-            detail = AnyMessage.FromString(fields[index].data)
-            if detail.TypeName() == "google.rpc.ErrorInfo":
-                # The reason is string field 1, like the value of a `StringValue`.
-                return StringValue.FromString(detail.value).value
-    return ""
+def _read_fields(message: bytes, number: int) -> list[bytes]:
+    """Return the values of the field `number` of a serialized message whose class is not available."""
+    fields = UnknownFieldSet(Empty.FromString(message))
+    return [fields[index].data for index in range(len(fields)) if fields[index].field_number == number]
 
 
 def is_leader_change(error: grpc.aio.AioRpcError) -> bool:
     """Return True if a peer closed a stream because the leader stopped or was replaced."""
-    return _read_reason(error) in ("LEADERSHIP_MOVED", "STOPPING")
+    return AttemptFailed.from_rpc_error(error).reason in ("LEADERSHIP_MOVED", "STOPPING")
 
 
-def _may_have_executed(error: grpc.aio.AioRpcError) -> bool:
-    """Return True if the attempt that failed with `error` may nevertheless have been executed."""
-    if error.code() not in _RETRYABLE_CODES:
-        return False
-    if _read_peer_message(error):
-        return error.code() is StatusCode.DEADLINE_EXCEEDED
-    return not (error.details() or "").startswith(_NEVER_SENT)
+class Retries:
+    """The retry policy of one unary call, which gRPC and HTTP share. See `ClusterConnection.call`."""
+
+    def __init__(self, discovery: Discovery, path: str, timeout_s: float, *, is_long_running: bool) -> None:
+        self.is_uncertain = False
+        """True if a peer may have executed the write."""
+        self._discovery = discovery
+        self._is_write = path in _WRITES
+        self._is_long_running = is_long_running
+        self._timeout_s = timeout_s
+        self._deadline_s = time.monotonic() + timeout_s
+        self._attempt_timeout_s = timeout_s if is_long_running else _FIRST_ATTEMPT_TIMEOUT_S
+        self._backoff_s = _INITIAL_BACKOFF_S / 2
+        self._error: Z4Error | None = None
+
+    @property
+    def remaining_s(self) -> float:
+        """Return the time until the call times out."""
+        return max(0.0, self._deadline_s - time.monotonic())
+
+    def attempt_timeout_s(self, wait_s: float = 0.0) -> float:
+        """Return the timeout of the next attempt, which the peer may hold for `wait_s` on purpose."""
+        return min(self.remaining_s, self._attempt_timeout_s + wait_s)
+
+    def next_backoff_s(self) -> float:
+        """Return the delay before the next attempt."""
+        self._backoff_s = min(self._backoff_s * 2, _MAX_BACKOFF_S)
+        return min(self._backoff_s, self.remaining_s)
+
+    def on_no_peer(self) -> None:
+        """Record that the search for a peer found none."""
+        self._error = self._discovery.search_error(self._timeout_s)
+
+    def on_failure(self, failure: AttemptFailed) -> None:
+        """Record a failed attempt, and raise the call's `Z4Error` if it must not be retried."""
+        self.is_uncertain = self.is_uncertain or (self._is_write and failure.may_have_executed)
+        self._attempt_timeout_s *= 2
+        self._error = failure.to_error()
+        if not failure.is_retryable:
+            raise self.error() if isinstance(self._error, Overloaded) else self._error from None
+        if self.is_uncertain and self._is_long_running:
+            raise self.error() from None
+        if not (failure.reason and failure.code is StatusCode.UNAVAILABLE):
+            self._error = self._discovery.timeout_error(self._timeout_s, failure.message)
+
+    def error(self, cause: Z4Error | None = None) -> Z4Error:
+        """Return the error of a call that timed out, or that `cause` aborted."""
+        if self.is_uncertain:
+            return OutcomeUnknown(
+                _OUTCOME_UNKNOWN + (f" ({cause})" if cause else ""), reason="OUTCOME_UNKNOWN"
+            )
+        return cause or self._error or self._discovery.timeout_error(self._timeout_s)
 
 
 def check_threads() -> None:
@@ -170,19 +244,13 @@ class ClusterConnection:
             RuntimeError: Threads are monkey-patched. See `check_threads`.
         """
         check_threads()
-        if not endpoints:
-            raise ValueError("endpoints: must contain at least one HOST:PORT address")
-        for endpoint in endpoints:
-            _check_endpoint(endpoint)
-            access.check(endpoint)
+        access.check_all(endpoints)
         self._access = access
         self._tls_fingerprint = None if access.tls is None else access.tls.fingerprint()
         self._credentials = None if access.tls is None else access.tls.credentials()
         self._discovery = Discovery(endpoints)
         self._probes: dict[str, asyncio.Task[ProbeResult | Z4Error]] = {}
         """The probes in flight by address. A slow probe outlives the search that started it."""
-        self._probe_error: Z4Error | None = None
-        """Why the most recent probe of an endpoint failed."""
         self._mismatch = ""
         """The error message while the endpoints belong to different clusters."""
         self._channels: dict[str, grpc.aio.Channel] = {}
@@ -218,7 +286,7 @@ class ClusterConnection:
     @property
     def search_failure(self) -> str:
         """Return why the most recent search found no address."""
-        return self._discovery.problem or str(self._probe_error or "")
+        return self._discovery.problem or str(self._discovery.probe_error or "")
 
     async def close(self) -> None:
         """Abort all calls in flight, and reject further calls."""
@@ -289,51 +357,33 @@ class ClusterConnection:
             Z4Error: A peer rejected the call. The subclass corresponds to its status code.
         """
         data = request if isinstance(request, bytes) else request.SerializeToString()
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
-        backoff_s = _INITIAL_BACKOFF_S
-        attempt_timeout_s = timeout_s if is_long_running else _FIRST_ATTEMPT_TIMEOUT_S
-        is_uncertain = False
-        failure: Z4Error = self.timeout_error(timeout_s)
-        while (remaining_s := deadline - loop.time()) > 0:
+        retries = Retries(self._discovery, path, timeout_s, is_long_running=is_long_running)
+        while retries.remaining_s:
             try:
-                endpoint = self.current or await self._find_leader(remaining_s)
+                endpoint = await self.leader(retries.remaining_s)
                 if endpoint is None:
-                    failure = (
-                        OutcomeUnknown(_OUTCOME_UNKNOWN) if is_uncertain else self._search_error(timeout_s)
-                    )
-                    wait_s, backoff_s = backoff_s, min(backoff_s * 2, _MAX_BACKOFF_S)
-                elif (remaining_s := deadline - loop.time()) <= 0:
-                    break
-                else:
+                    retries.on_no_peer()
+                elif attempt_timeout_s := retries.attempt_timeout_s():
                     metadata = self._access.metadata(endpoint, self.cluster_id)
                     reply = await self._call_once(
-                        endpoint, path, data, response, min(remaining_s, attempt_timeout_s), metadata=metadata
+                        endpoint, path, data, response, attempt_timeout_s, metadata=metadata
                     )
                     self._discovery.on_call_succeeded()
                     return reply
             except (ClusterMismatch, Closed) as error:
-                raise OutcomeUnknown(f"{_OUTCOME_UNKNOWN} ({error})") if is_uncertain else error from None
+                raise retries.error(error) from None
             except asyncio.CancelledError:
                 # gRPC also raises this error if the channel was closed during the call.
                 task = asyncio.current_task()
                 if task is not None and task.cancelling():
                     raise
-                is_uncertain = is_uncertain or path in _WRITES
-                if self._is_closed or (is_uncertain and is_long_running):
-                    raise OutcomeUnknown(_OUTCOME_UNKNOWN_CLOSED) if path in _WRITES else Closed from None
-                wait_s = _CHANNEL_CLOSED_BACKOFF_S
+                retries.on_failure(AttemptFailed(StatusCode.CANCELLED, "the connection was closed"))
             except grpc.aio.AioRpcError as error:
-                is_uncertain = is_uncertain or (path in _WRITES and _may_have_executed(error))
-                failure = self._convert_error(error, timeout_s, is_uncertain=is_uncertain)
-                if error.code() not in _RETRYABLE_CODES or (is_uncertain and is_long_running):
-                    raise failure from None
+                retries.on_failure(AttemptFailed.from_rpc_error(error))
                 self.on_call_failed(endpoint or "", error.code(), has_response=False)
-                attempt_timeout_s *= 2
-                wait_s, backoff_s = backoff_s, min(backoff_s * 2, _MAX_BACKOFF_S)
             # Sleep outside the except clause, where the exception would keep its channel alive.
-            await asyncio.sleep(min(wait_s, max(0.0, deadline - loop.time())))
-        raise failure
+            await asyncio.sleep(0 if self._is_closed else retries.next_backoff_s())
+        raise retries.error()
 
     async def _call_once(
         self,
@@ -350,38 +400,9 @@ class ClusterConnection:
         reply: R = await method(data, timeout=timeout_s, metadata=metadata)
         return reply
 
-    def _search_error(self, timeout_s: float) -> Z4Error:
-        """Return the error for a call that found no address. A peer's own explanation takes precedence."""
-        if isinstance(self._probe_error, Unavailable) and not self._discovery.problem:
-            return Unavailable(str(self._probe_error))
-        return self.timeout_error(timeout_s, self.search_failure)
-
-    def timeout_error(self, timeout_s: float, reason: str = "") -> Unavailable:
+    def timeout_error(self, timeout_s: float, cause: str = "") -> Unavailable:
         """Return the error for a call to which no peer responded within `timeout_s`."""
-        peers = ", ".join(sorted(self._discovery.endpoints))
-        return Unavailable(
-            f"no response from {peers} within {timeout_s:g} s{reason and f' ({reason})'}: "
-            "check the endpoints and the TLS settings, and that the peers are running"
-        )
-
-    def _convert_error(self, error: grpc.aio.AioRpcError, timeout_s: float, *, is_uncertain: bool) -> Z4Error:
-        """Convert a gRPC error. `is_uncertain` is True if a peer may have executed the write."""
-        code, peer_message = error.code(), _read_peer_message(error)
-        if code is StatusCode.UNIMPLEMENTED and not peer_message:
-            return error_from_status(
-                code.value[0], "the peer does not support this call; upgrade all peers of the cluster"
-            )
-        failure = error_from_status(code.value[0], error.details() or code.name, _read_reason(error))
-        if is_uncertain:
-            is_inconclusive = isinstance(failure, Unavailable | Overloaded) or not peer_message
-            return (
-                OutcomeUnknown(_OUTCOME_UNKNOWN)
-                if code in _RETRYABLE_CODES | _OVERLOAD_CODES and is_inconclusive
-                else failure
-            )
-        if code not in _RETRYABLE_CODES or (peer_message and code is StatusCode.UNAVAILABLE):
-            return failure
-        return self.timeout_error(timeout_s, error.details() or code.name)
+        return self._discovery.timeout_error(timeout_s, cause)
 
     async def leader(self, timeout_s: float) -> str | None:
         """Return the current address, or search for one for at most `timeout_s`. See `_find_leader`."""
@@ -516,10 +537,8 @@ class ClusterConnection:
             result = probe.result()
             if isinstance(result, ProbeResult):
                 results[address] = result
-                continue
-            self._discovery.on_probe_failed(address)
-            if address in self._discovery.endpoints:
-                self._probe_error = result
+            else:
+                self._discovery.on_probe_failed(address, result)
 
     async def _probe(self, address: str) -> ProbeResult | Z4Error:
         """Query the cluster at `address`. An advertised address receives the token only once it is verified.
@@ -537,11 +556,7 @@ class ClusterConnection:
                 metadata = self._access.metadata(address) if is_trusted else None
                 info = await self._query(address, Rpc.GET_CLUSTER_INFO, pb.ClusterInfo, metadata)
         except grpc.aio.AioRpcError as error:
-            return (
-                Unavailable(_read_peer_message(error))
-                if _read_peer_message(error)
-                else Z4Error(error.details() or error.code().name)
-            )
+            return AttemptFailed.from_rpc_error(error).to_probe_error()
         except Closed:
             return Closed()
         return ProbeResult(info.cluster_id or identity.cluster_id, identity.former_cluster_ids, info)
@@ -584,7 +599,7 @@ class Tls:
     If a file is replaced, it is reloaded for the next connection.
 
     Attributes:
-        ca_file: The certificates of the trusted certificate authorities (default: gRPC's bundled roots).
+        ca_file: The certificates of the trusted certificate authorities (default: the public ones).
         certificate_file: The client certificate, for clusters that require mutual TLS (default: none).
         key_file: The private key of `certificate_file`. Pass both or neither.
     """
@@ -603,6 +618,18 @@ class Tls:
         found = [os.stat(file) for file in files if file is not None]
         return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in found)
 
+    def ssl_context(self) -> ssl.SSLContext:
+        """Return an `ssl` context with the contents of the files. The errors are those of `credentials`."""
+        ca, _, _ = self._read_files()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        if ca is None:
+            context.load_default_certs()
+        else:
+            context.load_verify_locations(cadata=ca.decode("ascii", errors="ignore"))
+        if self.certificate_file is not None:
+            context.load_cert_chain(self.certificate_file, self.key_file)
+        return context
+
     def credentials(self) -> Any:
         """Return gRPC channel credentials with the contents of the files.
 
@@ -610,9 +637,12 @@ class Tls:
             OSError: A file cannot be read.
             ValueError: A file is not in PEM format, or only one of `certificate_file` and `key_file` is set.
         """
+        return grpc.ssl_channel_credentials(*self._read_files())
+
+    def _read_files(self) -> tuple[bytes | None, bytes | None, bytes | None]:
         if (self.certificate_file is None) != (self.key_file is None):
             raise ValueError("certificate_file and key_file must be set together")
-        return grpc.ssl_channel_credentials(
+        return (
             _read_pem("ca_file", self.ca_file),
             _read_pem("key_file", self.key_file),
             _read_pem("certificate_file", self.certificate_file),
@@ -661,6 +691,14 @@ class Access:
 
     token: str | TokenFile = field(default="", repr=False)
     tls: Tls | None = None
+
+    def check_all(self, endpoints: Sequence[str]) -> None:
+        """Raise `ValueError` unless there are endpoints, and all are valid and may receive the token."""
+        if not endpoints:
+            raise ValueError("endpoints: must contain at least one HOST:PORT address")
+        for endpoint in endpoints:
+            _check_endpoint(endpoint)
+            self.check(endpoint)
 
     def check(self, endpoint: str) -> None:
         """Check that the token can be sent to ``endpoint``.

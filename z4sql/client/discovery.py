@@ -2,7 +2,7 @@
 
 An address that a peer advertises may lead somewhere else on the client's machine, for example when the client
 connects through an SSH tunnel or a mapped port. The client therefore calls an address only after the expected
-cluster has responded there. This module performs no I/O; `ClusterConnection` sends the probes.
+cluster has responded there. This module performs no I/O; the connections send the probes.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from z4sql.client.errors import ClusterMismatch
+from z4sql.client.errors import ClusterMismatch, Unavailable, Z4Error
 from z4sql.proto import z4_pb2 as pb
 
 _REJECTING_S: Final = 3.0
@@ -61,6 +61,8 @@ class Discovery:
         """The client's cluster. Empty until an endpoint has reported one."""
         self.problem = ""
         """Why the last call of `choose` rejected a peer that responded. Empty if it rejected none."""
+        self.probe_error: Z4Error | None = None
+        """Why the most recent probe of an endpoint failed. It is `Unavailable` if a peer gave the reason."""
         self.leader = ""
         """The address at which a leader was chosen most recently."""
         self._advertised: set[str] = set()
@@ -80,9 +82,25 @@ class Discovery:
         """Return the subset of `addresses` that is worth waiting for: endpoints and verified addresses."""
         return {item for item in addresses if item in self.endpoints or item in self._verified}
 
-    def on_probe_failed(self, address: str) -> None:
+    def on_probe_failed(self, address: str, error: Z4Error) -> None:
         """Stop waiting for an advertised address until it has responded again."""
         self._verified.discard(address)
+        if address in self.endpoints:
+            self.probe_error = error
+
+    def search_error(self, timeout_s: float) -> Z4Error:
+        """Return the error for a call that found no address. A peer's own explanation takes precedence."""
+        if isinstance(self.probe_error, Unavailable) and not self.problem:
+            return Unavailable(str(self.probe_error), reason=self.probe_error.reason)
+        return self.timeout_error(timeout_s, self.problem or str(self.probe_error or ""))
+
+    def timeout_error(self, timeout_s: float, cause: str = "") -> Unavailable:
+        """Return the error for a call to which no peer responded within `timeout_s`."""
+        peers = ", ".join(sorted(self.endpoints))
+        return Unavailable(
+            f"no response from {peers} within {timeout_s:g} s{cause and f' ({cause})'}: "
+            "check the endpoints and the TLS settings, and that the peers are running"
+        )
 
     def on_call_succeeded(self) -> None:
         """Reset the time for which calls have been rejected."""

@@ -49,7 +49,20 @@ def _unpickle(error_class: type[_PicklableError], args: tuple[Any, ...]) -> _Pic
 
 
 class Z4Error(_PicklableError):
-    """The base class of all errors that the client reports."""
+    """The base class of all errors that the client reports.
+
+    Programs should test the class and these attributes, because the wording of the message may change.
+
+    Attributes:
+        reason: The cluster's stable identifier of the cause, such as ``INVALID_FIELD``. It is empty if the
+            client itself detected a problem that is not about a field.
+        field: The request field that caused the error, or an empty string.
+    """
+
+    def __init__(self, message: str = "", *, reason: str = "", field: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason
+        self.field = field
 
 
 class InvalidArgument(Z4Error):
@@ -71,8 +84,8 @@ class UniqueKeyHeld(Conflict):
         task_id: The ID of the task that holds the key.
     """
 
-    def __init__(self, reason: str, task_id: str) -> None:
-        super().__init__(reason)
+    def __init__(self, message: str, task_id: str) -> None:
+        super().__init__(message, reason="UNIQUE_KEY_HELD", field="unique_key")
         self.task_id = task_id
 
 
@@ -128,8 +141,8 @@ class Closed(Z4Error):
     Calls that were in flight when the client was closed may have been applied.
     """
 
-    def __init__(self, reason: str = "the client is closed") -> None:
-        super().__init__(reason)
+    def __init__(self, message: str = "the client is closed") -> None:
+        super().__init__(message)
 
 
 class OutcomeUnknown(Z4Error):
@@ -209,11 +222,15 @@ _ERRORS_BY_CODE: dict[int, type[Z4Error]] = {
 }
 
 
-def error_from_status(code: int, message: str, reason: str = "") -> Z4Error:
-    """Return the error for a gRPC status code and the reason that the peer reported."""
-    if reason == "QUOTA_EXCEEDED":
-        return QuotaExceeded(message)
-    return _ERRORS_BY_CODE.get(code, Z4Error)(message)
+def error_from_status(code: int, message: str, reason: str = "", field: str = "") -> Z4Error:
+    """Return the error for a gRPC status code and the details that the peer reported."""
+    error_class = QuotaExceeded if reason == "QUOTA_EXCEEDED" else _ERRORS_BY_CODE.get(code, Z4Error)
+    return error_class(message, reason=reason, field=field)
+
+
+def invalid(field: str, problem: str) -> InvalidArgument:
+    """Return the error for an invalid field that the client detects, in the form that a peer would use."""
+    return InvalidArgument(f"{field}: {problem}", reason="INVALID_FIELD", field=field)
 
 
 def format_error(error: object) -> str:

@@ -26,14 +26,13 @@ from typing import Final, Self
 
 import grpc
 
-from z4sql.client.connection import ClusterConnection
+from z4sql.client.connection import AttemptFailed, ClusterConnection
 from z4sql.client.errors import (
     AccessDenied,
     InvalidArgument,
     NotFound,
     Unavailable,
     Z4Error,
-    error_from_status,
 )
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import build_message, to_ms
@@ -359,9 +358,7 @@ class AsyncKeys:
                 raise self._connection.timeout_error(self._timeout_s) from None
             except grpc.aio.AioRpcError as error:
                 if not self._connection.on_call_failed(endpoint, error.code(), has_response=has_response):
-                    raise error_from_status(
-                        error.code().value[0], error.details() or error.code().name
-                    ) from None
+                    raise AttemptFailed.from_rpc_error(error).to_error() from None
             except asyncio.CancelledError:
                 # gRPC also raises this error if the channel was closed, for example before a fork.
                 task = asyncio.current_task()

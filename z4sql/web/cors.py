@@ -28,6 +28,8 @@ _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([^\[\]:/@\s]+))(?::\d*)?", re.
 _PORTS: Final = {"http": ":80", "https": ":443"}
 _SAFE_METHODS: Final = ("GET", "HEAD")
 """Methods that are safe across sites: they change nothing, and the other site cannot read the response."""
+_CLIENT_HEADER: Final = "sec-z4-client"
+"""Marks a request from a client library. A page cannot set a ``Sec-`` header (Fetch, "forbidden header")."""
 _HEADERS: Final = (
     *("authorization", "connect-protocol-version", "connect-timeout-ms", "queue", "namespace"),
     *("if-match", "if-none-match", "last-event-id", "content-encoding"),
@@ -73,7 +75,8 @@ class OriginCheck:
         if len(hosts) > 1:
             return _rejection(HTTPStatus.BAD_REQUEST, "host", "header must appear only once")
         host = hosts[0].lower() if hosts else ""
-        if self._hosts is not None and host and not self._is_own_host(host):
+        may_be_browser = _CLIENT_HEADER not in headers
+        if self._hosts is not None and host and may_be_browser and not self._is_own_host(host):
             return _rejection(
                 HTTPStatus.MISDIRECTED_REQUEST,
                 "host",

@@ -2,7 +2,8 @@
 
 The format follows the Connect protocol (connectrpc.com/docs/protocol, "Unary-Request"), so Connect clients
 work. Errors have the additional members ``reason`` and ``field``. Authentication, roles and metrics are the
-same as for gRPC.
+same as for gRPC. With the content type ``application/proto``, the request and the response are binary
+protobuf messages, which saves their conversion. The blocking Python client uses that form.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ from z4sql.web.json_messages import find_closest, read_message, write_message
 T = TypeVar("T")
 
 CONTENT_TYPE: Final = "application/json"
+_PROTOBUF: Final = "application/proto"
 _MAX_INLINE_BYTES: Final = 32 << 10
 _MAX_SMALL_BYTES: Final = 256 << 10
 """Largest message that converts within about 0.1 s. Larger ones take seconds and use a separate queue."""
@@ -163,11 +165,12 @@ class JsonGateway:
                     HTTPStatus.METHOD_NOT_ALLOWED,
                     {"allow": "POST"},
                 )
-            if not is_json(request.headers.get("content-type", "")):
+            content_type = request.headers.get("content-type", "")
+            if content_type != _PROTOBUF and not is_json(content_type):
                 return error_response(
-                    invalid("content-type", f"must be {CONTENT_TYPE}"),
+                    invalid("content-type", f"must be {CONTENT_TYPE} or {_PROTOBUF}"),
                     HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
-                    {"accept-post": CONTENT_TYPE},
+                    {"accept-post": f"{CONTENT_TYPE}, {_PROTOBUF}"},
                 )
             if path not in self._methods.unary_calls:
                 raise CallError(
@@ -182,6 +185,8 @@ class JsonGateway:
             context = LocalCall(metadata, parse_timeout(request.headers), caller)
             # Authorize before reading the body, so that an unauthorized client cannot make this peer do work.
             user = self._methods.admit(path, metadata, caller)
+            if content_type == _PROTOBUF:
+                return await self._call_binary(request, path, context)
             caller_key = f"{user} {caller.rpartition(':')[0]}"
             data = await self._read_request(request, GetMessageClass(method.input_type)(), caller_key)
             encoded = await self._call(request, path, data, context)
@@ -192,6 +197,14 @@ class JsonGateway:
         except CallError as error:
             return error_response(error)
         return Response(text, media_type=CONTENT_TYPE)
+
+    async def _call_binary(self, request: Request, path: str, context: LocalCall) -> Response:
+        """Serve a call whose request and response are binary protobuf messages."""
+        if request.headers.get("content-encoding", "identity").lower() != "identity":
+            raise CallError(StatusCode.UNIMPLEMENTED, f"{_PROTOBUF} does not support a content-encoding")
+        async with self._bodies.read(request, self._max_bytes) as body:
+            calling = self._call(request, path, body, context)
+        return Response(await calling, media_type=_PROTOBUF)
 
     async def _read_request(self, request: Request, message: Message, caller_key: str) -> bytes:
         """Read the JSON body into `message`, and return it in protobuf's binary encoding.

@@ -10,11 +10,11 @@ from typing import Final
 
 import grpc
 
-from z4sql.client.connection import ClusterConnection, is_leader_change
+from z4sql.client.connection import AttemptFailed, ClusterConnection, is_leader_change
 from z4sql.client.consumer.inbox import Inbox
 from z4sql.client.consumer.leases import LeaseTable
 from z4sql.client.consumer.stalls import POLL_S, SUSPECT_S
-from z4sql.client.errors import Z4Error, error_from_status
+from z4sql.client.errors import Z4Error
 from z4sql.client.lease_loss import lease_clock_s
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
@@ -105,7 +105,7 @@ class ConsumeStream:
             await self._serve(call)
         except grpc.aio.AioRpcError as error:
             if not self._connection.on_call_failed(endpoint, error.code(), has_response=self._has_response):
-                raise error_from_status(error.code().value[0], error.details() or error.code().name) from None
+                raise AttemptFailed.from_rpc_error(error).to_error() from None
             self.problem = error.details() or error.code().name
             is_broken = not is_leader_change(error)
             if error.code() is grpc.StatusCode.ABORTED:

@@ -580,8 +580,8 @@ def test_running_tasks_are_released_when_the_grace_period_expires(
     assert process.returncode == 0
     for namespace, task_id in (("drained", slow), ("drained-threads", stuck)):
         task = client.get(namespace, task_id, linearizable=True)
-        assert (task.state, task.attempts) == ("scheduled", 1)
-        assert "the worker stopped" in task.last_error
+        assert (task.state, task.attempts) == ("scheduled", 0)
+        assert "the worker stopped" in task.events[-1].detail
 
 
 IN_PROCESSES = """

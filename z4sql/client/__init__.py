@@ -18,6 +18,7 @@ import os
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 from z4sql.client.async_client import AsyncClient
+from z4sql.client.attempts import Attempt, current_attempt, is_lease_lost
 from z4sql.client.client import BlockingConsumer, BlockingDelivery, Client
 from z4sql.client.connection import Tls, TokenFile
 from z4sql.client.consumer.consumer import Consumer
@@ -45,7 +46,6 @@ from z4sql.client.errors import (
     Z4Error,
 )
 from z4sql.client.keys import Key, KeyChange, KeyLease, Mirror
-from z4sql.client.lease_loss import is_lease_lost
 from z4sql.client.model import ConnectedConsumer, Limit, Namespace, NewTask, Task, TaskEvent
 from z4sql.client.quotas import Quota
 from z4sql.client.schedules import Schedule
@@ -55,6 +55,7 @@ from z4sql.client.worker import Worker
 __all__ = [
     "AccessDenied",
     "AsyncClient",
+    "Attempt",
     "BlockingConsumer",
     "BlockingDelivery",
     "Client",
@@ -94,6 +95,7 @@ __all__ = [
     "WaitTimeout",
     "Worker",
     "Z4Error",
+    "current_attempt",
     "current_traceparent",
     "is_lease_lost",
 ]

@@ -21,7 +21,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
-from z4sql.client.consumer.leases import encode_result
+from z4sql.client.attempts import Attempt, running_attempt
+from z4sql.client.consumer.leases import encode_result, format_timeout
 from z4sql.client.errors import InvalidArgument, Retry, Snooze, validate_delay_s
 from z4sql.client.model import Task
 from z4sql.client.tracing import HandlerSpan
@@ -49,7 +50,7 @@ class HandlerRun:
     def __init__(
         self,
         handler: Callable[[Task], Any],
-        task: Task,
+        attempt: Attempt,
         *,
         loop: asyncio.AbstractEventLoop,
         threads: DaemonThreads | None,
@@ -60,7 +61,7 @@ class HandlerRun:
 
         Args:
             handler: The function to call.
-            task: The handler's argument.
+            attempt: The task to pass to the handler, and the timeout after which the handler is canceled.
             loop: The event loop that runs async handlers.
             threads: The pool that runs a synchronous handler, or None if the handler is async.
             context: The context variables that the handler sees.
@@ -70,18 +71,20 @@ class HandlerRun:
         """A future of the handler's exception, or of None on success. It stays pending on a hang."""
         self.returned: object = None
         """The handler's return value, which is valid once `ended` is done."""
-        self._task = task
+        self.attempt = attempt
+        self._task = attempt.task
         self._loop = loop
         self._context = context
         self._span: HandlerSpan | None = None
         self._pid = os.getpid()
         self._child = process
         self._running: asyncio.Task[tuple[object, BaseException | None]] | None = None
-        self._is_cancelled = False
-        self._is_async = threads is None
-        self.is_interrupted = False
-        """Whether the handler was stopped because its lease may have ended."""
-        call = partial(handler, task)
+        self.has_timed_out = False
+        if attempt.timeout is not None:
+            timer = self.ended.get_loop().call_later(attempt.timeout.total_seconds(), self._on_timeout)
+            self.ended.add_done_callback(lambda _: timer.cancel())
+        context.run(running_attempt.set, attempt)
+        call = partial(handler, attempt.task)
         if threads is None:
             self._start_async(call)
         else:
@@ -90,27 +93,38 @@ class HandlerRun:
             except RuntimeError as error:
                 self._report_outcome(error)
 
-    def cancel(self) -> None:
-        """Cancel the handler. A thread cannot be stopped, so it is abandoned and reported as canceled."""
-        self._is_cancelled = True
+    def cancel(self, reason: str) -> None:
+        """Cancel an async handler, kill a process, or set the cancellation flag of a thread."""
+        self.attempt.cancel(reason)
         if self._running is not None:
             with suppress(RuntimeError):  # The loop is closed.
                 self._loop.call_soon_threadsafe(self._running.cancel)
         elif self._child is not None:
             self._child.kill()
-        elif not self.ended.done():
-            self.ended.set_result(asyncio.CancelledError())
 
-    def on_lease_lost(self, is_certain: bool) -> None:
-        """Stop the handler, once.
+    def on_lease_lost(self, reason: str) -> None:
+        """Cancel the handler, unless it is already cleaning up after a cancellation."""
+        if not self.attempt.cancel_reason:
+            self.cancel(reason)
 
-        A thread cannot be stopped. Its result is still awaited unless the loss `is_certain`, because the task
-        would otherwise be released to another worker while the thread is running.
+    def _on_timeout(self) -> None:
+        if not self.attempt.cancel_reason and not self.ended.done():
+            assert self.attempt.timeout is not None
+            self.has_timed_out = True
+            self.cancel(format_timeout(self.attempt.timeout))
+            log.error("handler_timed_out task=%s: %s", self._task.id, self.attempt.cancel_reason)
+
+    @property
+    def is_interrupted(self) -> bool:
+        """True if the handler, which has ended, stopped because it was canceled.
+
+        A thread that never checked its flag ran to its end, so its outcome is valid.
         """
-        can_stop = self._is_async or self._running is not None or self._child is not None
-        if not self.is_interrupted and (is_certain or can_stop):
-            self.is_interrupted = True
-            self.cancel()
+        is_thread = self._running is None and self._child is None
+        has_failed = self.ended.result() is not None
+        return self.attempt.has_seen_cancellation or (
+            bool(self.attempt.cancel_reason) and has_failed and not is_thread
+        )
 
     def _run_in_thread(self, call: Callable[[], Any]) -> None:
         self._span = HandlerSpan(self._task, self._context)
@@ -138,7 +152,7 @@ class HandlerRun:
                 self._report_outcome(error)
                 return
             self._running.add_done_callback(self._on_done)
-            if self._is_cancelled:
+            if self.attempt.cancel_reason:
                 self._running.cancel()
 
         try:

@@ -6,7 +6,6 @@ import asyncio
 import sys
 import time
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import partial
 from typing import Final, Literal
 
@@ -58,16 +57,3 @@ class LeaseLoss(asyncio.Event):
                 async with asyncio.timeout(min(self.remaining_s(), _POLL_S)):
                     return await super().wait()
         return True
-
-
-current_lease_loss: ContextVar[LeaseLoss | None] = ContextVar("current_lease_loss", default=None)
-
-
-def is_lease_lost() -> bool:
-    """Return True if the lease of the running handler's task has ended or may have ended.
-
-    A handler that runs in a thread cannot be cancelled, so it should call this function between steps and
-    raise `Snooze` if the result is True. The result is False outside a handler.
-    """
-    loss = current_lease_loss.get()
-    return loss is not None and loss.is_set()

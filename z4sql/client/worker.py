@@ -22,10 +22,11 @@ from functools import partial
 from typing import Final, TypeVar
 
 from z4sql.client.async_client import AsyncClient
+from z4sql.client.attempts import Attempt, Middleware, WrappedHandler, flatten_errors
 from z4sql.client.connection import Tls, TokenFile, check_threads
 from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.credit import MAX_PREFETCH
-from z4sql.client.consumer.leases import INTERRUPTED, Delivery, LeaseRenewer
+from z4sql.client.consumer.leases import Delivery, LeaseRenewer
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.errors import Dead, NotFound, Retry, Snooze, Z4Error, format_error
 from z4sql.client.handlers import (
@@ -36,8 +37,7 @@ from z4sql.client.handlers import (
     handler_loop,
     to_task_result,
 )
-from z4sql.client.lease_loss import current_lease_loss
-from z4sql.client.model import Task
+from z4sql.client.model import UINT32_MAX, Task, to_ms
 from z4sql.client.processes import HandlerProcesses, ProcessCall, check_fork_support
 from z4sql.client.worker_log import log
 
@@ -52,8 +52,8 @@ _CANCELLED: Final = "the handler was canceled"
 
 @dataclass(slots=True, frozen=True)
 class _Registration:
-    namespace: str
-    function: Callable[[Task], object]
+    namespaces: tuple[str, ...]
+    function: WrappedHandler
     concurrency: int
     lease: timedelta | None
     process: bool
@@ -83,6 +83,7 @@ class Worker:
         timeout_s: float = 10.0,
         token: str | TokenFile = "",
         tls: Tls | None = None,
+        middleware: Sequence[Middleware] = (),
     ) -> None:
         """Create a worker. It validates the connection settings and connects when it is run.
 
@@ -95,6 +96,9 @@ class Worker:
             token: The access token (default: none). It requires `tls` unless the endpoints are loopback
                 addresses.
             tls: The TLS configuration (default: plaintext connections).
+            middleware: Functions that take the `Attempt` and return a context manager (default: none). The
+                managers are entered in order around every attempt, in the handler's thread or process. They
+                can see, replace or suppress its exception. Async context managers require async handlers.
         """
         self._endpoints = endpoints
         self._name = name
@@ -102,6 +106,7 @@ class Worker:
         self._timeout_s = timeout_s
         self._token = token
         self._tls = tls
+        self._middleware = tuple(middleware)
         self._registrations: list[_Registration] = []
         self._lock = threading.Lock()
         self._running: _Shutdown | None = None
@@ -110,11 +115,13 @@ class Worker:
 
     def handler(
         self,
-        namespace: str,
+        namespace: str | Sequence[str],
         *,
         concurrency: int = 10,
+        timeout: timedelta | None = None,
         lease: timedelta | None = None,
         process: bool = False,
+        middleware: Sequence[Middleware] = (),
     ) -> Callable[[Handler], Handler]:
         """Return a decorator that registers a function as the handler of a namespace.
 
@@ -122,26 +129,35 @@ class Worker:
         thread.
 
         Args:
-            namespace: The namespace, or a pattern such as ``mail.*``.
+            namespace: A namespace, a pattern such as ``mail.*``, or a list of them that share `concurrency`.
             concurrency: The maximum number of tasks that run concurrently, from 1 to 10,000 (default: 10).
+            timeout: The time after which an attempt fails (default: none). An async handler is canceled, a
+                process is killed, and a thread sees `Attempt.is_canceled`. If the namespace has a timeout
+                too, the shorter one applies.
             lease: The lease duration, which the worker renews while the handler runs (default: the
                 namespace's ack deadline).
             process: Whether to run the handler in child processes, which can crash or be killed without
                 affecting the worker (default: False). They are forked with the program's state at the time
                 the worker starts running.
+            middleware: Middleware for this handler, which runs inside the worker's (default: none).
 
         Returns:
             A decorator that returns the function unchanged.
 
         Raises:
-            TypeError: `namespace` is not a string, or the decorated function is a generator.
-            ValueError: `concurrency` is out of range, or `process` is True and the system cannot fork.
+            TypeError: `namespace` is not a string or a list of strings, or the decorated function is a
+                generator.
+            ValueError: `concurrency` or `timeout` is out of range, or `process` is True and the system cannot
+                fork.
             RuntimeError: `process` is True, and gevent has monkey-patched forks or signals.
         """
-        if not isinstance(namespace, str):
+        namespaces = tuple(namespace) if isinstance(namespace, list | tuple) else (namespace,)
+        if not namespaces or not all(isinstance(name, str) for name in namespaces):
             raise TypeError('missing namespace; use the decorator as @worker.handler("NAMESPACE")')
         if not 1 <= concurrency <= MAX_PREFETCH:
             raise ValueError(f"concurrency: must be between 1 and {MAX_PREFETCH}, got {concurrency}")
+        if timeout is not None and not to_ms(timeout, "timeout", UINT32_MAX):
+            raise ValueError("timeout: must be positive; use None for no timeout")
         if process:
             check_fork_support()
 
@@ -150,7 +166,8 @@ class Worker:
                 raise TypeError(
                     "a handler must not be a generator function, because its body would never run"
                 )
-            self._registrations.append(_Registration(namespace, function, concurrency, lease, process))
+            wrapped = WrappedHandler(function, (*self._middleware, *middleware), timeout)
+            self._registrations.append(_Registration(namespaces, wrapped, concurrency, lease, process))
             return function
 
         return register
@@ -309,7 +326,7 @@ class Worker:
                 if shutdown.requested.is_set():
                     break
                 consumer = client.consume(
-                    registration.namespace,
+                    registration.namespaces,
                     prefetch=registration.concurrency,
                     lease=registration.lease,
                     name=self._name,
@@ -319,8 +336,8 @@ class Worker:
                 # Start immediately, so that its leases do not run down while other consumers connect.
                 consume_tasks.append(asyncio.create_task(runners[-1].consume()))
             log.info("worker_started handlers=%d", len(runners))
-            started = self._registrations[: len(runners)]
-            await asyncio.gather(*(_warn_if_unknown(client, item.namespace) for item in started))
+            names = [name for item in self._registrations[: len(runners)] for name in item.namespaces]
+            await asyncio.gather(*(_warn_if_unknown(client, name) for name in names))
             await asyncio.wait([*consume_tasks, stopped], return_when=asyncio.FIRST_COMPLETED)
         finally:
             stopped.cancel()
@@ -406,13 +423,10 @@ class _HandlerRunner:
         self._function = function = registration.function
         self._handlers = handlers
         self._context = context
-        is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
-            getattr(function, "__call__", None)  # noqa: B004 - inspects the method, not its existence
-        )
         self._processes = processes if registration.process else None
         self._threads = (
-            DaemonThreads(f"z4 {registration.namespace}", registration.concurrency)
-            if registration.process or not is_async
+            DaemonThreads(f"z4 {registration.namespaces[0]}", registration.concurrency)
+            if registration.process or not function.is_async
             else None
         )
 
@@ -458,14 +472,12 @@ class _HandlerRunner:
             await delivery.release()
             return
         process = None if self._processes is None else ProcessCall(self._processes, self._function)
-        context = self._context.copy()
-        context.run(current_lease_loss.set, delivery.lost)
         run = HandlerRun(
             process or self._function,
-            delivery.task,
+            Attempt(delivery.task, self._function.timeout, delivery),
             loop=self._handlers,
             threads=self._threads,
-            context=context,
+            context=self._context.copy(),
             process=process,
         )
         renewer = LeaseRenewer(delivery, run)
@@ -477,17 +489,14 @@ class _HandlerRunner:
             log.error("settlement_failed task=%s", delivery.task.id, exc_info=error)
         except asyncio.CancelledError:
             # The worker is stopping.
-            run.cancel()
+            run.cancel(_STOPPED)
             await asyncio.wait([run.ended], timeout=_CANCEL_TIMEOUT_S)
             renewer.stop()
             if delivery.is_settled:
                 return
             if not run.ended.done():
                 log.warning("handler_abandoned task=%s: it did not exit after cancellation", delivery.task.id)
-            if not run.ended.done() or isinstance(run.ended.result(), asyncio.CancelledError):
-                await delivery.nack(_STOPPED, delay=timedelta(0))
-            else:
-                await _settle(delivery, run)
+            await _settle(delivery, run)
 
 
 async def _warn_if_unknown(client: AsyncClient, namespace: str) -> None:
@@ -505,17 +514,20 @@ async def _warn_if_unknown(client: AsyncClient, namespace: str) -> None:
 
 async def _settle(delivery: Delivery, run: HandlerRun) -> None:
     """Ack, nack or snooze `delivery` according to what its handler returned or raised."""
+    if run.has_timed_out:
+        await delivery.nack(run.attempt.cancel_reason)
+        return
+    if not run.ended.done() or run.is_interrupted:
+        # If the lease is still valid, the interruption must not cost the task an attempt.
+        await delivery.snooze(timedelta(0), run.attempt.cancel_reason)
+        return
     error = run.ended.result()
     if error is None:
         outcome = await delivery.ack(to_task_result(delivery.task, run.returned))
         if outcome is not Outcome.DONE:
             log.warning("ack_%s task=%s", outcome.value, delivery.task.id)
         return
-    if run.is_interrupted:
-        # If the lease is still valid, the interruption must not cost the task an attempt.
-        await delivery.snooze(timedelta(0), INTERRUPTED)
-        return
-    errors = _flatten_errors(error)
+    errors = flatten_errors(error)
     verdict = next(
         (item for kind in (Dead, Retry, Snooze) for item in errors if isinstance(item, kind)), None
     )
@@ -529,12 +541,4 @@ async def _settle(delivery: Delivery, run: HandlerRun) -> None:
         case _ if isinstance(error, asyncio.CancelledError):
             await delivery.nack(_CANCELLED)
         case _:
-            log.warning("handler_failed task=%s", delivery.task.id, exc_info=error)
             await delivery.nack("; ".join(f"{type(item).__name__}: {format_error(item)}" for item in errors))
-
-
-def _flatten_errors(error: BaseException) -> list[BaseException]:
-    """Return the exceptions in a possibly nested exception group, or ``[error]`` if it is not a group."""
-    if not isinstance(error, BaseExceptionGroup):
-        return [error]
-    return [leaf for item in error.exceptions for leaf in _flatten_errors(item)]

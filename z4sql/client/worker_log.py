@@ -13,6 +13,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
@@ -35,9 +36,9 @@ class _WorkerLog(logging.LoggerAdapter[logging.Logger]):
         self._is_started = False
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
-        """Queue a log record for the background thread, without waiting for it to be written."""
+        """Queue a log record, which the background thread writes with the caller's context variables."""
         if self.isEnabledFor(level):
-            self._enqueue(partial(self.logger.log, level, msg, *args, **kwargs))
+            self._enqueue(partial(copy_context().run, self.logger.log, level, msg, *args, **kwargs))
 
     def flush(self) -> None:
         """Wait up to `_FLUSH_TIMEOUT_S` seconds until all queued records are written."""

@@ -30,7 +30,7 @@ class _ProgramRun(NamedTuple):
 
     task: asyncio.Task[tuple[int, str]]
 
-    def on_lease_lost(self, is_certain: bool) -> None:
+    def on_lease_lost(self, reason: str) -> None:
         if not self.task.cancelling():
             self.task.cancel()
 

@@ -18,6 +18,7 @@ from z4sql.proto import z4_pb2 as pb
 MAX_RESULT_BYTES: Final = 4096
 INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
 """The reason with which a worker snoozes such a task."""
+_ENDED: Final = "the lease has ended"
 _FIRST_SAFE_FRACTION: Final = 0.8
 """Replaces `SAFE_FRACTION` until the first extension, because a lease starts before its task is received."""
 _EXTEND_AT: Final = 1 / 3
@@ -205,6 +206,11 @@ class Delivery:
         return await self.leases.outbox.submit(message) if self.leases.remove(self) else Outcome.STALE
 
 
+def format_timeout(timeout: timedelta) -> str:
+    """Return the error of an attempt that exceeded `timeout`. The leader uses the same text."""
+    return f"the attempt timed out after {timeout.total_seconds():g} s"
+
+
 def encode_result(result: bytes | str) -> bytes:
     """Return a task's result as bytes.
 
@@ -275,8 +281,8 @@ class LeaseTable:
 class LeaseHolder(Protocol):
     """The work that depends on a lease."""
 
-    def on_lease_lost(self, is_certain: bool) -> None:
-        """Stop the work. Unless the loss `is_certain`, the lease is still being renewed."""
+    def on_lease_lost(self, reason: str) -> None:
+        """Stop the work, because the lease has ended or may have ended. This may be called repeatedly."""
 
 
 class LeaseRenewer:
@@ -316,7 +322,7 @@ class LeaseRenewer:
         ):
             self._is_reported = True
             log.warning("lease_unconfirmed task=%s: the lease may have expired", self._delivery.task.id)
-            self._holder.on_lease_lost(False)
+            self._holder.on_lease_lost(INTERRUPTED)
 
     def _schedule_extension(self) -> asyncio.TimerHandle:
         delay_s = self._delivery.received_s + self._delivery.lease_s * _EXTEND_AT - self._loop.time()
@@ -341,7 +347,7 @@ class LeaseRenewer:
             if outcome is Outcome.STALE:
                 self.stop()
                 log.warning("lease_lost task=%s", self._delivery.task.id)
-                self._holder.on_lease_lost(True)
+                self._holder.on_lease_lost(_ENDED)
             elif outcome is Outcome.UNKNOWN:
                 await asyncio.sleep(_RETRY_S)
             elif self._delivery.lost.deadline_s > lease_clock_s():

@@ -1,0 +1,200 @@
+"""The running attempt of a task as its handler sees it, and the middleware that wraps each attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    contextmanager,
+    nullcontext,
+)
+from contextvars import Context, ContextVar, copy_context
+from datetime import timedelta
+
+from z4sql.client.consumer.leases import Delivery
+from z4sql.client.errors import HandlerVerdict
+from z4sql.client.model import Task
+from z4sql.client.worker_log import log
+
+
+class Attempt:
+    """One run of a handler for one task. `current_attempt` returns it.
+
+    Attributes:
+        task: The task, as it was delivered.
+        timeout: The handler's timeout, or None if it has none. The namespace may have a shorter one.
+        delivery: The task's lease, which belongs to the worker's event loop. It is None in a child process.
+        cancel_reason: Why the handler must stop, or an empty string.
+    """
+
+    def __init__(
+        self, task: Task, timeout: timedelta | None = None, delivery: Delivery | None = None
+    ) -> None:
+        """Create an attempt that is not canceled."""
+        self.task = task
+        self.timeout = timeout
+        self.delivery = delivery
+        self.cancel_reason = ""
+        self.has_seen_cancellation = False
+        """Whether the handler knows that it was canceled, so that a normal return does not prove success."""
+        self._canceled = threading.Event()
+
+    @property
+    def is_canceled(self) -> bool:
+        """True if the handler must stop, for the reason in `cancel_reason`.
+
+        A thread cannot be interrupted, so it should check this between steps. It may then return or raise,
+        and the task is not acknowledged in either case.
+        """
+        return self.wait_canceled(0)
+
+    def wait_canceled(self, timeout_s: float | None = None) -> bool:
+        """Block until the attempt is canceled. Use this instead of `time.sleep` in a thread.
+
+        Args:
+            timeout_s: The maximum time to wait, in seconds (default: no limit).
+
+        Returns:
+            True if the attempt is canceled, or False if the time has passed.
+        """
+        self.has_seen_cancellation |= self._canceled.wait(timeout_s)
+        return self.has_seen_cancellation
+
+    def cancel(self, reason: str) -> None:
+        """Set the cancellation flag. The worker calls this method, and the first `reason` is retained."""
+        self.cancel_reason = self.cancel_reason or reason
+        self._canceled.set()
+
+
+Middleware = Callable[[Attempt], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
+"""A function that returns the context manager to enter around an attempt."""
+
+running_attempt: ContextVar[Attempt | None] = ContextVar("running_attempt", default=None)
+
+
+def current_attempt() -> Attempt:
+    """Return the attempt that the calling handler or middleware is running.
+
+    Raises:
+        RuntimeError: The caller does not run in the context of a handler.
+    """
+    attempt = running_attempt.get()
+    if attempt is None:
+        raise RuntimeError("current_attempt() must be called from a handler that a Worker runs")
+    return attempt
+
+
+def is_lease_lost() -> bool:
+    """Return True if the lease of the running handler's task has ended or may have ended.
+
+    A handler that runs in a thread cannot be canceled, so it should call this function between steps and
+    raise `Snooze` if the result is True. The result is False outside a handler.
+    """
+    attempt = running_attempt.get()
+    return attempt is not None and attempt.delivery is not None and attempt.delivery.lost.is_set()
+
+
+class WrappedHandler:
+    """A handler function together with its middleware and the logging of its exceptions.
+
+    It is called in the thread, event loop or process in which the function runs.
+    """
+
+    def __init__(
+        self,
+        function: Callable[[Task], object],
+        middleware: Sequence[Middleware],
+        timeout: timedelta | None,
+    ) -> None:
+        """Wrap `function` in `middleware`, of which the first item is the outermost."""
+        self.timeout = timeout
+        self.is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
+            getattr(function, "__call__", None)  # noqa: B004 - inspects the method, not its existence
+        )
+        self._function = function
+        self._middleware = middleware
+
+    def __call__(self, task: Task) -> object:
+        """Run one attempt, and return the handler's result or an awaitable of it."""
+        attempt = running_attempt.get()
+        if attempt is None or attempt.task is not task:
+            running_attempt.set(attempt := Attempt(task, self.timeout))
+        return self._call_async(attempt) if self.is_async else self._call(attempt)
+
+    def _call(self, attempt: Attempt) -> object:
+        failure = _FailureLog(attempt.task)
+        with ExitStack() as stack:
+            stack.enter_context(failure.report())
+            for middleware in self._middleware:
+                manager = middleware(attempt)
+                if not isinstance(manager, AbstractContextManager):
+                    raise TypeError(f"middleware {middleware!r} must return a synchronous context manager")
+                stack.enter_context(manager)
+            stack.callback(failure.capture_context)
+            result = self._function(attempt.task)
+            # A synchronous decorator around an async function returns before that function has run.
+            return _await_within(stack.pop_all(), result) if inspect.isawaitable(result) else result
+
+    async def _call_async(self, attempt: Attempt) -> object:
+        failure = _FailureLog(attempt.task)
+        async with AsyncExitStack() as stack:
+            stack.enter_context(failure.report())
+            for middleware in self._middleware:
+                manager = middleware(attempt)
+                if isinstance(manager, AbstractAsyncContextManager):
+                    await stack.enter_async_context(manager)
+                else:
+                    stack.enter_context(manager)
+            stack.callback(failure.capture_context)
+            return await self._function(attempt.task)  # type: ignore[misc]  # `is_async` is True
+
+
+async def _await_within(stack: ExitStack, result: Awaitable[object]) -> object:
+    with stack:
+        return await result
+
+
+class _FailureLog:
+    """Logs the exception that leaves the middleware, with the context variables that the handler had."""
+
+    def __init__(self, task: Task) -> None:
+        self._task = task
+        self._context: Context | None = None
+
+    def capture_context(self) -> None:
+        self._context = copy_context()
+
+    @contextmanager
+    def report(self) -> Iterator[None]:
+        # Without a scope for each attempt, Sentry would mix the tags and breadcrumbs of different tasks.
+        with getattr(sys.modules.get("sentry_sdk"), "isolation_scope", nullcontext)():
+            try:
+                yield
+            except BaseException as error:
+                if _is_unexpected(error):
+                    task = self._task
+                    fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
+                    (self._context or copy_context()).run(
+                        log.error, "handler_failed task=%s", task.id, exc_info=error, extra=fields
+                    )
+                raise
+
+
+def flatten_errors(error: BaseException) -> list[BaseException]:
+    """Return the exceptions in a possibly nested exception group, or ``[error]`` if it is not a group."""
+    if not isinstance(error, BaseExceptionGroup):
+        return [error]
+    return [leaf for item in error.exceptions for leaf in flatten_errors(item)]
+
+
+def _is_unexpected(error: BaseException) -> bool:
+    """Return True if `error` contains an exception that is neither a verdict nor a cancellation."""
+    expected = HandlerVerdict | asyncio.CancelledError | GeneratorExit
+    return not all(isinstance(item, expected) for item in flatten_errors(error))

@@ -109,7 +109,7 @@ def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bo
     if record.lane:
         lane = Lane(ns_prefix, record.lane, None)
         if (
-            store.get(lane.queue(record.priority, by_clock).prefix + lane.turn(at_us, suffix) + suffix)
+            store.get(lane.queue(record.priority, by_clock).prefix + lane.sort_key(at_us, suffix) + suffix)
             is None
         ):
             yield "the task is scheduled but not queued in its lane"

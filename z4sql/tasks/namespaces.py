@@ -130,7 +130,7 @@ def check_change(change: SettingsChange) -> None:
         minimum, maximum = LIMITS[name]
         if not minimum <= value <= maximum:
             raise InvalidTask(name, f"must be between {minimum} and {maximum}, got {value}")
-        if name.endswith("rate_limit") and 0 < value < _MIN_RATE:
+        if name.startswith("rate_limit") and 0 < value < _MIN_RATE:
             raise InvalidTask(name, f"must be 0 or at least {_MIN_RATE}, got {value}")
 
 
@@ -243,7 +243,8 @@ def backoff_ms(settings: NamespaceSettings, attempts: int, random: float) -> int
 
 
 _END: Final = bytes([NAMESPACE[0] + 1])
-_LIMIT_PATTERN: Final = re.compile(rb"max_concurrency|rate_limit")
+_LIMIT_PATTERN: Final = re.compile("|".join(STORED_NAMES.get(name, name) for name in _NO_LIMIT).encode())
+"""Matches the stored settings of a namespace that has limits."""
 
 
 def namespaces_in(store: Store) -> Iterator[bytes]:

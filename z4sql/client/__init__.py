@@ -46,7 +46,7 @@ from z4sql.client.errors import (
     Z4Error,
 )
 from z4sql.client.keys import Key, KeyChange, KeyLease, Mirror
-from z4sql.client.model import ConnectedConsumer, Limit, Namespace, NewTask, Task, TaskEvent
+from z4sql.client.model import BatchResult, ConnectedConsumer, Limit, Namespace, NewTask, Task, TaskEvent
 from z4sql.client.quotas import Quota
 from z4sql.client.schedules import Schedule
 from z4sql.client.tracing import current_traceparent
@@ -56,6 +56,7 @@ __all__ = [
     "AccessDenied",
     "AsyncClient",
     "Attempt",
+    "BatchResult",
     "BlockingConsumer",
     "BlockingDelivery",
     "Client",

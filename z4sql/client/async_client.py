@@ -134,6 +134,8 @@ class AsyncClient:
         unique_key: str = "",
         unique_for: timedelta | None = None,
         on_existing: str = "skip",
+        batch: str = "",
+        after_batch: str = "",
     ) -> str:
         """Create a task. Concurrent calls are sent in one batch.
 
@@ -156,6 +158,9 @@ class AsyncClient:
                 finished).
             on_existing: The behavior if another task holds `unique_key`: ``skip`` (the default), ``replace``
                 or ``refuse``. See `NewTask`.
+            batch: The batch that the task is a member of (default: none).
+            after_batch: Makes the task a callback, which starts only when this batch of the same namespace
+                has no unfinished members (default: none). Create the callback after the members.
 
         Returns:
             The ID of the task, once the task is durable on a majority of the voters.
@@ -176,6 +181,8 @@ class AsyncClient:
             unique_key=unique_key,
             unique_for=unique_for,
             on_existing=on_existing,
+            batch=batch,
+            after_batch=after_batch,
         )
         request = task.to_request()
         self._connection.bind_loop()

@@ -53,6 +53,9 @@ class NewTask:
         on_existing: The behavior if another task holds `unique_key`. ``skip`` (the default) returns that
             task's ID. ``replace`` overwrites that task if it is waiting, and creates a second task if it is
             running. ``refuse`` fails with `UniqueKeyHeld`.
+        batch: The batch that the task is a member of (default: none). Batch names are local to the namespace.
+        after_batch: Makes the task a callback, which starts only when this batch has no unfinished members
+            (default: none). Create the callback after the members.
     """
 
     namespace: str
@@ -68,6 +71,8 @@ class NewTask:
     unique_key: str = ""
     unique_for: timedelta | None = None
     on_existing: str = "skip"
+    batch: str = ""
+    after_batch: str = ""
 
     def to_request(self) -> pb.CreateTaskRequest:
         """Return the task as a protobuf request. Each error names the offending field.
@@ -88,6 +93,8 @@ class NewTask:
             limit_key=self.limit_key,
             unique_key=self.unique_key,
             on_existing="" if self.on_existing == "skip" else self.on_existing,
+            batch=self.batch,
+            after_batch=self.after_batch,
         )
         if self.unique_for is not None:
             request.unique_for_ms = to_ms(self.unique_for, "unique_for")
@@ -121,6 +128,28 @@ class TaskEvent:
 
 
 @dataclass(slots=True, frozen=True)
+class BatchResult:
+    """The number of members of a batch in each final state, as reported to a callback.
+
+    Attributes:
+        done: The members that succeeded.
+        dead: The members that failed permanently.
+        canceled: The members that were canceled, or deleted before they finished.
+        expired: The members that expired.
+    """
+
+    done: int
+    dead: int
+    canceled: int
+    expired: int
+
+    @classmethod
+    def from_message(cls, message: pb.BatchResult) -> BatchResult:
+        """Convert a protobuf message."""
+        return cls(message.done, message.dead, message.canceled, message.expired)
+
+
+@dataclass(slots=True, frozen=True)
 class Task:
     """A task as it is stored in the cluster.
 
@@ -149,6 +178,9 @@ class Task:
         unique_key: The unique key of the task, or an empty string. See `NewTask`.
         result: The result that the worker stored when it acknowledged the task.
         blocked_by: A description of what blocks a due task from starting. Only `AsyncClient.get` sets it.
+        batch: The batch that the task is a member of, or an empty string.
+        after_batch: The batch that the task is a callback of, or an empty string.
+        batch_result: How the members of `after_batch` ended, or None until the batch releases the callback.
     """
 
     id: str
@@ -175,6 +207,9 @@ class Task:
     unique_key: str = ""
     result: bytes = b""
     blocked_by: str = ""
+    batch: str = ""
+    after_batch: str = ""
+    batch_result: BatchResult | None = None
 
     @property
     def is_redacted(self) -> bool:
@@ -212,6 +247,11 @@ class Task:
             unique_key=message.unique_key,
             result=message.result,
             blocked_by=message.blocked_by,
+            batch=message.batch,
+            after_batch=message.after_batch,
+            batch_result=BatchResult.from_message(message.batch_result)
+            if message.HasField("batch_result")
+            else None,
         )
 
 

@@ -383,7 +383,7 @@ class GetRowsResponse(_message.Message):
     def __init__(self, rows: _Optional[str] = ...) -> None: ...
 
 class CreateTaskRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "metadata", "payload", "deliver_at", "tts_seconds", "expire_at", "tts_ms", "priority", "group", "limit_key", "unique_key", "unique_for_ms", "on_existing")
+    __slots__ = ("request_id", "namespace", "metadata", "payload", "deliver_at", "tts_seconds", "expire_at", "tts_ms", "priority", "group", "limit_key", "unique_key", "unique_for_ms", "on_existing", "batch", "after_batch")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -405,6 +405,8 @@ class CreateTaskRequest(_message.Message):
     UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_FOR_MS_FIELD_NUMBER: _ClassVar[int]
     ON_EXISTING_FIELD_NUMBER: _ClassVar[int]
+    BATCH_FIELD_NUMBER: _ClassVar[int]
+    AFTER_BATCH_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     namespace: str
     metadata: _containers.ScalarMap[str, str]
@@ -419,7 +421,9 @@ class CreateTaskRequest(_message.Message):
     unique_key: str
     unique_for_ms: int
     on_existing: str
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_seconds: _Optional[int] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_ms: _Optional[int] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., unique_for_ms: _Optional[int] = ..., on_existing: _Optional[str] = ...) -> None: ...
+    batch: str
+    after_batch: str
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_seconds: _Optional[int] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_ms: _Optional[int] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., unique_for_ms: _Optional[int] = ..., on_existing: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ...) -> None: ...
 
 class CreateTaskResponse(_message.Message):
     __slots__ = ("task", "forwarded_to")
@@ -504,7 +508,7 @@ class WaitTaskRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., wait_ms: _Optional[int] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result")
+    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "batch", "after_batch", "batch_result")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -536,6 +540,9 @@ class Task(_message.Message):
     UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_BY_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
+    BATCH_FIELD_NUMBER: _ClassVar[int]
+    AFTER_BATCH_FIELD_NUMBER: _ClassVar[int]
+    BATCH_RESULT_FIELD_NUMBER: _ClassVar[int]
     id: str
     namespace: str
     metadata: _containers.ScalarMap[str, str]
@@ -560,7 +567,22 @@ class Task(_message.Message):
     unique_key: str
     blocked_by: str
     result: bytes
-    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ...) -> None: ...
+    batch: str
+    after_batch: str
+    batch_result: BatchResult
+    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ...) -> None: ...
+
+class BatchResult(_message.Message):
+    __slots__ = ("done", "dead", "canceled", "expired")
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    DEAD_FIELD_NUMBER: _ClassVar[int]
+    CANCELED_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_FIELD_NUMBER: _ClassVar[int]
+    done: int
+    dead: int
+    canceled: int
+    expired: int
+    def __init__(self, done: _Optional[int] = ..., dead: _Optional[int] = ..., canceled: _Optional[int] = ..., expired: _Optional[int] = ...) -> None: ...
 
 class TaskEvent(_message.Message):
     __slots__ = ("at", "kind", "attempt", "detail")
@@ -738,7 +760,7 @@ class ListNamespacesResponse(_message.Message):
     def __init__(self, namespaces: _Optional[_Iterable[_Union[Namespace, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class Namespace(_message.Message):
-    __slots__ = ("id", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "created_at", "tasks", "due_since", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "archive", "archived_until")
+    __slots__ = ("id", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "created_at", "tasks", "due_since", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text", "archive", "archived_until")
     class TasksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -762,6 +784,10 @@ class Namespace(_message.Message):
     RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
     MAX_CONCURRENCY_PER_KEY_FIELD_NUMBER: _ClassVar[int]
     RATE_LIMIT_PER_KEY_FIELD_NUMBER: _ClassVar[int]
+    BURST_FIELD_NUMBER: _ClassVar[int]
+    BURST_PER_KEY_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_TEXT_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_PER_KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     ARCHIVED_UNTIL_FIELD_NUMBER: _ClassVar[int]
     id: str
@@ -780,12 +806,16 @@ class Namespace(_message.Message):
     rate_limit: float
     max_concurrency_per_key: int
     rate_limit_per_key: float
+    burst: int
+    burst_per_key: int
+    rate_limit_text: str
+    rate_limit_per_key_text: str
     archive: str
     archived_until: _timestamp_pb2.Timestamp
-    def __init__(self, id: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tasks: _Optional[_Mapping[str, int]] = ..., due_since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., archive: _Optional[str] = ..., archived_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tasks: _Optional[_Mapping[str, int]] = ..., due_since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ..., archive: _Optional[str] = ..., archived_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class UpdateNamespaceRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key")
+    __slots__ = ("request_id", "namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -800,6 +830,10 @@ class UpdateNamespaceRequest(_message.Message):
     RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
     MAX_CONCURRENCY_PER_KEY_FIELD_NUMBER: _ClassVar[int]
     RATE_LIMIT_PER_KEY_FIELD_NUMBER: _ClassVar[int]
+    BURST_FIELD_NUMBER: _ClassVar[int]
+    BURST_PER_KEY_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_TEXT_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_PER_KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     namespace: str
     ack_deadline_seconds: int
@@ -814,22 +848,30 @@ class UpdateNamespaceRequest(_message.Message):
     rate_limit: float
     max_concurrency_per_key: int
     rate_limit_per_key: float
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ...) -> None: ...
+    burst: int
+    burst_per_key: int
+    rate_limit_text: str
+    rate_limit_per_key_text: str
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ...) -> None: ...
 
 class SetLimitRequest(_message.Message):
-    __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit")
+    __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit", "burst", "rate_limit_text")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     LIMIT_KEY_FIELD_NUMBER: _ClassVar[int]
     MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
     RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    BURST_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_TEXT_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     limit_key: str
     max_concurrency: int
     rate_limit: float
-    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ...) -> None: ...
+    burst: int
+    rate_limit_text: str
+    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., burst: _Optional[int] = ..., rate_limit_text: _Optional[str] = ...) -> None: ...
 
 class Limit(_message.Message):
-    __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit", "running", "waiting", "overrides_defaults", "group_tasks")
+    __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit", "running", "waiting", "overrides_defaults", "group_tasks", "burst", "rate_limit_text")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     LIMIT_KEY_FIELD_NUMBER: _ClassVar[int]
     MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
@@ -838,6 +880,8 @@ class Limit(_message.Message):
     WAITING_FIELD_NUMBER: _ClassVar[int]
     OVERRIDES_DEFAULTS_FIELD_NUMBER: _ClassVar[int]
     GROUP_TASKS_FIELD_NUMBER: _ClassVar[int]
+    BURST_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_TEXT_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     limit_key: str
     max_concurrency: int
@@ -846,7 +890,9 @@ class Limit(_message.Message):
     waiting: int
     overrides_defaults: bool
     group_tasks: int
-    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., overrides_defaults: _Optional[bool] = ..., group_tasks: _Optional[int] = ...) -> None: ...
+    burst: int
+    rate_limit_text: str
+    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., overrides_defaults: _Optional[bool] = ..., group_tasks: _Optional[int] = ..., burst: _Optional[int] = ..., rate_limit_text: _Optional[str] = ...) -> None: ...
 
 class Quota(_message.Message):
     __slots__ = ("namespace", "max_tasks", "max_bytes", "used_tasks", "used_bytes", "measuring")

@@ -74,6 +74,10 @@ class NewTask:
     """The minimum time to hold the unique key, in milliseconds. If 0, it is held until the task finishes."""
     on_existing: str = ""
     """The action if another task holds the unique key: "skip" (the default), "replace" or "refuse"."""
+    batch: str = ""
+    """The batch that the task is a member of."""
+    after_batch: str = ""
+    """The batch whose members must all finish before the task starts."""
 
     @property
     def is_delayed(self) -> bool:

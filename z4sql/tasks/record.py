@@ -46,6 +46,10 @@ Otherwise, it is in monotonic cluster time, like all timestamps in the header ex
 """
 FLAG_EXTRAS: Final = 8
 """Set if the record has an ``extras`` field."""
+FLAG_IN_BATCH: Final = 64
+"""Set if the task is a member of a batch."""
+FLAG_AWAITS_BATCH: Final = 128
+"""Set while the task is a callback that its batch has not released."""
 MAX_PAYLOAD_INLINE_BYTES: Final = 4096
 MAX_LEASE_OWNER_BYTES: Final = 255
 MAX_LAST_ERROR_BYTES: Final = 1024
@@ -88,6 +92,12 @@ class Extra(IntEnum):
     """The name that only one task can hold at a time (`z4sql.tasks.unique_keys`)."""
     RESULT = 5
     """The result that the worker reported when it acknowledged the task."""
+    BATCH = 20
+    """The name of the batch that the task is a member of."""
+    AFTER_BATCH = 21
+    """The name of the batch that the task is a callback of."""
+    BATCH_RESULT = 22
+    """The `z4sql.tasks.model.BatchResult` with which that batch released the callback."""
 
 
 _MAX_PLANS: Final = 1024

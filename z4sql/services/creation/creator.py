@@ -305,6 +305,8 @@ def new_task(request: pb.CreateTaskRequest) -> NewTask:
         request.unique_key,
         request.unique_for_ms,
         request.on_existing,
+        request.batch,
+        request.after_batch,
     )
 
 

@@ -84,6 +84,8 @@ def encode_created_task(
         group=request.group,
         limit_key=request.limit_key,
         unique_key=request.unique_key,
+        batch=request.batch,
+        after_batch=request.after_batch,
         state="scheduled",
         etag=etag,
         request_id=request.request_id,

@@ -406,7 +406,7 @@ class RegisterMember(_message.Message):
     def __init__(self, name: _Optional[str] = ..., peer_address: _Optional[str] = ..., service_address: _Optional[str] = ..., sql_address: _Optional[str] = ..., metrics_address: _Optional[str] = ..., version: _Optional[str] = ...) -> None: ...
 
 class SetNamespace(_message.Message):
-    __slots__ = ("namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until_us", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "targets")
+    __slots__ = ("namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until_us", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "targets")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
@@ -420,6 +420,8 @@ class SetNamespace(_message.Message):
     RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
     MAX_CONCURRENCY_PER_KEY_FIELD_NUMBER: _ClassVar[int]
     RATE_LIMIT_PER_KEY_FIELD_NUMBER: _ClassVar[int]
+    BURST_FIELD_NUMBER: _ClassVar[int]
+    BURST_PER_KEY_FIELD_NUMBER: _ClassVar[int]
     TARGETS_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     ack_deadline_seconds: int
@@ -434,8 +436,10 @@ class SetNamespace(_message.Message):
     rate_limit: float
     max_concurrency_per_key: int
     rate_limit_per_key: float
+    burst: int
+    burst_per_key: int
     targets: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., targets: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., targets: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DeleteNamespace(_message.Message):
     __slots__ = ("namespace",)
@@ -444,16 +448,18 @@ class DeleteNamespace(_message.Message):
     def __init__(self, namespace: _Optional[str] = ...) -> None: ...
 
 class SetLimit(_message.Message):
-    __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit")
+    __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit", "burst")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     LIMIT_KEY_FIELD_NUMBER: _ClassVar[int]
     MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
     RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    BURST_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     limit_key: str
     max_concurrency: int
     rate_limit: float
-    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ...) -> None: ...
+    burst: int
+    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., burst: _Optional[int] = ...) -> None: ...
 
 class RefreshLanes(_message.Message):
     __slots__ = ("lanes",)

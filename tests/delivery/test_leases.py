@@ -126,12 +126,12 @@ def test_done_task_stores_result_up_to_size_limit(channel: grpc.Channel, namespa
     created = create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=1) as consumer:
         token = consumer.wait(1)[0].lease_token
-        for size, status in ((4097, 3), (4096, 0), (0, 0)):
+        for size, status in ((65537, 3), (65536, 0), (0, 0)):
             acks = [pb.Ack(lease_token=token, result=b"\xff" * size)]
             consumer.send(pb.ConsumeRequest(acks=acks))
             assert consumer.outcome(token).status == status
     task = get(channel, namespace, created.id)
-    assert (task.state, task.result) == ("done", b"\xff" * 4096)
+    assert (task.state, task.result) == ("done", b"\xff" * 65536)
 
 
 def test_backoff_grows_and_a_task_dies_after_its_last_attempt(channel: grpc.Channel, namespace: str) -> None:

@@ -100,7 +100,10 @@ class RecordingObserver:
         assert namespace and count >= 0
         self.settlements[why, 0] += count
 
-    def record_task_counts(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None:
+    def record_task_counts(
+        self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float, due_tasks: int
+    ) -> None:
+        assert 0 <= due_tasks <= counts["scheduled"]
         assert oldest_due_age_s >= 0 and min(counts.values(), default=0) >= 0
 
     def on_survey_complete(self) -> None:

@@ -15,7 +15,7 @@ def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> 
     The disks always have free space. Every other component is None.
     """
     defaults: dict[str, Any] = dict.fromkeys(field.name for field in fields(ServiceContext)) | {
-        "state": SimpleNamespace(reader=lambda: reader),
+        "state": SimpleNamespace(reader=lambda: reader, store=lambda: None, offset_us=lambda: 0),
         "clock": SimpleNamespace(now_us=lambda: now_us),
         "reports": SimpleNamespace(check_disk_space=lambda *_: None),
     }

@@ -286,12 +286,15 @@ class AsyncClient:
         """
         return await self._sender.send_all([task.to_request() for task in tasks])
 
-    async def get(self, namespace: str, task_id: str, *, linearizable: bool = False) -> Task:
+    async def get(
+        self, namespace: str, task_id: str = "", *, unique_key: str = "", linearizable: bool = False
+    ) -> Task:
         """Return a task with its most recent events.
 
         Args:
             namespace: The namespace of the task.
             task_id: The ID of the task.
+            unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
             linearizable: If True, the result reflects every write that was confirmed before the call. By
                 default, the responding peer reads its local state, which may lag slightly.
 
@@ -299,16 +302,23 @@ class AsyncClient:
             NotFound: The task does not exist.
         """
         request = build_message(
-            pb.GetTaskRequest, namespace=namespace, task_id=task_id, linearizable=linearizable
+            pb.GetTaskRequest,
+            namespace=namespace,
+            task_id=task_id,
+            unique_key=unique_key,
+            linearizable=linearizable,
         )
         return Task.from_message(await self._connection.call(Rpc.GET_TASK, request, pb.Task, self._timeout_s))
 
-    async def wait(self, namespace: str, task_id: str, *, timeout_s: float | None = None) -> bytes:
+    async def wait(
+        self, namespace: str, task_id: str = "", *, unique_key: str = "", timeout_s: float | None = None
+    ) -> bytes:
         """Wait until a task is done, and return its result.
 
         Args:
             namespace: The namespace of the task.
             task_id: The ID of the task.
+            unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
             timeout_s: The maximum time to wait, in seconds (default: no limit).
 
         Returns:
@@ -324,13 +334,19 @@ class AsyncClient:
         while True:
             wait_s = min(max(deadline_s - loop.time(), 0.001), _LONG_POLL_S)
             request = build_message(
-                pb.WaitTaskRequest, namespace=namespace, task_id=task_id, wait_ms=math.ceil(wait_s * 1000)
+                pb.WaitTaskRequest,
+                namespace=namespace,
+                task_id=task_id,
+                unique_key=unique_key,
+                wait_ms=math.ceil(wait_s * 1000),
             )
             task = await self._connection.call(Rpc.WAIT_TASK, request, pb.Task, self._timeout_s + wait_s)
             if task.state == "done":
                 return task.result
             if task.HasField("finished_at"):
                 raise TaskFailed(task.state, task.last_error)
+            # Continue with the same task, even if another one takes over the key.
+            task_id, unique_key = task.id, ""
             if loop.time() >= deadline_s:
                 raise WaitTimeout(
                     f"timed out after {timeout_s} s waiting for task {task_id}, which is still {task.state}"
@@ -379,12 +395,15 @@ class AsyncClient:
                 return
             request.page_token = page.next_page_token
 
-    async def cancel(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> Task:
+    async def cancel(
+        self, namespace: str, task_id: str = "", *, unique_key: str = "", etag: str = "", request_id: str = ""
+    ) -> Task:
         """Cancel a scheduled or leased task.
 
         Args:
             namespace: The namespace of the task.
             task_id: The ID of the task.
+            unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
             etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
             request_id: The idempotency key of the change (default: a random ID).
 
@@ -395,18 +414,26 @@ class AsyncClient:
             NotFound: The task does not exist.
             PreconditionFailed: `etag` does not match, or the state of the task does not allow the change.
         """
-        request = _build_change(namespace, task_id, etag, request_id)
+        request = _build_change(namespace, task_id, unique_key, etag, request_id)
         request.cancel.SetInParent()
         return await self._send_change(request)
 
     async def reschedule(
-        self, namespace: str, task_id: str, deliver_at: datetime, *, etag: str = "", request_id: str = ""
+        self,
+        namespace: str,
+        task_id: str = "",
+        deliver_at: datetime | None = None,
+        *,
+        unique_key: str = "",
+        etag: str = "",
+        request_id: str = "",
     ) -> Task:
         """Change the due time of a scheduled task. Its ID is unchanged.
 
         Args:
             namespace: The namespace of the task.
             task_id: The ID of the task.
+            unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
             deliver_at: The new due time, with a time zone.
             etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
             request_id: The idempotency key of the change (default: a random ID).
@@ -419,16 +446,21 @@ class AsyncClient:
             PreconditionFailed: `etag` does not match, or the state of the task does not allow the change.
             ValueError: `deliver_at` has no time zone.
         """
-        request = _build_change(namespace, task_id, etag, request_id)
+        if deliver_at is None:
+            raise TypeError("deliver_at: is required")
+        request = _build_change(namespace, task_id, unique_key, etag, request_id)
         set_timestamp(request.reschedule, deliver_at, "deliver_at")
         return await self._send_change(request)
 
-    async def run_now(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> Task:
+    async def run_now(
+        self, namespace: str, task_id: str = "", *, unique_key: str = "", etag: str = "", request_id: str = ""
+    ) -> Task:
         """Make a scheduled task due immediately. Its attempt count is unchanged.
 
         Args:
             namespace: The namespace of the task.
             task_id: The ID of the task.
+            unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
             etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
             request_id: The idempotency key of the change (default: a random ID).
 
@@ -439,15 +471,16 @@ class AsyncClient:
             NotFound: The task does not exist.
             PreconditionFailed: `etag` does not match, or the state of the task does not allow the change.
         """
-        request = _build_change(namespace, task_id, etag, request_id)
+        request = _build_change(namespace, task_id, unique_key, etag, request_id)
         request.run_now.SetInParent()
         return await self._send_change(request)
 
     async def update(
         self,
         namespace: str,
-        task_id: str,
+        task_id: str = "",
         *,
+        unique_key: str = "",
         metadata: Mapping[str, str] | None = None,
         payload: bytes | None = None,
         etag: str = "",
@@ -458,6 +491,7 @@ class AsyncClient:
         Args:
             namespace: The namespace of the task.
             task_id: The ID of the task.
+            unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
             metadata: The new metadata, which replaces all existing pairs (default: unchanged).
             payload: The new payload (default: unchanged).
             etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
@@ -470,19 +504,22 @@ class AsyncClient:
             NotFound: The task does not exist.
             PreconditionFailed: `etag` does not match, or the state of the task does not allow the change.
         """
-        request = _build_change(namespace, task_id, etag, request_id)
+        request = _build_change(namespace, task_id, unique_key, etag, request_id)
         pairs = None
         if metadata is not None:
             pairs = build_message(pb.TaskMetadata, {"pairs": "metadata"}, pairs=metadata)
         request.update.CopyFrom(build_message(pb.TaskUpdate, metadata=pairs, payload=payload))
         return await self._send_change(request)
 
-    async def redrive(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> Task:
+    async def redrive(
+        self, namespace: str, task_id: str = "", *, unique_key: str = "", etag: str = "", request_id: str = ""
+    ) -> Task:
         """Make a dead, expired or canceled task due immediately, and reset its attempt count to zero.
 
         Args:
             namespace: The namespace of the task.
             task_id: The ID of the task.
+            unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
             etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
             request_id: The idempotency key of the change (default: a random ID).
 
@@ -493,16 +530,19 @@ class AsyncClient:
             NotFound: The task does not exist.
             PreconditionFailed: `etag` does not match, or the state of the task does not allow the change.
         """
-        request = _build_change(namespace, task_id, etag, request_id)
+        request = _build_change(namespace, task_id, unique_key, etag, request_id)
         request.redrive.SetInParent()
         return await self._send_change(request)
 
-    async def delete(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> None:
+    async def delete(
+        self, namespace: str, task_id: str = "", *, unique_key: str = "", etag: str = "", request_id: str = ""
+    ) -> None:
         """Delete a task.
 
         Args:
             namespace: The namespace of the task.
             task_id: The ID of the task.
+            unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
             etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
             request_id: The idempotency key of the change (default: a random ID).
 
@@ -510,7 +550,7 @@ class AsyncClient:
             NotFound: The task does not exist.
             PreconditionFailed: `etag` does not match, or the state of the task does not allow the change.
         """
-        request = _build_change(namespace, task_id, etag, request_id)
+        request = _build_change(namespace, task_id, unique_key, etag, request_id)
         request.remove.SetInParent()
         await self._send_change(request)
 
@@ -616,13 +656,16 @@ class AsyncClient:
         return Task.from_message(response.task)
 
 
-def _build_change(namespace: str, task_id: str, etag: str, request_id: str) -> pb.ChangeTaskRequest:
+def _build_change(
+    namespace: str, task_id: str, unique_key: str, etag: str, request_id: str
+) -> pb.ChangeTaskRequest:
     """Return a request with a request ID, so that a retry does not apply the change twice."""
     return build_message(
         pb.ChangeTaskRequest,
         request_id=request_id or uuid.uuid4().hex,
         namespace=namespace,
         task_id=task_id,
+        unique_key=unique_key,
         etag=etag,
     )
 

@@ -475,6 +475,7 @@ class BlockingDelivery(_Blocking[Delivery]):
     release = _blocking_call(Delivery.release)
     snooze = _blocking_call(Delivery.snooze)
     extend = _blocking_call(Delivery.extend)
+    report_progress = _blocking_call(Delivery.report_progress)
 
 
 class BlockingConsumer:

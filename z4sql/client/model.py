@@ -177,6 +177,7 @@ class Task:
         limit_key: The limit key of the task, or an empty string. See `NewTask`.
         unique_key: The unique key of the task, or an empty string. See `NewTask`.
         result: The result that the worker stored when it acknowledged the task.
+        progress: The progress that a worker reported most recently, in this attempt or an earlier one.
         blocked_by: A description of what blocks a due task from starting. Only `AsyncClient.get` sets it.
         batch: The batch that the task is a member of, or an empty string.
         after_batch: The batch that the task is a callback of, or an empty string.
@@ -207,6 +208,7 @@ class Task:
     unique_key: str = ""
     result: bytes = b""
     blocked_by: str = ""
+    progress: str = ""
     batch: str = ""
     after_batch: str = ""
     batch_result: BatchResult | None = None
@@ -246,6 +248,7 @@ class Task:
             limit_key=message.limit_key,
             unique_key=message.unique_key,
             result=message.result,
+            progress=message.progress,
             blocked_by=message.blocked_by,
             batch=message.batch,
             after_batch=message.after_batch,
@@ -266,7 +269,7 @@ class Namespace:
         min_backoff: The delay before the first retry.
         max_backoff: The maximum delay before a retry.
         backoff_multiplier: The factor by which the delay grows with each attempt.
-        retention: How long finished tasks are retained.
+        retention: How long finished tasks are retained, unless they are dead.
         paused: Whether delivery was paused. Use `is_paused` to take `paused_until` into account.
         paused_until: The end of the pause, or None if it lasts until the namespace is resumed.
         created_at: The creation time.
@@ -278,6 +281,8 @@ class Namespace:
         rate_limit_per_key: The default rate limit of each limit key, or None for no limit.
         archive: The location to which ``z4 archive`` writes finished tasks, or an empty string.
         archived_until: All tasks that finished before this time are archived. It is None if none are yet.
+        dead_retention: How long dead tasks are retained.
+        due_tasks: The number of scheduled tasks whose time has come. Only `get` and `list` report it.
     """
 
     name: str
@@ -298,6 +303,8 @@ class Namespace:
     rate_limit_per_key: float | None = None
     archive: str = ""
     archived_until: datetime | None = None
+    dead_retention: timedelta = timedelta(days=14)
+    due_tasks: int = 0
 
     def is_paused(self, at: datetime) -> bool:
         """Return True if delivery is paused at the timezone-aware time `at`."""
@@ -319,6 +326,8 @@ class Namespace:
             created_at=to_datetime(message.created_at),
             tasks=dict(sorted(message.tasks.items())),
             due_since=_get_optional_time(message, "due_since"),
+            due_tasks=message.due_tasks,
+            dead_retention=timedelta(seconds=message.dead_retention_seconds),
             archive=message.archive,
             archived_until=_get_optional_time(message, "archived_until"),
             **{name: getattr(message, name) for name in LIMITS if message.HasField(name)},

@@ -31,6 +31,7 @@ _ARGUMENT_NAMES: Final = {
     "min_backoff_ms": "min_backoff",
     "max_backoff_ms": "max_backoff",
     "retention_seconds": "retention",
+    "dead_retention_seconds": "dead_retention",
 }
 
 
@@ -91,6 +92,7 @@ class AsyncNamespaces:
         max_backoff: timedelta | EllipsisType = ...,
         backoff_multiplier: float | EllipsisType = ...,
         retention: timedelta | EllipsisType = ...,
+        dead_retention: timedelta | EllipsisType = ...,
         max_concurrency: int | EllipsisType | None = ...,
         rate_limit: float | EllipsisType | None = ...,
         max_concurrency_per_key: int | EllipsisType | None = ...,
@@ -110,6 +112,8 @@ class AsyncNamespaces:
             max_backoff: The maximum delay before a retry (initially 1 hour).
             backoff_multiplier: The factor by which the delay grows with each attempt (initially 2).
             retention: How long finished tasks are retained, in whole seconds (initially 1 day).
+            dead_retention: Replaces `retention` for dead tasks (initially 14 days, or `retention` if that is
+                longer).
             max_concurrency: The maximum number of tasks that run concurrently. 0 blocks all tasks.
             rate_limit: The maximum number of tasks that start per second. It must be positive.
             max_concurrency_per_key: The default concurrency limit of each limit key.
@@ -132,6 +136,7 @@ class AsyncNamespaces:
             max_backoff_ms=None if max_backoff is ... else to_ms(max_backoff, "max_backoff"),
             backoff_multiplier=_encode_number(backoff_multiplier, "backoff_multiplier"),
             retention_seconds=_encode_seconds(retention, "retention"),
+            dead_retention_seconds=_encode_seconds(dead_retention, "dead_retention"),
             max_concurrency=encode_limit(max_concurrency, "max_concurrency"),
             rate_limit=_encode_rate_limit(rate_limit, "rate_limit"),
             max_concurrency_per_key=encode_limit(max_concurrency_per_key, "max_concurrency_per_key"),

@@ -214,6 +214,11 @@ class Consumer:
             self._owner.on_credit(self)
 
     @property
+    def cluster_version(self) -> int:
+        """The active cluster version, which determines what a settlement may contain."""
+        return self._context.builder.cluster_version()
+
+    @property
     def wants(self) -> int:
         """The number of tasks that may be leased to this consumer now."""
         return 0 if self.draining or self.closed else self.credit
@@ -237,8 +242,8 @@ class Consumer:
 
         Args:
             max_count: The maximum number of deliveries.
-            max_bytes: The limit for the total payload size. The task that reaches it is the last one
-                returned.
+            max_bytes: The limit for the total size of records and payloads. The task that reaches it is the
+                last one returned.
 
         Returns:
             The deliveries, or an empty list if there is nothing to send.
@@ -258,7 +263,7 @@ class Consumer:
                     returned += 1
                 else:
                     taken.append(delivery)
-                    size += len(delivery.payload)
+                    size += len(delivery.record) + len(delivery.payload)
             ready.extendleft(reversed(active[len(read) :]))
         if returned:
             self.is_stalled = False
@@ -268,7 +273,7 @@ class Consumer:
     def _read(self, leases: Sequence[TaskLease], max_bytes: int) -> list[Delivery | None]:
         """Return a delivery for each lease, or None for a lease that has ended.
 
-        The list ends with the task at which the total payload size reaches ``max_bytes``.
+        The list ends with the task at which the total size reaches ``max_bytes``.
         """
         context = self._context
         now_us = context.builder.stamp_us()
@@ -289,7 +294,7 @@ class Consumer:
                 if lease in self._leases and not lease.settling:
                     self._leases.release(lease)
                 continue
-            size += len(delivery.payload)
+            size += len(delivery.record) + len(delivery.payload)
             lateness_s.append((now_us - lease.due_us) / 1e6)
             redeliveries += lease.attempts > 1
         context.observer.record_delivered(lateness_s, redeliveries)
@@ -320,6 +325,7 @@ class Consumer:
         lease_ms: int = 0,
         error: str = "",
         result: bytes = b"",
+        progress: bytes | None = None,
     ) -> None:
         """Settle the lease ``token``, or extend it if ``kind`` is EXTEND.
 
@@ -334,6 +340,7 @@ class Consumer:
             lease_ms: The new lease duration for EXTEND. If it is 0, the original duration applies.
             error: The error message to record.
             result: The result to store for an ACK.
+            progress: The progress to store for EXTEND, or None to leave it unchanged.
         """
         self._record_contact()
         if kind is SettleKind.EXTEND and (lease := self.held.get(token)) is not None:
@@ -347,6 +354,7 @@ class Consumer:
             lease_ms=lease_ms,
             error=error,
             result=result,
+            progress=progress,
         )
 
     def acknowledge(self, tokens: Sequence[int], done: Callable[[int, SettleOutcome], None]) -> None:

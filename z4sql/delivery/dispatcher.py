@@ -29,6 +29,7 @@ from z4sql.delivery.context import (
     ReplicatedLog,
     ReplicatedState,
 )
+from z4sql.delivery.due_counter import DueCounter
 from z4sql.delivery.due_queue import DueQueues
 from z4sql.delivery.leases import LeaseTable, TaskLease
 from z4sql.delivery.retention import Retention
@@ -231,7 +232,7 @@ class _Leadership:
         self.on_credit = self.queues.on_credit
         self.sessions = Sessions(context, self.leases)
         self.sessions.start()
-        self._retention = Retention(context, self.leases, self.queues)
+        self._retention = Retention(context, self.leases, self.queues, DueCounter(context.state))
         self._clock_steps = context.state.clock()
         self.between_calls: set[Consumer] = set()
         """The consumers whose unary call has returned and that still hold leases."""

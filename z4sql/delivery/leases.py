@@ -50,6 +50,8 @@ _ENDING_TIMEOUT_S: Final = 30.0
 """How long a release or an expiry may be in flight before it is considered lost, in seconds."""
 
 MAX_ITEMS_PER_COMMAND: Final = 500
+_RESULT_BYTES_PER_COMMAND: Final = 1 << 20
+"""The total size of results at which a settle command ends."""
 MAX_COMMANDS_IN_FLIGHT: Final = 4
 SPACING_S: Final = 0.005
 """The delay after a partial settle command that is still in flight, in seconds.
@@ -219,6 +221,7 @@ class LeaseTable:
         lease_ms: int = 0,
         error: str = "",
         result: bytes = b"",
+        progress: bytes | None = None,
     ) -> None:
         """Settle or extend a lease. See `z4sql.delivery.consumer.Consumer.settle` for the arguments.
 
@@ -259,7 +262,7 @@ class LeaseTable:
             done(SettleResult(token, outcome))
 
         lease.settling = lease.settling or kind is not SettleKind.EXTEND
-        self._settlements.add(Settlement(lease.task_key, token, kind, at_us, error, result), ended)
+        self._settlements.add(Settlement(lease.task_key, token, kind, at_us, error, result, progress), ended)
 
     def release(self, lease: TaskLease) -> None:
         """Release a lease that its consumer will not settle. The attempt counts if the task was sent."""
@@ -457,8 +460,7 @@ class SettlementBatcher:
     def _flush(self) -> None:
         self._scheduled = False
         while self._waiting and not self._stopped and self._in_flight < MAX_COMMANDS_IN_FLIGHT:
-            count = min(len(self._waiting), MAX_ITEMS_PER_COMMAND)
-            batch = [self._waiting.popleft() for _ in range(count)]
+            batch = self._take_batch()
             try:
                 self._propose(
                     self._commands.settle([item for item, _ in batch]),
@@ -468,8 +470,17 @@ class SettlementBatcher:
                 self._requeue(batch)
                 return
             self._in_flight += 1
-            spacing_s = SPACING_S if count < MAX_ITEMS_PER_COMMAND else 0.0
+            spacing_s = SPACING_S if not self._waiting and len(batch) < MAX_ITEMS_PER_COMMAND else 0.0
             self._next_s = self._loop.time() + spacing_s
+
+    def _take_batch(self) -> list[tuple[Settlement, SettleCallback]]:
+        """Remove and return the queued settlements for one command."""
+        batch, size = [], 0
+        for _ in range(min(len(self._waiting), MAX_ITEMS_PER_COMMAND)):
+            batch.append(waiting := self._waiting.popleft())
+            if (size := size + len(waiting[0].result)) >= _RESULT_BYTES_PER_COMMAND:
+                break
+        return batch
 
     def _requeue(self, batch: list[tuple[Settlement, SettleCallback]]) -> None:
         """Requeue a batch that the log did not accept, and retry it after a delay.

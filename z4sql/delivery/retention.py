@@ -15,6 +15,7 @@ import structlog
 
 from raftcore import NotAccepted, RaftError
 from z4sql.delivery.context import DeliveryContext
+from z4sql.delivery.due_counter import DueCounter
 from z4sql.delivery.due_queue import DueQueues, IndexInsertions
 from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.levels import Level
@@ -25,7 +26,7 @@ from z4sql.tasks.keys import NAMESPACE, SUFFIX_BYTES, level_prefix, namespace_of
 from z4sql.tasks.lanes import EXPIRING, LEVELS, lanes_in
 from z4sql.tasks.lifecycle import MAX_RETIRED, retire_outcome
 from z4sql.tasks.namespaces import NamespaceSettings, decode_settings
-from z4sql.tasks.record import STATE_NAMES
+from z4sql.tasks.record import STATE_NAMES, State
 
 _PAUSE_S: Final = 0.5
 _IDLE_RATIO: Final = 10
@@ -58,7 +59,10 @@ _log = structlog.get_logger()
 class Retention:
     """Ends leases, and expires and deletes tasks, during one leadership."""
 
-    def __init__(self, context: DeliveryContext, leases: LeaseTable, queues: DueQueues) -> None:
+    def __init__(
+        self, context: DeliveryContext, leases: LeaseTable, queues: DueQueues, due_counter: DueCounter
+    ) -> None:
+        self._due_counter = due_counter
         self._context = context
         self._leases = leases
         self._queues = queues
@@ -306,22 +310,40 @@ class Retention:
                 first_us = min((us for us in (first_us, waiting_us) if us is not None), default=None)
         age_us = 0 if first_us is None else max(now_us - first_us, 0)
         counts = {STATE_NAMES[state]: count for state, count in context.reader.counts(name).items()}
-        context.observer.record_task_counts(name, counts, age_us / 1e6)
+        due_tasks = self._due_counter.estimate(name, now_us, self._scan_start(name))
+        context.observer.record_task_counts(name, counts, age_us / 1e6, due_tasks)
         self._worked_s += self._loop.time() - started_s
 
     async def _delete_finished(self, name: str, settings: NamespaceSettings) -> bool:
         """Delete a batch of finished tasks whose retention has ended, and return True if more may remain."""
         context = self._context
         started_s = self._loop.time()
-        until_us = context.builder.stamp_us() - settings.retention_seconds * 1_000_000
-        if (archive := archive_of(context.store, namespace_prefix(name.encode()))) is not None:
-            until_us = min(until_us, position_us(archive.after))
-        task_keys = context.due.finished_before(name.encode(), until_us, MAX_RETIRED)
+        task_keys, has_more = self._find_deletable(name, settings)
         self._worked_s += self._loop.time() - started_s
         if not task_keys:
-            return False
+            if has_more:
+                await asyncio.sleep(0)
+            return has_more
         result = await self._execute(context.commands.retire(task_keys, ()))
         if result is None:
             return False
         context.observer.record_removed("retention", name, retire_outcome(result).deleted)
-        return len(task_keys) == MAX_RETIRED
+        return has_more
+
+    def _find_deletable(self, name: str, settings: NamespaceSettings) -> tuple[list[bytes], bool]:
+        """Return the keys of a batch of tasks whose retention has ended, and True if more may remain."""
+        context, namespace = self._context, name.encode()
+        now_us = context.builder.stamp_us()
+        others_us = now_us - settings.retention_seconds * 1_000_000
+        dead_us = now_us - settings.effective_dead_retention_seconds * 1_000_000
+        if (archive := archive_of(context.store, namespace_prefix(namespace))) is not None:
+            others_us, dead_us = (min(us, position_us(archive.after)) for us in (others_us, dead_us))
+        if not context.reader.counts(name)[State.DEAD]:
+            dead_us = others_us
+        # Past both retention periods, tasks are selected without reading their records.
+        task_keys = context.due.finished_before(namespace, min(others_us, dead_us), MAX_RETIRED)
+        if task_keys or dead_us == others_us:
+            return task_keys, len(task_keys) == MAX_RETIRED
+        return context.due.scan_finished(
+            namespace, max(others_us, dead_us), MAX_RETIRED, dead=dead_us > others_us
+        )

@@ -486,29 +486,33 @@ class CreateTaskResult(_message.Message):
     def __init__(self, task_id: _Optional[str] = ..., status: _Optional[int] = ..., message: _Optional[str] = ..., reason: _Optional[str] = ..., field: _Optional[str] = ..., etag: _Optional[str] = ...) -> None: ...
 
 class GetTaskRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "task_id", "linearizable")
+    __slots__ = ("request_id", "namespace", "task_id", "linearizable", "unique_key")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
+    UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     namespace: str
     task_id: str
     linearizable: bool
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., linearizable: _Optional[bool] = ...) -> None: ...
+    unique_key: str
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., linearizable: _Optional[bool] = ..., unique_key: _Optional[str] = ...) -> None: ...
 
 class WaitTaskRequest(_message.Message):
-    __slots__ = ("namespace", "task_id", "wait_ms")
+    __slots__ = ("namespace", "task_id", "wait_ms", "unique_key")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
+    UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     task_id: str
     wait_ms: int
-    def __init__(self, namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., wait_ms: _Optional[int] = ...) -> None: ...
+    unique_key: str
+    def __init__(self, namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., wait_ms: _Optional[int] = ..., unique_key: _Optional[str] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "batch", "after_batch", "batch_result")
+    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "progress", "batch", "after_batch", "batch_result")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -540,6 +544,7 @@ class Task(_message.Message):
     UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_BY_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
     AFTER_BATCH_FIELD_NUMBER: _ClassVar[int]
     BATCH_RESULT_FIELD_NUMBER: _ClassVar[int]
@@ -567,10 +572,11 @@ class Task(_message.Message):
     unique_key: str
     blocked_by: str
     result: bytes
+    progress: str
     batch: str
     after_batch: str
     batch_result: BatchResult
-    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., progress: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ...) -> None: ...
 
 class BatchResult(_message.Message):
     __slots__ = ("done", "dead", "canceled", "expired")
@@ -646,11 +652,12 @@ class ListTasksResponse(_message.Message):
     def __init__(self, tasks: _Optional[_Iterable[_Union[Task, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class ChangeTaskRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "task_id", "etag", "cancel", "reschedule", "run_now", "update", "redrive", "remove")
+    __slots__ = ("request_id", "namespace", "task_id", "etag", "unique_key", "cancel", "reschedule", "run_now", "update", "redrive", "remove")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     ETAG_FIELD_NUMBER: _ClassVar[int]
+    UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
     RESCHEDULE_FIELD_NUMBER: _ClassVar[int]
     RUN_NOW_FIELD_NUMBER: _ClassVar[int]
@@ -661,13 +668,14 @@ class ChangeTaskRequest(_message.Message):
     namespace: str
     task_id: str
     etag: str
+    unique_key: str
     cancel: _empty_pb2.Empty
     reschedule: _timestamp_pb2.Timestamp
     run_now: _empty_pb2.Empty
     update: TaskUpdate
     redrive: _empty_pb2.Empty
     remove: _empty_pb2.Empty
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., etag: _Optional[str] = ..., cancel: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., reschedule: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., run_now: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., update: _Optional[_Union[TaskUpdate, _Mapping]] = ..., redrive: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., remove: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., etag: _Optional[str] = ..., unique_key: _Optional[str] = ..., cancel: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., reschedule: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., run_now: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., update: _Optional[_Union[TaskUpdate, _Mapping]] = ..., redrive: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., remove: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ...) -> None: ...
 
 class TaskUpdate(_message.Message):
     __slots__ = ("metadata", "payload")
@@ -760,7 +768,7 @@ class ListNamespacesResponse(_message.Message):
     def __init__(self, namespaces: _Optional[_Iterable[_Union[Namespace, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class Namespace(_message.Message):
-    __slots__ = ("id", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "created_at", "tasks", "due_since", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text", "archive", "archived_until")
+    __slots__ = ("id", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "created_at", "tasks", "due_since", "due_tasks", "dead_retention_seconds", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text", "archive", "archived_until")
     class TasksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -780,6 +788,8 @@ class Namespace(_message.Message):
     CREATED_AT_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
     DUE_SINCE_FIELD_NUMBER: _ClassVar[int]
+    DUE_TASKS_FIELD_NUMBER: _ClassVar[int]
+    DEAD_RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
     MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
     RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
     MAX_CONCURRENCY_PER_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -802,6 +812,8 @@ class Namespace(_message.Message):
     created_at: _timestamp_pb2.Timestamp
     tasks: _containers.ScalarMap[str, int]
     due_since: _timestamp_pb2.Timestamp
+    due_tasks: int
+    dead_retention_seconds: int
     max_concurrency: int
     rate_limit: float
     max_concurrency_per_key: int
@@ -812,10 +824,10 @@ class Namespace(_message.Message):
     rate_limit_per_key_text: str
     archive: str
     archived_until: _timestamp_pb2.Timestamp
-    def __init__(self, id: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tasks: _Optional[_Mapping[str, int]] = ..., due_since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ..., archive: _Optional[str] = ..., archived_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tasks: _Optional[_Mapping[str, int]] = ..., due_since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., due_tasks: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ..., archive: _Optional[str] = ..., archived_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class UpdateNamespaceRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text")
+    __slots__ = ("request_id", "namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "dead_retention_seconds", "paused", "paused_until", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -824,6 +836,7 @@ class UpdateNamespaceRequest(_message.Message):
     MAX_BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
     BACKOFF_MULTIPLIER_FIELD_NUMBER: _ClassVar[int]
     RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    DEAD_RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
     PAUSED_FIELD_NUMBER: _ClassVar[int]
     PAUSED_UNTIL_FIELD_NUMBER: _ClassVar[int]
     MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
@@ -842,6 +855,7 @@ class UpdateNamespaceRequest(_message.Message):
     max_backoff_ms: int
     backoff_multiplier: float
     retention_seconds: int
+    dead_retention_seconds: int
     paused: bool
     paused_until: _timestamp_pb2.Timestamp
     max_concurrency: int
@@ -852,7 +866,7 @@ class UpdateNamespaceRequest(_message.Message):
     burst_per_key: int
     rate_limit_text: str
     rate_limit_per_key_text: str
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ...) -> None: ...
 
 class SetLimitRequest(_message.Message):
     __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit", "burst", "rate_limit_text")
@@ -1134,12 +1148,14 @@ class Nack(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ...) -> None: ...
 
 class Extension(_message.Message):
-    __slots__ = ("lease_token", "lease_ms")
+    __slots__ = ("lease_token", "lease_ms", "progress")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     lease_ms: int
-    def __init__(self, lease_token: _Optional[int] = ..., lease_ms: _Optional[int] = ...) -> None: ...
+    progress: str
+    def __init__(self, lease_token: _Optional[int] = ..., lease_ms: _Optional[int] = ..., progress: _Optional[str] = ...) -> None: ...
 
 class ConsumeResponse(_message.Message):
     __slots__ = ("deliveries", "settled", "started")

@@ -24,7 +24,12 @@ from z4sql.tasks.model import (
     MAX_PAYLOAD_BYTES,
     MAX_REQUEST_ID_BYTES,
 )
-from z4sql.tasks.record import MAX_LAST_ERROR_BYTES, MAX_LEASE_OWNER_BYTES, MAX_RESULT_BYTES
+from z4sql.tasks.record import (
+    MAX_LAST_ERROR_BYTES,
+    MAX_LEASE_OWNER_BYTES,
+    MAX_PROGRESS_BYTES,
+    MAX_RESULT_BYTES,
+)
 from z4sql.tasks.schedules import MAX_CRON_LENGTH
 
 MAX_BATCH_TASKS: Final = 1_000
@@ -52,6 +57,7 @@ _REQUEST_ID: Final = Limit(MAX_REQUEST_ID_BYTES)
 _NAME: Final = Limit(MAX_NAME_BYTES)
 _TOKEN: Final = Limit(64)
 """A task ID, an etag, a session, a date or a keyword."""
+_TASK: Final = {"task_id": _TOKEN, "unique_key": _NAME}
 _STATES: Final = Limit(64, 64)
 _ADDRESS: Final = Limit(1_024)
 _TEXT: Final = Limit(4_096)
@@ -126,13 +132,13 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         after_batch=_NAME,
     ),
     "CreateTasksRequest": {**_per_item(request_id=_REQUEST_ID), "tasks": Limit(max_items=MAX_BATCH_TASKS)},
-    "GetTaskRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE, "task_id": _TOKEN},
-    "WaitTaskRequest": {"namespace": _NAMESPACE, "task_id": _TOKEN},
+    "GetTaskRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE, **_TASK},
+    "WaitTaskRequest": {"namespace": _NAMESPACE, **_TASK},
     "ListTasksRequest": {"namespace": _NAMESPACE, "states": _STATES, "page_token": _TOKEN},
     "ChangeTaskRequest": {
         "request_id": _REQUEST_ID,
         "namespace": _NAMESPACE,
-        "task_id": _TOKEN,
+        **_TASK,
         "etag": _TOKEN,
     },
     "TaskUpdate": {"payload": _PAYLOAD},
@@ -159,6 +165,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     },
     "SettleRequest": {"namespaces": _NAMESPACES, **_SETTLEMENTS},
     "Ack": _per_item(result=Limit(MAX_RESULT_BYTES)),
+    "Extension": _per_item(progress=Limit(MAX_PROGRESS_BYTES)),
     # A longer error is truncated: rejecting it would lose the nack.
     "Nack": _per_item(error=Limit(MAX_LAST_ERROR_BYTES)),
     # The original Go API

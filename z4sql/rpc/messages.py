@@ -90,6 +90,7 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
         unique_key=task.unique_key,
         blocked_by=task.blocked_by,
         result=task.result,
+        progress=task.progress,
     )
     set_timestamp(message.deliver_at, task.deliver_at_us)
     set_timestamp(message.created_at, task.created_at_us)
@@ -121,6 +122,7 @@ def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps)
         max_backoff_ms=settings.max_backoff_ms,
         backoff_multiplier=settings.backoff_multiplier,
         retention_seconds=settings.retention_seconds,
+        dead_retention_seconds=settings.effective_dead_retention_seconds,
         paused=settings.paused,
         max_concurrency=settings.max_concurrency,
         rate_limit=settings.rate_limit,
@@ -341,6 +343,7 @@ _TEXT_EXTRAS: Final = (
     (Extra.LIMIT_KEY, b"\xd2\x0c"),
     (Extra.UNIQUE_KEY, b"\xe2\x0d"),
     (Extra.RESULT, b"\x82\x0f"),
+    (Extra.PROGRESS, b"\xb2\x22"),
 )
 """The optional string and bytes values of a record, each with its protobuf tag in a Task message."""
 

@@ -232,9 +232,11 @@ class Metrics:
                 gauge.set_to_current_time()
         self._removed.add(count, reason, self._labels.assign(namespace))
 
-    def record_task_counts(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None:
-        """Record a namespace's task counts by state, and the age of its oldest due task (0 if none)."""
-        self._survey.add(namespace, counts, oldest_due_age_s)
+    def record_task_counts(
+        self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float, due_tasks: int
+    ) -> None:
+        """Record a namespace's task counts by state, the age of its oldest due task and its due count."""
+        self._survey.add(namespace, counts, oldest_due_age_s, due_tasks)
 
     def on_survey_complete(self) -> None:
         """Publish the gauges after `record_task_counts` has been called for every namespace."""

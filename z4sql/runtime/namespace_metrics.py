@@ -53,6 +53,7 @@ class NamespaceLabels:
 class _Round:
     tasks: Counter[tuple[str, str]] = field(default_factory=Counter)
     """Task counts by label and state."""
+    due_tasks: Counter[str] = field(default_factory=Counter)
     ages_s: dict[str, float] = field(default_factory=dict)
     overdue: list[tuple[float, str]] = field(default_factory=list)
     """Min-heap of the age and name of the most overdue namespaces that have no dedicated label."""
@@ -66,9 +67,12 @@ class NamespaceSurvey(Collector):
         self._pending = _Round()
         self._published = _Round()
 
-    def add(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None:
-        """Add a namespace's task counts by state, and the age of its oldest due task, to the current pass."""
+    def add(
+        self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float, due_tasks: int = 0
+    ) -> None:
+        """Add a namespace's counts by state, oldest due age and number of due tasks to the current pass."""
         pending, label, age_s = self._pending, self._labels.assign(namespace), oldest_due_age_s
+        pending.due_tasks[label] += due_tasks
         for state, count in counts.items():
             pending.tasks[label, state] += count
         if label != namespace and age_s >= _OVERDUE_S:
@@ -96,6 +100,12 @@ class NamespaceSurvey(Collector):
         for labels, count in published.tasks.items():
             tasks.add_metric(labels, count)
         yield tasks
+        due = GaugeMetricFamily(
+            "z4_due_tasks", "scheduled tasks whose time has come", labels=["task_namespace"]
+        )
+        for label, count in published.due_tasks.items():
+            due.add_metric([label], count)
+        yield due
         ages = GaugeMetricFamily(
             "z4_oldest_due_age_seconds", "how long the oldest due task has waited", labels=["task_namespace"]
         )

@@ -18,12 +18,13 @@ from z4sql.rpc.errors import (
     quota_exceeded,
     request_id_reused,
     unique_key_held,
+    upgrade_incomplete,
 )
 from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import instant_us, parse, task_message
 from z4sql.rpc.methods import Context, Methods, reject_pattern, require_open
 from z4sql.services.context import ServiceContext
-from z4sql.services.read_tasks import parse_states, time_range
+from z4sql.services.read_tasks import lookup_task, parse_states, task_not_found, time_range
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id
@@ -50,6 +51,8 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import STATE_NAMES, State
 
 _IDS_PER_STEP: Final = 250
+_NO_TASK_ID: Final = format_id(0, 0)
+"""A valid ID that no task has. The state machine resolves a unique key, so that a retry is idempotent."""
 RANGE_TIMEOUT_S: Final = 600.0
 """The timeout of a bulk change if the caller sets no deadline."""
 _RANGE_KINDS: Final = {kind.name.lower(): kind for kind in RangeKind}
@@ -81,7 +84,12 @@ class TaskChanges:
             return answer + pb.ChangeTaskResponse(forwarded_to=address).SerializeToString()
         if change.kind is ChangeKind.UPDATE:
             self._reports.check_disk_space()
-        before = self._open_reader().get(request.namespace, request.task_id)
+        if request.unique_key and self._builder.cluster_version() < 4:
+            raise upgrade_incomplete("cannot change a task by its unique key")
+        try:
+            before = lookup_task(self._open_reader(), request)
+        except InvalidTask as problem:
+            raise invalid(problem.field, problem.problem) from None
 
         def make() -> bytes:
             try:
@@ -264,13 +272,9 @@ class TaskChanges:
     ) -> CallError:
         match problem:
             case ChangeProblem.NOT_FOUND | ChangeProblem.UNIQUE_KEY_HELD:
-                return CallError(
-                    StatusCode.NOT_FOUND,
-                    f"task not found: {request.task_id} in namespace {request.namespace!r}",
-                    reason="TASK_NOT_FOUND",
-                )
+                return task_not_found(request)
             case ChangeProblem.WRONG_STATE:
-                task = self._open_reader().get(request.namespace, request.task_id)
+                task = lookup_task(self._open_reader(), request)
                 state = "deleted" if task is None else STATE_NAMES[task.state]
                 allowed = " or ".join(STATE_NAMES[item] for item in sorted(ALLOWED_STATES[kind]))
                 return CallError(
@@ -332,12 +336,13 @@ def _change(request: pb.ChangeTaskRequest) -> TaskChange:
     update = request.update
     try:
         return TaskChange(
-            id_key(request.namespace, request.task_id),
+            id_key(request.namespace, _NO_TASK_ID if request.unique_key else request.task_id),
             kind,
             request.etag,
             instant_us(request.reschedule),
             dict(update.metadata.pairs) if update.HasField("metadata") else None,
             update.payload if update.HasField("payload") else None,
+            request.unique_key.encode(),
         )
     except InvalidTask as problem:
         raise invalid(problem.field, problem.problem) from None

@@ -25,7 +25,7 @@ from z4sql.delivery.leases import SettleResult, TaskLease
 from z4sql.delivery.sessions import SessionTakenOver
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import CallError, invalid
+from z4sql.rpc.errors import CallError, invalid, upgrade_incomplete
 from z4sql.rpc.forwarding import leadership_moved
 from z4sql.rpc.limits import MAX_SETTLEMENTS
 from z4sql.rpc.messages import encode_deliveries, encode_settled, parse, set_timestamp
@@ -34,7 +34,12 @@ from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.model import validate_namespace
-from z4sql.tasks.record import MAX_LAST_ERROR_BYTES, MAX_RESULT_BYTES
+from z4sql.tasks.record import (
+    MAX_LAST_ERROR_BYTES,
+    MAX_PROGRESS_BYTES,
+    MAX_RESULT_BYTES,
+    MAX_SMALL_RESULT_BYTES,
+)
 
 MAX_DELIVERIES_PER_MESSAGE: Final = 128
 MAX_OUTCOMES_PER_MESSAGE: Final = 500
@@ -42,6 +47,8 @@ MESSAGE_BYTES: Final = 1 << 20
 """The target size of a response. The task that reaches it is the last one in the message."""
 MAX_PENDING_SETTLEMENTS: Final = 20_000
 """The number of pending or unsent settlements at which the server stops reading from the consumer."""
+MAX_PENDING_RESULT_BYTES: Final = 8 << 20
+"""The size of pending results at which the server stops reading from the consumer."""
 MIN_SESSION_BYTES: Final = 16
 MAX_SESSION_BYTES: Final = 64
 _STARTS_PER_STEP: Final = 500
@@ -102,6 +109,7 @@ class ConsumeStream:
         self._settled: deque[bytes] = deque()
         """The unsent settlement results, each encoded as a field of a ConsumeResponse."""
         self._pending = 0
+        self._pending_result_bytes = 0
 
     async def run(self) -> None:
         """Serve the stream until the client closes its side and all of its settlements are confirmed.
@@ -194,6 +202,9 @@ class ConsumeStream:
         if len(ack.result) > MAX_RESULT_BYTES:
             problem = f"result: has {len(ack.result)} bytes; the limit is {MAX_RESULT_BYTES}"
             self._reject(ack.lease_token, problem)
+        elif len(ack.result) > MAX_SMALL_RESULT_BYTES and consumer.cluster_version < 4:
+            problem = f"result: cannot have more than {MAX_SMALL_RESULT_BYTES} bytes"
+            self._reject(ack.lease_token, upgrade_incomplete(problem).message)
         elif ack.result:
             self._settle(consumer, ack.lease_token, SettleKind.ACK, result=ack.result)
         else:
@@ -202,12 +213,20 @@ class ConsumeStream:
 
     def _extend(self, consumer: Consumer, extension: pb.Extension) -> None:
         lease_ms = extension.lease_ms
+        progress = extension.progress.encode() if extension.HasField("progress") else None
         if lease_ms and not MIN_LEASE_MS <= lease_ms <= MAX_LEASE_MS:
             self._reject(
                 extension.lease_token, f"lease_ms: must be between {MIN_LEASE_MS} and {MAX_LEASE_MS}"
             )
+        elif progress is not None and len(progress) > MAX_PROGRESS_BYTES:
+            problem = f"progress: has {len(progress)} bytes; the limit is {MAX_PROGRESS_BYTES}"
+            self._reject(extension.lease_token, problem)
+        elif progress is not None and consumer.cluster_version < 4:
+            self._reject(extension.lease_token, upgrade_incomplete("progress: cannot be reported").message)
         else:
-            self._settle(consumer, extension.lease_token, SettleKind.EXTEND, lease_ms=lease_ms)
+            self._settle(
+                consumer, extension.lease_token, SettleKind.EXTEND, lease_ms=lease_ms, progress=progress
+            )
 
     def _nack(self, consumer: Consumer, nack: pb.Nack) -> None:
         kinds = [kind for name, kind in _NACKS.items() if getattr(nack, name)]
@@ -232,16 +251,34 @@ class ConsumeStream:
         lease_ms: int = 0,
         error: str = "",
         result: bytes = b"",
+        progress: bytes | None = None,
     ) -> None:
+        def on_settled(settled: SettleResult) -> None:
+            self._pending_result_bytes -= len(result)
+            self._on_settled(settled)
+
+        self._pending_result_bytes += len(result)
         self._on_submitted(1)
         consumer.settle(
-            token, kind, self._on_settled, delay_ms=delay_ms, lease_ms=lease_ms, error=error, result=result
+            token,
+            kind,
+            on_settled,
+            delay_ms=delay_ms,
+            lease_ms=lease_ms,
+            error=error,
+            result=result,
+            progress=progress,
         )
 
     def _on_submitted(self, count: int) -> None:
         self._pending += count
-        if self._pending >= MAX_PENDING_SETTLEMENTS:
+        if self._is_full():
             self._has_capacity.clear()
+
+    def _is_full(self) -> bool:
+        return (
+            self._pending >= MAX_PENDING_SETTLEMENTS or self._pending_result_bytes >= MAX_PENDING_RESULT_BYTES
+        )
 
     def _on_acknowledged(self, token: int, outcome: SettleOutcome) -> None:
         if outcome is SettleOutcome.DONE:
@@ -284,7 +321,7 @@ class ConsumeStream:
                 for namespace, count in Counter([item.namespace for item in deliveries]).items():
                     self._on_sent(namespace, count)
                 self._pending -= results
-                if self._pending < MAX_PENDING_SETTLEMENTS:
+                if not self._is_full():
                     self._has_capacity.set()
             if self._end.is_input_closed() and not self._pending:
                 return

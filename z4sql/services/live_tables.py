@@ -1,12 +1,13 @@
-"""Provides the SQL tables that are not in the replicated state: members, consumers, leases and metrics.
+"""Provides the SQL tables that are not in the replicated state: members, consumers, leases and others.
 
-Each peer reports its own metrics. The other tables come from the leader, which followers query.
+Each peer reports its own metrics and backlog. The other tables come from the leader.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Final
@@ -18,6 +19,7 @@ from prometheus_client import REGISTRY
 from raftcore import Role
 from z4sql.cluster.upgrade import Upgrade
 from z4sql.delivery.dispatcher import Dispatcher
+from z4sql.delivery.due_counter import MAX_WAIT_S, DueCounter
 from z4sql.delivery.leases import TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -26,6 +28,7 @@ from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, LocalCall, Methods
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.model import Task
+from z4sql.tasks.namespaces import ANY
 from z4sql.tasks.record import State
 
 Row = dict[str, object]
@@ -36,6 +39,7 @@ table.
 """
 _TABLES: Final = ("members", "consumers", "leases")
 _MAX_CONSUMER_ROWS: Final = 20_000
+_NAMES_PER_STEP: Final = 25
 _MAX_LEASES: Final = 5_000
 _LEASES_PER_STEP: Final = 250
 """Number of leases read before yielding to the event loop, so that the leader keeps delivering tasks."""
@@ -54,6 +58,8 @@ class LiveTables:
         self._reports = context.reports
         self._dispatcher = dispatcher
         self._upgrade = upgrade
+        self._clock = context.clock
+        self._due_counter = DueCounter(context.state)
 
     def register(self, methods: Methods) -> None:
         methods.unary(Rpc.GET_ROWS, self.get_rows)
@@ -80,6 +86,8 @@ class LiveTables:
         """
         if table == "metrics":
             return json.dumps(list(self._metrics()))
+        if table == "backlog":
+            return json.dumps(await self._backlog_rows())
         request = pb.GetRowsRequest(table=table).SerializeToString()
         try:
             rows = pb.GetRowsResponse.FromString(await self.get_rows(request, LocalCall((), _TIMEOUT_S))).rows
@@ -88,6 +96,19 @@ class LiveTables:
         if table != "members":
             return rows
         return json.dumps(await asyncio.gather(*map(self._with_applied, json.loads(rows))))
+
+    async def _backlog_rows(self) -> list[Row]:
+        rows: list[Row] = []
+        after, deadline_s = "", time.monotonic() + MAX_WAIT_S
+        while (reader := self._state.reader()) and (names := reader.namespace_names(after, _NAMES_PER_STEP)):
+            running = {name: reader.counts(name)[State.LEASED] for name in names if not name.endswith(ANY)}
+            for name, running_tasks in running.items():
+                now_us = self._clock.now_us() - self._state.offset_us()
+                due_tasks = await self._due_counter.count(name, now_us, deadline_s)
+                rows.append({"namespace": name, "due_tasks": due_tasks, "running_tasks": running_tasks})
+            after = names[-1]
+            await asyncio.sleep(0)
+        return rows
 
     async def _with_applied(self, row: Row) -> Row:
         """Return `row` with the member's applied index added, which only that member knows."""

@@ -12,6 +12,7 @@ from typing import Final
 
 from grpc import StatusCode
 
+from z4sql.delivery.due_counter import MAX_WAIT_S, DueCounter
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
@@ -34,6 +35,7 @@ from z4sql.tasks.lanes import group_lane, limit_key_lane
 from z4sql.tasks.model import validate_name
 from z4sql.tasks.namespaces import ANY, NamespaceSettings, SettingsChange
 from z4sql.tasks.quotas import NO_LIMIT, Quota
+from z4sql.tasks.reader import PAGE_BYTES
 
 PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 1_000
@@ -55,6 +57,7 @@ class Namespaces:
         self._clock = context.clock
         self._builder = context.builder
         self._forwarding = context.forwarding
+        self._due_counter = DueCounter(context.state)
 
     def register(self, methods: Methods) -> None:
         methods.unary(Rpc.GET_NAMESPACE, self.get)
@@ -68,7 +71,13 @@ class Namespaces:
     async def get(self, data: bytes, context: Context) -> bytes:
         name = parse(pb.GetNamespaceRequest, data).namespace
         settings = await self._forwarding.find(lambda: self._settings(name), context)
-        return self._message(name, settings).SerializeToString()
+        message = self._message(name, settings)
+        message.due_tasks = await self._count_due(name, time.monotonic() + MAX_WAIT_S)
+        return message.SerializeToString()
+
+    async def _count_due(self, name: str, deadline_s: float) -> int:
+        now_us = self._clock.now_us() - self._state.offset_us()
+        return await self._due_counter.count(name, now_us, deadline_s)
 
     def _settings(self, name: str) -> NamespaceSettings:
         """Return the settings of namespace `name` from the local replica.
@@ -93,6 +102,8 @@ class Namespaces:
         forwarded_response = await self._forwarding.unary(Rpc.UPDATE_NAMESPACE, data, context, timeout_s)
         if forwarded_response is not None:
             return forwarded_response.data
+        if change.dead_retention_seconds is not None and self._builder.cluster_version() < 4:
+            raise upgrade_incomplete("cannot set dead_retention_seconds")
         needs_steps = (
             is_pattern
             and self._builder.cluster_version() >= 4
@@ -255,10 +266,17 @@ class Namespaces:
         async for batch in self._scan_names():
             visible = [name for name in batch if name > request.page_token and can_access(context, name)]
             names = sorted([*names, *visible])[: limit + 1]
-        response = pb.ListNamespacesResponse()
+        response, size = pb.ListNamespacesResponse(), 0
+        deadline_s = time.monotonic() + MAX_WAIT_S
         for count, name in enumerate(names[:limit], 1):
             if (settings := require_open(self._state.reader()).settings(name)) is not None:
-                response.namespaces.append(self._message(name, settings))
+                message = self._message(name, settings)
+                message.due_tasks = await self._count_due(name, deadline_s)
+                response.namespaces.append(message)
+                size += message.ByteSize()
+            if size >= PAGE_BYTES:
+                limit = count
+                break
             if count % _MESSAGES_PER_STEP == 0:
                 await asyncio.sleep(0)
         if len(names) > limit:

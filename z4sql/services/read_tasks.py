@@ -75,7 +75,8 @@ class TaskReads:
         def read() -> Task:
             return read_task(require_open(self._state.reader()), request, self._clock.now_us())
 
-        if not request.linearizable:
+        # On a replica that lags, a unique key may still refer to an earlier task.
+        if not (request.linearizable or request.unique_key):
             return await self._forwarding.find(read, context)
         await self._forwarding.catch_up(context)
         return read()
@@ -91,22 +92,23 @@ class TaskReads:
             wait_s = min(wait_s, left_s - RESPONSE_MARGIN_S)
         loop = asyncio.get_running_loop()
         started_s = loop.time()
-        wanted = pb.GetTaskRequest(namespace=request.namespace, task_id=request.task_id).SerializeToString()
-        encoded = await self.get_task(wanted, context)
-        if pb.Task.FromString(encoded).HasField("finished_at"):
-            return encoded
+        wanted = pb.GetTaskRequest(
+            namespace=request.namespace, task_id=request.task_id, unique_key=request.unique_key
+        )
+        found = await self.find(wanted, context)
+        if found.state in FINISHED:
+            return task_message(found).SerializeToString()
+        wanted = pb.GetTaskRequest(namespace=found.namespace, task_id=found.id)
         self._waiting += 1
         try:
             while (waited_s := loop.time() - started_s) < wait_s:
                 await asyncio.sleep(min(poll_interval_s(waited_s, self._waiting), wait_s - waited_s))
-                task = require_open(self._state.reader()).get(
-                    request.namespace, request.task_id, with_payload=False
-                )
+                task = require_open(self._state.reader()).get(found.namespace, found.id, with_payload=False)
                 if task is None or task.state in FINISHED:
                     break
         finally:
             self._waiting -= 1
-        return await self.get_task(wanted, context)
+        return task_message(await self.find(wanted, context)).SerializeToString()
 
     async def list_tasks(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.ListTasksRequest, data)
@@ -142,7 +144,7 @@ def read_task(reader: TaskReader, request: pb.GetTaskRequest, clock_us: int) -> 
 
     Args:
         reader: The reader of the local replica.
-        request: The namespace and ID of the task.
+        request: The namespace of the task, and its ID or unique key.
         clock_us: The wall-clock time of the cluster.
 
     Raises:
@@ -150,20 +152,40 @@ def read_task(reader: TaskReader, request: pb.GetTaskRequest, clock_us: int) -> 
             exist.
     """
     try:
-        task = reader.get(request.namespace, request.task_id)
+        task = lookup_task(reader, request)
     except InvalidTask as error:
         raise CallError(
             StatusCode.INVALID_ARGUMENT, str(error), reason="INVALID_FIELD", field=error.field
         ) from None
     if task is None:
-        raise CallError(
-            StatusCode.NOT_FOUND,
-            f"task not found: {request.task_id} in namespace {request.namespace!r}",
-            reason="TASK_NOT_FOUND",
-        )
+        raise task_not_found(request)
     if task.state is not State.SCHEDULED:
         return task
     return replace(task, blocked_by=_describe_blocker(reader, task, clock_us - reader.clock().offset_us))
+
+
+def lookup_task(reader: TaskReader, request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> Task | None:
+    """Return the task that a request selects by ID or by unique key, or None if it does not exist.
+
+    Raises:
+        InvalidTask: If a field is invalid, or if the request has both an ID and a key.
+    """
+    if not request.unique_key:
+        return reader.get(request.namespace, request.task_id)
+    if request.task_id:
+        raise InvalidTask("unique_key", "cannot be combined with task_id; specify only one of them")
+    task_id = reader.find_id(request.namespace, request.unique_key)
+    return None if task_id is None else reader.get(request.namespace, task_id)
+
+
+def task_not_found(request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> CallError:
+    """Return the error for a request whose task does not exist."""
+    task = request.task_id or f"unique key {request.unique_key!r}"
+    return CallError(
+        StatusCode.NOT_FOUND,
+        f"task not found: {task} in namespace {request.namespace!r}",
+        reason="TASK_NOT_FOUND",
+    )
 
 
 def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:

@@ -741,6 +741,9 @@ class LifecycleCommands:
             tokens=[item.token for item in items],
             kinds=kinds,
             results=results,
+            progress={
+                position: item.progress for position, item in enumerate(items) if item.progress is not None
+            },
             at_us=[item.at_us for item in items],
             errors={
                 position: truncate_utf8(item.error.encode(errors="replace"), MAX_LAST_ERROR_BYTES)
@@ -759,7 +762,9 @@ class LifecycleCommands:
             InvalidTask: If the request ID or a field of the change is invalid.
         """
         validate_request_id(request_id)
-        command = pb.ChangeTask(id_key=change.id_key, kind=pb.ChangeTask.Kind.Name(change.kind))
+        command = pb.ChangeTask(
+            id_key=change.id_key, kind=pb.ChangeTask.Kind.Name(change.kind), unique_key=change.unique_key
+        )
         if change.etag:
             command.etag = parse_etag(change.etag)
         if change.kind is ChangeKind.RESCHEDULE:

@@ -19,13 +19,14 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftcore import Store
-from z4sql.tasks.clock_steps import read_clock
+from z4sql.tasks.clock_steps import ClusterMoment, read_clock
 from z4sql.tasks.keys import (
     AT_TIME,
     BIAS,
     DUE,
     FINISH,
     SUFFIX_BYTES,
+    TASK,
     TIME_BYTES,
     WAITING,
     index_key,
@@ -35,11 +36,12 @@ from z4sql.tasks.keys import (
     split_index_key,
     time_bytes,
 )
-from z4sql.tasks.lanes import LEVELS, uses_wall_clock
-from z4sql.tasks.record import NONE
+from z4sql.tasks.lanes import LEVELS, is_waiting_task_due, uses_wall_clock
+from z4sql.tasks.record import NONE, STATE_AT, State
 
 _VALUE: Final = struct.Struct("<Qq")
 _MAX_TIMESTAMP_US: Final = (1 << 63) - 1
+_COUNTED_PER_STEP: Final = 1_000
 
 _Item = tuple[bytes, bytes, int | None]
 """An index key, its value, and the clock offset if the key holds a wall-clock time (otherwise None)."""
@@ -89,6 +91,8 @@ class DueReader:
         self._store = store
         self._finished_from: dict[bytes, bytes] = {}
         """The last known start of each namespace's finish index. No entry is ever inserted before it."""
+        self._examined_to: dict[tuple[bytes, bool], bytes] = {}
+        """The key at which `scan_finished` resumes, by namespace and selection."""
         self._offset_us = read_clock(store).offset_us
         self._times_from: dict[bytes, bytes] = {}
         """For each namespace, a cursor that is before all tasks scheduled in wall-clock time."""
@@ -208,17 +212,71 @@ class DueReader:
 
     def _due_keys(self, ns_prefix: bytes, until_us: int, max_waiting: int | None) -> Iterator[bytes]:
         """Yield the keys of due tasks. At most ``max_waiting`` keys are examined in lanes, due or not."""
-        # Skip the odd levels. They hold the heads of lanes, which are counted in their lane queues below.
-        for level in (0, *range(2, LEVELS, 2)) if self.has_levels(ns_prefix, LEVELS) else (0,):
-            for kind, ahead_us in ((DUE, 0), (AT_TIME, self._offset_us)):
-                yield from self._store.keys(
-                    *_between(kind, level_prefix(ns_prefix, level), None, until_us, ahead_us)
-                )
+        for lo, hi in self._due_ranges(ns_prefix, None, until_us):
+            yield from self._store.keys(lo, hi)
         monotonic, by_clock = time_bytes(until_us), time_bytes(until_us + self._offset_us)
         for key in islice(self._store.keys(WAITING + ns_prefix, WAITING + ns_prefix + b"\xff"), max_waiting):
             until = by_clock if uses_wall_clock(key, ns_prefix) else monotonic
             if key[-SUFFIX_BYTES - TIME_BYTES : -SUFFIX_BYTES] <= until:
                 yield key
+
+    def count_due_in_steps(self, namespace: bytes, after: bytes | None, until_us: int) -> Iterator[int]:
+        """Count the tasks that are due by ``until_us``, and yield the running total between bounded steps.
+
+        The last value is the result. No iterator of the store stays open between steps. ``after`` is a cursor
+        before all due tasks of level 0, or None.
+        """
+        ns_prefix, total = namespace_prefix(namespace), 0
+        for start, hi in self._due_ranges(ns_prefix, after, until_us):
+            lo = start
+            while len(items := self._items((lo, hi), _COUNTED_PER_STEP, None)) == _COUNTED_PER_STEP:
+                lo, total = items[-1][0] + b"\0", total + len(items)
+                yield total
+            total += len(items)
+        now = ClusterMoment(until_us, until_us + self._offset_us)
+        lo, hi = WAITING + ns_prefix, WAITING + ns_prefix + b"\xff"
+        while True:
+            items = self._items((lo, hi), _COUNTED_PER_STEP, None)
+            total += sum([is_waiting_task_due(value, now) for _, value, _ in items])
+            yield total
+            if len(items) < _COUNTED_PER_STEP:
+                return
+            lo = items[-1][0] + b"\0"
+
+    def _due_ranges(self, ns_prefix: bytes, after: bytes | None, until_us: int) -> list[tuple[bytes, bytes]]:
+        """Return the key ranges of the due tasks that are not in a lane. ``after`` applies to level 0."""
+        # Skip the odd levels. They hold the heads of lanes, which are counted in their lane queues.
+        levels = range(0, LEVELS, 2) if self.has_levels(ns_prefix, LEVELS) else (0,)
+        return [
+            _between(kind, level_prefix(ns_prefix, level), None if level else after, until_us, ahead_us)
+            for level in levels
+            for kind, ahead_us in ((DUE, 0), (AT_TIME, self._offset_us))
+        ]
+
+    def scan_finished(
+        self, namespace: bytes, until_us: int, limit: int, *, dead: bool
+    ) -> tuple[list[bytes], bool]:
+        """Examine up to ``limit`` tasks that finished before ``until_us``, and select the dead or the others.
+
+        Later calls skip the tasks that were passed over, and return selected ones until they are deleted.
+
+        Returns:
+            The keys of the selected tasks, and True if more tasks may remain to be examined.
+        """
+        start = FINISH + namespace_prefix(namespace)
+        lo, hi = self._examined_to.get((namespace, dead), start), start + time_bytes(until_us)
+        keys = [key for key, _, _ in self._items((lo, hi), limit, None)] if lo < hi else []
+        if not keys:
+            return [], False
+        task_keys = [split_index_key(key)[0] for key in keys]
+        records = self._store.get_many([TASK + task_key for task_key in task_keys])
+        selected = [
+            position
+            for position, record in enumerate(records)
+            if record is not None and (record[STATE_AT] == State.DEAD) == dead
+        ]
+        self._examined_to[namespace, dead] = keys[selected[0]] if selected else keys[-1] + b"\0"
+        return [task_keys[position] for position in selected], len(keys) == limit
 
     def finished_before(self, namespace: bytes, until_us: int, limit: int) -> list[bytes]:
         """Return the keys of up to ``limit`` tasks that finished before ``until_us``, earliest first."""

@@ -495,6 +495,12 @@ def uses_wall_clock(key: bytes, ns_prefix: bytes) -> bool:
     return key[1 + len(ns_prefix) :].startswith(_GROUP) or bool(key[-SUFFIX_BYTES - TIME_BYTES - 1] % 2)
 
 
+def is_waiting_task_due(value: bytes, now: ClusterMoment) -> bool:
+    """Return True if the next attempt of a task is due, given the value of its lane queue key."""
+    _, by_clock, at_us, _ = _WAITING_VALUE.unpack(value)
+    return bool(at_us <= (now.clock_us if by_clock else now.monotonic_us))
+
+
 def lanes_in(store: Store, ns_prefix: bytes, after: bytes = b"") -> Iterator[Lane]:
     """Yield the lanes of a length-prefixed namespace whose encoded names sort after ``after``."""
     lo, hi = LANE + ns_prefix + after, LANE + ns_prefix + b"\xff"

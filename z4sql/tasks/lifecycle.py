@@ -98,6 +98,8 @@ class Settlement(NamedTuple):
     error: str = ""
     result: bytes = b""
     """The result to store in the task when it is acknowledged."""
+    progress: bytes | None = None
+    """The progress to store in the task when its lease is extended, or None to leave it unchanged."""
 
 
 class SettleOutcome(IntEnum):
@@ -184,6 +186,8 @@ class TaskChange:
         deliver_at_us: The new delivery time for RESCHEDULE.
         metadata: The new metadata for UPDATE, or None to leave it unchanged.
         payload: The new payload for UPDATE, or None to leave it unchanged.
+        unique_key: If given, selects the task that took this key most recently. Only the namespace of
+            ``id_key`` is then used.
     """
 
     id_key: bytes
@@ -192,6 +196,7 @@ class TaskChange:
     deliver_at_us: int = 0
     metadata: Mapping[str, str] | None = None
     payload: bytes | None = None
+    unique_key: bytes = b""
 
 
 @dataclass(slots=True, frozen=True)
@@ -396,12 +401,25 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
             continue
         error = truncate_utf8(errors.get(position, b""), MAX_LAST_ERROR_BYTES)
         if position in results:
-            record.extras[Extra.RESULT] = results[position]
-        if _settle(record, known_kind(SettleKind, number), stamp_us, at_us, error):
-            table.put(task_key, record)
-            outcomes[position] = _OUTCOME_DONE
+            record.result = results[position]
+            table.quotas.count(task_key, 0, len(record.large_result))
+        if position in command.progress:
+            _report_progress(record, command.progress[position], at_us)
+        elif not _settle(record, known_kind(SettleKind, number), stamp_us, at_us, error):
+            continue
+        table.put(task_key, record)
+        outcomes[position] = _OUTCOME_DONE
     table.count(done, State.LEASED, State.DONE)
     return bytes(outcomes)
+
+
+def _report_progress(record: Record, progress: bytes, lease_until_us: int) -> None:
+    """Store progress and extend the lease. No event is added, because reports would fill the history."""
+    record.lease_until_us = lease_until_us
+    if progress:
+        record.extras[Extra.PROGRESS] = progress
+    else:
+        record.extras.pop(Extra.PROGRESS, None)
 
 
 def end_lease(record: Record) -> None:
@@ -478,11 +496,14 @@ def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *,
 
     If ``by_clock`` is set, a rescheduled task is scheduled in wall-clock time instead of monotonic time.
     """
-    task_key = table.resolve_key(command.id_key)
+    id_key = command.id_key
+    if command.unique_key:
+        id_key = table.unique_keys.find_latest(id_key[:-SUFFIX_BYTES], command.unique_key) or id_key
+    task_key = table.resolve_key(id_key)
     data = table.find(task_key)
     record = None if data is None else Record(data)
     # The key that a task was moved to is not a valid ID for it.
-    if data is None or record is None or get_id_key(task_key, record) != command.id_key:
+    if data is None or record is None or get_id_key(task_key, record) != id_key:
         return _rejection_result(ChangeProblem.NOT_FOUND)
     if command.etag and command.etag != etag(data):
         return _rejection_result(ChangeProblem.WRONG_ETAG)

@@ -303,6 +303,8 @@ class Task:
     unique_key: str = ""
     result: bytes = b""
     """The result that the worker reported when it acknowledged the task."""
+    progress: str = ""
+    """The progress that a worker reported most recently."""
     blocked_by: str = ""
     """The reason why the task cannot start when it is due. It is set only when a single task is read."""
 
@@ -344,7 +346,8 @@ class Task:
             group=record.extras.get(Extra.GROUP, b"").decode(),
             limit_key=record.extras.get(Extra.LIMIT_KEY, b"").decode(),
             unique_key=record.extras.get(Extra.UNIQUE_KEY, b"").decode(),
-            result=record.extras.get(Extra.RESULT, b""),
+            result=record.result,
+            progress=record.extras.get(Extra.PROGRESS, b"").decode(),
         )
 
 

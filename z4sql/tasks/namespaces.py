@@ -34,6 +34,8 @@ class NamespaceSettings:
     max_backoff_ms: int = 3_600_000
     backoff_multiplier: float = 2.0
     retention_seconds: int = 86_400
+    dead_retention_seconds: int | None = None
+    """The retention of dead tasks if it was set. Use `effective_dead_retention_seconds`."""
     paused: bool = False
     """True if delivery was paused. Use `is_paused`, which also considers ``paused_until_us``."""
     paused_until_us: int | None = None
@@ -44,6 +46,13 @@ class NamespaceSettings:
     max_concurrency_per_key: int | None = None
     """The concurrency limit for each limit key that does not have its own."""
     rate_limit_per_key: float | None = None
+
+    @property
+    def effective_dead_retention_seconds(self) -> int:
+        """How long dead tasks are retained. By default, it is 14 days but no shorter than for other tasks."""
+        if self.dead_retention_seconds is None:
+            return max(2 * _WEEK_SECONDS, self.retention_seconds)
+        return self.dead_retention_seconds
 
     @property
     def has_limits(self) -> bool:
@@ -70,6 +79,7 @@ LIMITS: Final[Mapping[str, tuple[float, float]]] = {
     "max_backoff_ms": (0, _WEEK_SECONDS * 1000),
     "backoff_multiplier": (1, 100),
     "retention_seconds": (0, 10 * 366 * 86_400),
+    "dead_retention_seconds": (0, 10 * 366 * 86_400),
     "max_concurrency": (-1, 1_000_000_000),
     "rate_limit": (0, 1_000_000),
     "max_concurrency_per_key": (-1, 1_000_000_000),
@@ -90,6 +100,7 @@ class SettingsChange:
     max_backoff_ms: int | None = None
     backoff_multiplier: float | None = None
     retention_seconds: int | None = None
+    dead_retention_seconds: int | None = None
     paused: bool | None = None
     paused_until_us: int | None = None
     """The time until which to pause, or 0 to pause until resumed.
@@ -200,12 +211,12 @@ FIELD_NAMES: Final[Mapping[str, str]] = {stored: name for name, stored in STORED
 
 
 def encode_settings(settings: NamespaceSettings) -> bytes:
-    """Encode settings in their stored form, which is compact JSON without the limits that are unset."""
+    """Encode settings in their stored form, which is compact JSON without unset optional settings."""
     # `asdict` takes four times as long, and a change to a pattern can affect thousands of namespaces.
     fields = {
         STORED_NAMES.get(name, name): value
         for name in settings.__slots__
-        if (value := getattr(settings, name)) is not None or name not in _NO_LIMIT
+        if (value := getattr(settings, name)) is not None or name == "paused_until_us"
     }
     return json.dumps(fields, separators=(",", ":")).encode()
 

@@ -21,7 +21,7 @@ from raftcore import Batch, Store
 from z4sql.tasks.errors import QuotaExceeded
 from z4sql.tasks.keys import QUOTA, SUFFIX_BYTES
 from z4sql.tasks.model import MAX_NAMESPACE_BYTES
-from z4sql.tasks.record import REQUEST_FIELDS_OFFSET
+from z4sql.tasks.record import FLAG_LARGE_RESULT, FLAGS_AT, REQUEST_FIELDS_OFFSET, Record
 
 NO_LIMIT: Final = -1
 _ANY: Final = b"*"
@@ -78,6 +78,8 @@ class Quota:
 
 def task_size(record: bytes) -> int:
     """Return the number of bytes that a task counts toward a quota."""
+    if record[FLAGS_AT] & FLAG_LARGE_RESULT:
+        return Record(record).size_bytes
     metadata_bytes, payload_bytes = _LENGTHS.unpack_from(record, REQUEST_FIELDS_OFFSET)
     return int(metadata_bytes + payload_bytes)
 

@@ -29,6 +29,7 @@ from z4sql.tasks.keys import (
     SUFFIX_BYTES,
     TASK,
     TIME_BYTES,
+    UNIQUE,
     decode_suffix,
     encode_suffix,
     format_id,
@@ -38,7 +39,7 @@ from z4sql.tasks.keys import (
     time_bytes,
 )
 from z4sql.tasks.lanes import Lane, lanes_in, limit_key_lane
-from z4sql.tasks.model import MemberAddresses, Task, encode_field, id_key, validate_namespace
+from z4sql.tasks.model import MemberAddresses, Task, encode_field, id_key, validate_name, validate_namespace
 from z4sql.tasks.namespaces import NamespaceSettings, decode_settings
 from z4sql.tasks.quotas import Quota, quotas_covering, quotas_in
 from z4sql.tasks.record import Record, State, inline_payload, order_of, read_header
@@ -51,6 +52,7 @@ from z4sql.tasks.schedules import (
     schedules_in,
 )
 from z4sql.tasks.table import decoded_counts, get_id_key
+from z4sql.tasks.unique_keys import decode_holder
 
 APPLIED_KEY = META + b"applied"
 FORMAT_KEY = META + b"format"
@@ -119,6 +121,17 @@ class TaskReader:
         task = self.task_at(current_key, with_payload=with_payload)
         # The key that a task was moved to is not a valid ID for it.
         return task if task is not None and task.id == task_id.upper() else None
+
+    def find_id(self, namespace: str, unique_key: str) -> str | None:
+        """Return the ID of the task that took a unique key most recently, or None. It may have been deleted.
+
+        Raises:
+            InvalidTask: If the namespace or the key is invalid.
+        """
+        ns_prefix = namespace_prefix(validate_namespace(namespace))
+        value = self._store.get(UNIQUE + ns_prefix + validate_name("unique_key", unique_key))
+        holder = decode_holder(ns_prefix, value)
+        return None if holder is None else format_id(*decode_suffix(holder[-SUFFIX_BYTES:]))
 
     def task_at(self, task_key: bytes, *, with_payload: bool = True) -> Task | None:
         """Return the task stored under the key ``task_key``, or None.
@@ -192,7 +205,7 @@ class TaskReader:
                 last = key[-SUFFIX_BYTES:]
                 if record[1] in states:
                     tasks.append(self._decode(key[1:], record, clock, with_payload=with_payload))
-                    size += _page_size_of(tasks[-1])
+                    size += _page_size_of(tasks[-1], record)
         finally:
             scan.close()
         return Page(tasks, None)
@@ -238,7 +251,7 @@ class TaskReader:
                     or b""
                 )
             found.append(FinishedTask(position, Task.from_record(current_key, data, payload, clock)))
-            size += _page_size_of(found[-1].task)
+            size += _page_size_of(found[-1].task, data)
         return found, None if len(found) == limit else max(after, end)
 
     def count(self, namespace: str, from_us: int = 0, to_us: int = _MAX_TIMESTAMP_US) -> int:
@@ -430,11 +443,10 @@ class TaskReader:
         return Task.from_record(task_key, record, payload, clock)
 
 
-def _page_size_of(task: Task) -> int:
-    """Return the size that a task adds to a page."""
-    text_bytes = sum(map(len, task.metadata)) + sum(map(len, task.metadata.values())) + len(task.last_error)
+def _page_size_of(task: Task, record: bytes) -> int:
+    """Return the size that a task adds to a page. Its encoded ``record`` covers every field of any size."""
     elements = len(task.metadata) + len(task.events)
-    return len(task.payload) + len(task.result) + text_bytes + _ELEMENT_BYTES * elements
+    return len(record) + len(task.payload) + _ELEMENT_BYTES * elements
 
 
 def _member(value: bytes) -> MemberAddresses:

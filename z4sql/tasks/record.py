@@ -4,13 +4,14 @@ The leader builds the record as part of the command that creates the task. Repli
 modify them as they apply commands, and SQL queries read them directly. A fixed header is followed by the
 variable-length parts::
 
-    Header | metadata | lease_owner | last_error | request_id | origin | extras | events | payload
+    Header | metadata | lease_owner | last_error | request_id | origin | extras | events | payload | result
 
 The task's ID and deliver_at are in its key. ``metadata`` is JSON in MySQL's canonical form (`metadata_json`).
 ``origin`` (i64) is present only after a task was rescheduled, and is the deliver_at encoded in its ID.
 ``extras`` is present only if the task has optional fields. It consists of a total length (u16), followed by
 the `Extra` number (u8), length (u16) and value of each field. `z4sql.tasks.events` describes ``events``. A
-payload larger than `MAX_PAYLOAD_INLINE_BYTES` is stored under a separate key.
+payload larger than `MAX_PAYLOAD_INLINE_BYTES` is stored under a separate key. ``result`` is present only if
+it is too large for ``extras``.
 
 To add a field to all tasks, append it to `Header` and increment `RECORD_VERSION`. The code that stores,
 changes and scans records derives its layout from `Header`. Records of the previous release must remain
@@ -23,7 +24,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping
 from ctypes import LittleEndianStructure, c_int64, c_uint8, c_uint16, c_uint32, c_uint64, sizeof
-from enum import IntEnum
+from enum import IntEnum, unique
 from hashlib import blake2b
 from json.encoder import encode_basestring as _quote
 from typing import Annotated, Final, Self, get_type_hints
@@ -46,6 +47,8 @@ Otherwise, it is in monotonic cluster time, like all timestamps in the header ex
 """
 FLAG_EXTRAS: Final = 8
 """Set if the record has an ``extras`` field."""
+FLAG_LARGE_RESULT: Final = 32
+"""Set if the record ends with a ``result`` field (cluster version 4)."""
 FLAG_IN_BATCH: Final = 64
 """Set if the task is a member of a batch."""
 FLAG_AWAITS_BATCH: Final = 128
@@ -53,7 +56,10 @@ FLAG_AWAITS_BATCH: Final = 128
 MAX_PAYLOAD_INLINE_BYTES: Final = 4096
 MAX_LEASE_OWNER_BYTES: Final = 255
 MAX_LAST_ERROR_BYTES: Final = 1024
-MAX_RESULT_BYTES: Final = 4096
+MAX_RESULT_BYTES: Final = 64 << 10
+MAX_SMALL_RESULT_BYTES: Final = 4096
+"""The size up to which a result is stored in ``extras``. It is the limit in cluster version 3."""
+MAX_PROGRESS_BYTES: Final = 1024
 ETAG_BYTES: Final = 8
 _MAX_ATTEMPTS: Final = (1 << 32) - 1
 
@@ -79,6 +85,7 @@ class State(IntEnum):
     EXPIRED = 5
 
 
+@unique
 class Extra(IntEnum):
     """The optional fields of a record. The numbers are stored on disk and must never change."""
 
@@ -92,6 +99,8 @@ class Extra(IntEnum):
     """The name that only one task can hold at a time (`z4sql.tasks.unique_keys`)."""
     RESULT = 5
     """The result that the worker reported when it acknowledged the task."""
+    PROGRESS = 15
+    """The progress that a worker reported most recently (cluster version 4)."""
     BATCH = 20
     """The name of the batch that the task is a member of."""
     AFTER_BATCH = 21
@@ -194,6 +203,7 @@ class Record(Header):
         "_origin",
         "events",
         "extras",
+        "large_result",
         "last_error",
         "lease_owner",
         "metadata",
@@ -223,7 +233,10 @@ class Record(Header):
         if self.flags & FLAG_EXTRAS:
             self.extras = decode_extras(data[at : (at := at + EXTRAS_LENGTH_BYTES + extras_length(data, at))])
         self.events = data[at : (at := at + self.events_length)]
-        self.payload = data[at:]
+        self.payload, self.large_result = data[at:], b""
+        if self.flags & FLAG_LARGE_RESULT:
+            end = at if self.has_external_payload else at + self.payload_length
+            self.payload, self.large_result = data[at:end], data[end:]
 
     def encode(self) -> bytes:
         metadata, owner, error, events = self.metadata, self.lease_owner, self.last_error, self.events
@@ -235,7 +248,7 @@ class Record(Header):
             require(False, "record fields exceed the maximum encoded length")
         extras = encode_extras(self.extras)
         self.flags = self.flags | FLAG_EXTRAS if extras else self.flags & ~FLAG_EXTRAS
-        parts = (self.request_id, self._origin, extras, events, self.payload)
+        parts = (self.request_id, self._origin, extras, events, self.payload, self.large_result)
         return b"".join((self, metadata, owner, error, *parts))
 
     def wait_until(self, at_us: int, *, by_clock: bool = False) -> None:
@@ -269,8 +282,21 @@ class Record(Header):
 
     @property
     def size_bytes(self) -> int:
-        """The size of the metadata and the payload, which is what quotas count."""
-        return len(self.metadata) + self.payload_length
+        """The size of the metadata, the payload and a large result, which is what quotas count."""
+        return len(self.metadata) + self.payload_length + len(self.large_result)
+
+    @property
+    def result(self) -> bytes:
+        """The result of a done task. It can be set only once."""
+        return self.large_result or self.extras.get(Extra.RESULT, b"")
+
+    @result.setter
+    def result(self, result: bytes) -> None:
+        if len(result) > MAX_SMALL_RESULT_BYTES:
+            self.large_result = result
+            self.flags |= FLAG_LARGE_RESULT
+        else:
+            self.extras[Extra.RESULT] = result
 
     @property
     def has_external_payload(self) -> bool:
@@ -531,7 +557,12 @@ def token_of(record: bytes) -> int:
 
 def inline_payload(record: bytes, header: Header) -> bytes | None:
     """Return the payload in a record, or None if it is stored under a separate key."""
-    return None if header.flags & FLAG_EXTERNAL_PAYLOAD else record[len(record) - header.payload_length :]
+    flags = header.flags
+    if flags & FLAG_EXTERNAL_PAYLOAD:
+        return None
+    if flags & FLAG_LARGE_RESULT:
+        return Record(record).payload
+    return record[len(record) - header.payload_length :]
 
 
 def etag(record: bytes) -> bytes:

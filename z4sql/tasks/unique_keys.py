@@ -56,6 +56,11 @@ class KeyHolder(NamedTuple):
         return self.record is not None and self.record[STATE_AT] == State.SCHEDULED
 
 
+def decode_holder(ns_prefix: bytes, value: bytes | None) -> bytes | None:
+    """Return the ID key of the task that the stored value of a unique key refers to. None decodes to None."""
+    return None if value is None else ns_prefix + value[-SUFFIX_BYTES:]
+
+
 class UniqueKeys:
     """The unique keys of a task state machine.
 
@@ -85,6 +90,10 @@ class UniqueKeys:
         if holder.record is not None and holder.record[STATE_AT] not in _HELD_FOR_PERIOD:
             return None
         return holder if stamp_us + WINDOW_US > now_us else None
+
+    def find_latest(self, ns_prefix: bytes, name: bytes) -> bytes | None:
+        """Return the ID key of the task that took a unique key most recently, or None if there is none."""
+        return decode_holder(ns_prefix, self._requests.read(UNIQUE + ns_prefix + name))
 
     def take(self, ns_prefix: bytes, name: bytes, suffix: bytes, until_us: int) -> None:
         """Assign a unique key to the task whose 16-byte ID is ``suffix``.

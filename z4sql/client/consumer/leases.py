@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 from datetime import timedelta
 from typing import Final, Protocol
@@ -15,7 +16,8 @@ from z4sql.client.model import Task, to_lease_ms, to_ms
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
 
-MAX_RESULT_BYTES: Final = 4096
+MAX_RESULT_BYTES: Final = 64 << 10
+MAX_PROGRESS_BYTES: Final = 1024
 INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
 """The reason with which a worker snoozes such a task."""
 _ENDED: Final = "the lease has ended"
@@ -90,7 +92,7 @@ class Delivery:
         """Mark the task as done.
 
         Args:
-            result: A value to store with the task, at most 4,096 bytes (default: empty). A string is encoded
+            result: A value to store with the task, at most 64 KiB (default: empty). A string is encoded
                 as UTF-8.
 
         Returns:
@@ -173,7 +175,28 @@ class Delivery:
             InvalidArgument: `lease` is negative or too long.
             RuntimeError: The task is already settled.
         """
-        lease_ms = 0 if lease is None else to_lease_ms(lease)
+        return await self._extend(0 if lease is None else to_lease_ms(lease))
+
+    async def report_progress(self, progress: object) -> Outcome:
+        """Store progress with the task, and renew the lease for its current duration.
+
+        The value replaces the previous one. It appears as `Task.progress`, also in later attempts.
+
+        Args:
+            progress: A string, or a value to encode as JSON, of at most 1,024 bytes.
+
+        Returns:
+            Whether the change was applied. See `Outcome`.
+
+        Raises:
+            InvalidArgument: `progress` is too long, or the cluster is not fully upgraded.
+            TypeError: `progress` cannot be encoded as JSON.
+            RuntimeError: The task is already settled.
+        """
+        lease_ms = 0 if self.lease_s == self.first_lease_s else round(self.lease_s * 1000)
+        return await self._extend(lease_ms, encode_progress(progress))
+
+    async def _extend(self, lease_ms: int, progress: str | None = None) -> Outcome:
         self._check_unsettled()
         if not self.leases.is_open(self):
             return Outcome.STALE
@@ -182,7 +205,9 @@ class Delivery:
         sent_s = self.extension_sent_s = min(self.extension_sent_s, lease_clock_s())
         # An extension can also shorten the lease, even if its response is lost.
         self.lost.deadline_s = min(self.lost.deadline_s, lease_clock_s() + lease_s * SAFE_FRACTION)
-        outcome = await self.leases.outbox.submit(pb.Extension(lease_token=self.token, lease_ms=lease_ms))
+        outcome = await self.leases.outbox.submit(
+            pb.Extension(lease_token=self.token, lease_ms=lease_ms, progress=progress)
+        )
         if outcome is Outcome.DONE:
             self.received_s, self.lease_s = requested_s, lease_s
             self.lost.deadline_s, self.extension_sent_s = sent_s + lease_s * SAFE_FRACTION, math.inf
@@ -225,6 +250,20 @@ def encode_result(result: bytes | str) -> bytes:
     if len(content) > MAX_RESULT_BYTES:
         raise InvalidArgument(f"result: must be at most {MAX_RESULT_BYTES} bytes, got {len(content)}")
     return content
+
+
+def encode_progress(progress: object) -> str:
+    """Return a task's progress as text. A value that is not a string is encoded as JSON.
+
+    Raises:
+        TypeError: `progress` cannot be encoded as JSON.
+        InvalidArgument: `progress` is longer than `MAX_PROGRESS_BYTES`.
+    """
+    text = progress if isinstance(progress, str) else json.dumps(progress, ensure_ascii=False)
+    content = text.encode(errors="replace")
+    if len(content) > MAX_PROGRESS_BYTES:
+        raise InvalidArgument(f"progress: must be at most {MAX_PROGRESS_BYTES} bytes, got {len(content)}")
+    return content.decode()
 
 
 class LeaseTable:

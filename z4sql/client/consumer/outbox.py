@@ -21,6 +21,8 @@ from z4sql.client.errors import error_from_status
 from z4sql.proto import z4_pb2 as pb
 
 _MAX_ITEMS_PER_MESSAGE: Final = 1_000
+_RESULT_BYTES_PER_MESSAGE: Final = 1 << 20
+"""The total size of results at which a message ends."""
 _FAILED_PRECONDITION: Final = 9
 
 
@@ -132,8 +134,7 @@ class Outbox:
                 request = pb.ConsumeRequest(credit=self.credit.grant(), started_tokens=self._unsent_starts)
                 if drain != self.is_draining:
                     request.drain = drain = True
-                for _ in range(min(len(self._unsent), _MAX_ITEMS_PER_MESSAGE)):
-                    self._unsent.popleft().add_to(request)
+                self._add_unsent(request)
                 self._unsent_starts.clear()
                 starts_sent, self._starts_sent = self._starts_sent, asyncio.Event()
                 try:
@@ -144,6 +145,16 @@ class Outbox:
                 await call.done_writing()
                 return
             await self.wake.wait()
+
+    def _add_unsent(self, request: pb.ConsumeRequest) -> None:
+        """Move the unsent requests that fit into one message to `request`."""
+        size = 0
+        for _ in range(min(len(self._unsent), _MAX_ITEMS_PER_MESSAGE)):
+            (unsent := self._unsent.popleft()).add_to(request)
+            if isinstance(unsent.message, pb.Ack):
+                size += len(unsent.message.result)
+                if size >= _RESULT_BYTES_PER_MESSAGE:
+                    return
 
     def on_stream_closed(self) -> None:
         """Unblock the callers of `report_start`. The next stream sends their reports."""

@@ -64,7 +64,10 @@ TASK_EVENTS = replace(
     aliases={"queue": "namespace", "id": "task_id"},
 )
 NAMESPACES, LANES, SCHEDULES = (_DEFINITIONS[name] for name in ("namespaces", "lanes", "schedules"))
-LIVE = tuple(replace(_DEFINITIONS[name], live=True) for name in ("members", "consumers", "leases", "metrics"))
+LIVE = tuple(
+    replace(_DEFINITIONS[name], live=True)
+    for name in ("backlog", "members", "consumers", "leases", "metrics")
+)
 
 
 class View(NamedTuple):

@@ -18,6 +18,7 @@ _NAMESPACES: Final = {
     "namespaces": "name",
     "lanes": "namespace",
     "schedules": "namespace",
+    "backlog": "namespace",
     "consumers": "namespace",
     "leases": "namespace",
 }

@@ -34,6 +34,7 @@ from z4sql.tasks.record import (
     FLAG_BY_CLOCK,
     FLAG_EXTERNAL_PAYLOAD,
     FLAG_EXTRAS,
+    FLAG_LARGE_RESULT,
     FLAG_MOVED,
     HEADER_BYTES,
     NONE,
@@ -83,6 +84,7 @@ TYPES: Final[dict[str, pa.DataType]] = {
     "limit_key": pa.string_view(),
     "unique_key": pa.string_view(),
     "result": pa.binary_view(),
+    "progress": pa.string_view(),
 }
 """The Arrow type of each task column.
 
@@ -96,6 +98,7 @@ _EXTRAS: Final = {
     "limit_key": Extra.LIMIT_KEY,
     "unique_key": Extra.UNIQUE_KEY,
     "result": Extra.RESULT,
+    "progress": Extra.PROGRESS,
 }
 """The columns that are stored as optional record fields, with the tag of each field."""
 
@@ -184,7 +187,8 @@ class Rows:
         if records is None:
             return
         self._data = records.data
-        self._starts = np.cumsum(records.lengths) - records.lengths
+        self._ends = np.cumsum(records.lengths)
+        self._starts = self._ends - records.lengths
         self._header = _Headers(self._data, self._starts)
         require(
             bool((self._header["version"] == RECORD_VERSION).all()),
@@ -303,6 +307,9 @@ class Rows:
             start = int(at[row])
             end = start + EXTRAS_LENGTH_BYTES + extras_length(data, start)
             values[row] = extra_value(name, decode_extras(data[start:end]))
+        if name == "result":
+            for row in np.flatnonzero(self._header["flags"] & FLAG_LARGE_RESULT).tolist():
+                values[row] = Record(data[self._starts[row] : self._ends[row]]).result
         return pa.array(values, TYPES[name])
 
     def _events_at(self) -> NDArray[np.int64]:
@@ -452,6 +459,8 @@ class SmallRowBatch:
                     "a payload must have the length that its record specifies",
                 )
                 return payloads
+            case "result":
+                return [record.result or None for record in self._records]
             case _ if name in _EXTRAS:
                 return [extra_value(name, record.extras) for record in self._records]
             case "metadata" | "events":

@@ -448,6 +448,7 @@ def build_namespaces_table(definition: TableDefinition, store: Store) -> pa.Tabl
         "name": list(found),
         **{field.name: list(map(attrgetter(field.name), settings)) for field in fields(NamespaceSettings)},
         "created_at": [clock.to_wall_clock(time_range.created_at_us) for time_range in settings],
+        "dead_retention_seconds": [item.effective_dead_retention_seconds for item in settings],
         "paused_until": [time_range.paused_until_us for time_range in settings],
         "archive": [archives[name].location if name in archives else None for name in found],
         "archived_until": [

@@ -124,7 +124,7 @@ class Lease(_message.Message):
     def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., next_attempt_at_us: _Optional[_Iterable[int]] = ..., lease_until_us: _Optional[int] = ..., owner: _Optional[bytes] = ..., session: _Optional[bytes] = ..., session_stream: _Optional[int] = ..., is_unary: _Optional[bool] = ...) -> None: ...
 
 class Settle(_message.Message):
-    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results")
+    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results", "progress")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACK: _ClassVar[Settle.Kind]
@@ -157,22 +157,31 @@ class Settle(_message.Message):
         key: int
         value: bytes
         def __init__(self, key: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
+    class ProgressEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: bytes
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
     TASK_KEYS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     KINDS_FIELD_NUMBER: _ClassVar[int]
     AT_US_FIELD_NUMBER: _ClassVar[int]
     ERRORS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
     task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     kinds: bytes
     at_us: _containers.RepeatedScalarFieldContainer[int]
     errors: _containers.ScalarMap[int, bytes]
     results: _containers.ScalarMap[int, bytes]
-    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ...) -> None: ...
+    progress: _containers.ScalarMap[int, bytes]
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ..., progress: _Optional[_Mapping[int, bytes]] = ...) -> None: ...
 
 class ChangeTask(_message.Message):
-    __slots__ = ("id_key", "kind", "etag", "deliver_at_us", "metadata", "payload")
+    __slots__ = ("id_key", "kind", "etag", "deliver_at_us", "metadata", "payload", "unique_key")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         CANCEL: _ClassVar[ChangeTask.Kind]
@@ -193,13 +202,15 @@ class ChangeTask(_message.Message):
     DELIVER_AT_US_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     id_key: bytes
     kind: ChangeTask.Kind
     etag: bytes
     deliver_at_us: int
     metadata: bytes
     payload: bytes
-    def __init__(self, id_key: _Optional[bytes] = ..., kind: _Optional[_Union[ChangeTask.Kind, str]] = ..., etag: _Optional[bytes] = ..., deliver_at_us: _Optional[int] = ..., metadata: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    unique_key: bytes
+    def __init__(self, id_key: _Optional[bytes] = ..., kind: _Optional[_Union[ChangeTask.Kind, str]] = ..., etag: _Optional[bytes] = ..., deliver_at_us: _Optional[int] = ..., metadata: _Optional[bytes] = ..., payload: _Optional[bytes] = ..., unique_key: _Optional[bytes] = ...) -> None: ...
 
 class ChangeTasks(_message.Message):
     __slots__ = ("from_key", "to_key", "states", "kind", "limit")
@@ -406,7 +417,7 @@ class RegisterMember(_message.Message):
     def __init__(self, name: _Optional[str] = ..., peer_address: _Optional[str] = ..., service_address: _Optional[str] = ..., sql_address: _Optional[str] = ..., metrics_address: _Optional[str] = ..., version: _Optional[str] = ...) -> None: ...
 
 class SetNamespace(_message.Message):
-    __slots__ = ("namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until_us", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "targets")
+    __slots__ = ("namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "dead_retention_seconds", "paused", "paused_until_us", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "targets")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
@@ -414,6 +425,7 @@ class SetNamespace(_message.Message):
     MAX_BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
     BACKOFF_MULTIPLIER_FIELD_NUMBER: _ClassVar[int]
     RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    DEAD_RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
     PAUSED_FIELD_NUMBER: _ClassVar[int]
     PAUSED_UNTIL_US_FIELD_NUMBER: _ClassVar[int]
     MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
@@ -430,6 +442,7 @@ class SetNamespace(_message.Message):
     max_backoff_ms: int
     backoff_multiplier: float
     retention_seconds: int
+    dead_retention_seconds: int
     paused: bool
     paused_until_us: int
     max_concurrency: int
@@ -439,7 +452,7 @@ class SetNamespace(_message.Message):
     burst: int
     burst_per_key: int
     targets: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., targets: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., targets: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DeleteNamespace(_message.Message):
     __slots__ = ("namespace",)

@@ -1,0 +1,153 @@
+"""Tests progress, large results, unique key lookups, dead retention and due counts against a real peer."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+
+import pymysql
+import pytest
+
+from z4sql.client import InvalidArgument, NewTask, NotFound, PreconditionFailed, WaitTimeout
+from z4sql.testing import TestCluster
+
+HOUR = timedelta(hours=1)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster(timeout_s=60) as started:
+        yield started
+
+
+@pytest.fixture
+def name() -> str:
+    return f"n{uuid.uuid4().hex}"
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline_s = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.1)
+
+
+def wait_for_rows(cluster: TestCluster, query: str, expected: list[tuple[object, ...]]) -> None:
+    def matches() -> bool:
+        try:
+            connection = pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4")
+        except pymysql.OperationalError:
+            return False
+        with connection, connection.cursor() as cursor:
+            cursor.execute(query)
+            return list(cursor.fetchall()) == expected
+
+    wait_until(matches)
+
+
+async def test_progress_reaches_readers_and_next_attempt(cluster: TestCluster, name: str) -> None:
+    async with cluster.async_client() as client, client.consume(name) as deliveries:
+        task_id = await client.create(name)
+        first = await anext(deliveries)
+        for page in range(40):
+            await first.report_progress({"page": page})
+        with pytest.raises(InvalidArgument):
+            await first.report_progress("é" * 513)
+        await first.extend()
+        task = await client.get(name, task_id)
+        assert task.progress == '{"page": 39}'
+        assert [event.kind for event in task.events] == ["created", "leased", "extended"]
+        await first.nack(delay=timedelta(0))
+        second = await anext(deliveries)
+        assert second.task.progress == task.progress
+        await second.report_progress("é" * 512)
+        await second.ack()
+    wait_for_rows(cluster, "SELECT progress FROM finished_last WHERE progress LIKE 'é%'", [("é" * 512,)])
+
+
+async def test_concurrent_large_results_are_stored_and_counted(cluster: TestCluster, name: str) -> None:
+    """Together, the results exceed the limits of one request and of one command."""
+    payloads = [b"", b"inline", b"p" * 5000] * 90
+    results = [b"%05d" % number + b"\xff" * 65531 for number in range(len(payloads))]
+    async with cluster.async_client() as client, client.consume(name, prefetch=300) as deliveries:
+        await client.quotas.set(name, max_bytes=1 << 30)
+        ids = await client.create_many([NewTask(name, payload=payload) for payload in payloads])
+        held = [await anext(deliveries) for _ in ids]
+        await asyncio.gather(*(item.ack(results[ids.index(item.task.id)]) for item in held))
+        stored = [(task.payload, task.result) async for task in client.list(name, with_payload=True)]
+        assert stored == list(zip(payloads, results, strict=True))
+        for rows in (3, 270):
+            query = (
+                f"SELECT payload, result FROM tasks WHERE namespace = '{name}' AND deliver_at BETWEEN "
+                f"NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY ORDER BY deliver_at, id LIMIT {rows}"
+            )
+            await asyncio.to_thread(wait_for_rows, cluster, query, stored[:rows])
+        assert (await client.quotas.set(name, max_bytes=1 << 31)).used_bytes > 270 << 16
+        await client.change_tasks(name, "purge")
+        assert (await client.quotas.set(name, max_bytes=1 << 30)).used_bytes == 0
+
+
+def test_unique_key_selects_latest_task_that_took_it(cluster: TestCluster, name: str) -> None:
+    client = cluster.client
+    for call in (client.get, client.wait, client.cancel):
+        with pytest.raises(NotFound):
+            call(name, unique_key="k")
+    first = client.create(name, unique_key="k", delay=HOUR)
+    with pytest.raises(InvalidArgument):
+        client.cancel(name, first, unique_key="k")
+    later = client.get(name, unique_key="k").deliver_at + HOUR
+    assert client.reschedule(name, unique_key="k", deliver_at=later).id == first
+    assert client.update(name, unique_key="k", payload=b"new").payload == b"new"
+    with pytest.raises(WaitTimeout):
+        client.wait(name, unique_key="k", timeout_s=0.01)
+    assert client.cancel(name, unique_key="k", request_id="once").id == first
+    with pytest.raises(PreconditionFailed):
+        client.run_now(name, unique_key="k")
+    second = client.create(name, unique_key="k")
+    assert client.cancel(name, unique_key="k", request_id="once").id == first
+    with client.consume(name) as deliveries:
+        next(iter(deliveries)).ack("answer")
+    assert client.wait(name, unique_key="k") == b"answer"
+    client.delete(name, unique_key="k")
+    with pytest.raises(NotFound):
+        client.get(name, second)
+
+
+def test_dead_tasks_have_their_own_retention(cluster: TestCluster, name: str) -> None:
+    client = cluster.client
+    assert client.namespaces.set(name, retention=timedelta(days=30)).dead_retention == timedelta(days=30)
+
+    def finish_tasks() -> None:
+        client.create_many([NewTask(name)] * 4)
+        with client.consume(name, limit=4) as deliveries:
+            for number, delivery in enumerate(deliveries):
+                delivery.ack() if number % 2 else delivery.dead("failed")
+
+    def wait_for_counts(done: int, dead: int) -> None:
+        wait_until(lambda: client.namespaces.get(name).tasks.items() >= {("done", done), ("dead", dead)})
+
+    finish_tasks()
+    assert client.namespaces.set(name, retention=timedelta(0)).dead_retention == timedelta(days=14)
+    wait_for_counts(0, 2)
+    client.namespaces.set(name, retention=HOUR, dead_retention=HOUR)
+    finish_tasks()
+    client.namespaces.set(name, dead_retention=timedelta(0))
+    wait_for_counts(2, 0)
+
+
+def test_due_count_covers_every_kind_of_waiting_task(cluster: TestCluster, name: str) -> None:
+    client = cluster.client
+    client.create(name, group="retrying")
+    with client.consume(name, limit=1) as deliveries:
+        next(iter(deliveries)).nack(delay=HOUR)
+    kinds = [{}, {"priority": 3}, {"group": "g"}, {"limit_key": "k", "priority": 1}]
+    client.create_many([NewTask(name, delay=delay, **kind) for kind in kinds for delay in (None, HOUR)])
+    assert client.namespaces.get(name).due_tasks == 4
+    client.create_many([NewTask(name, **kind) for kind in kinds[::2]] * 2_100)
+    wait_until(lambda: client.namespaces.get(name).due_tasks == 4_204)
+    wait_for_rows(cluster, f"SELECT * FROM backlog WHERE namespace = '{name}'", [(name, 4_204, 0)])
+    client.change_tasks(name, "cancel")
+    assert client.namespaces.get(name).due_tasks == 0

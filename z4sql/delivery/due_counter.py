@@ -1,0 +1,92 @@
+"""Counts the due tasks of each namespace without stalling the event loop.
+
+Tasks become due as time passes, so the state has no counter for them and the due index must be scanned. A
+small backlog is counted on every request. A large one is counted in the background, and that result is
+reused for `_REUSE_RATIO` times the CPU time that it took.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from raftcore import Store
+from z4sql.delivery.context import ReplicatedState
+from z4sql.tasks.due import DueReader
+from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.record import State
+
+_REUSE_RATIO: Final = 25
+_PAUSE_S: Final = 0.001
+"""The pause between two steps of a scan."""
+MAX_WAIT_S: Final = 1.0
+"""How long a request waits for background scans."""
+
+
+@dataclass(slots=True)
+class _Backlog:
+    """The count of a namespace that takes more than one step to scan."""
+
+    due_tasks: int = 0
+    """The result of the last scan, or the running total of the current one if that is higher."""
+    scan: asyncio.Task[None] | None = None
+    reuse_until_s: float = 0.0
+
+
+class DueCounter:
+    """Counts due tasks in the local replica. Times are monotonic cluster time."""
+
+    def __init__(self, state: ReplicatedState) -> None:
+        self._state = state
+        self._backlogs: dict[str, _Backlog] = {}
+
+    def estimate(self, namespace: str, now_us: int, after: bytes | None = None) -> int:
+        """Return the number of due tasks without waiting, and start a scan if that number is outdated.
+
+        Args:
+            namespace: The namespace.
+            now_us: The current time.
+            after: A cursor before all due tasks, if one is known. It skips the entries of delivered tasks.
+        """
+        store = self._state.store()
+        if store is None or not (scheduled := TaskReader(store).counts(namespace)[State.SCHEDULED]):
+            self._backlogs.pop(namespace, None)
+            return 0
+        backlog = self._backlogs.get(namespace) or _Backlog()
+        if backlog.scan is None and time.monotonic() >= backlog.reuse_until_s:
+            steps = DueReader(store).count_due_in_steps(namespace.encode(), after, now_us)
+            total = next(steps)
+            if (larger_total := next(steps, None)) is None:
+                self._backlogs.pop(namespace, None)
+                return min(total, scheduled)
+            backlog.due_tasks = max(backlog.due_tasks, larger_total)
+            backlog.scan = asyncio.create_task(self._finish_scan(store, backlog, steps, larger_total))
+            self._backlogs[namespace] = backlog
+        return min(backlog.due_tasks, scheduled)
+
+    async def count(self, namespace: str, now_us: int, deadline_s: float) -> int:
+        """Return `estimate`, but wait for a scan in progress until `time.monotonic` reaches `deadline_s`."""
+        estimate = self.estimate(namespace, now_us)
+        backlog = self._backlogs.get(namespace)
+        if backlog is None or backlog.scan is None:
+            return estimate
+        await asyncio.wait([backlog.scan], timeout=max(deadline_s - time.monotonic(), 0))
+        return self.estimate(namespace, now_us)
+
+    async def _finish_scan(self, store: Store, backlog: _Backlog, steps: Iterator[int], total: int) -> None:
+        worked_s = 0.0
+        try:
+            while self._state.store() is store:
+                started_s = time.thread_time()
+                if (next_total := next(steps, None)) is None:
+                    backlog.due_tasks = total
+                    return
+                total, worked_s = next_total, worked_s + time.thread_time() - started_s
+                backlog.due_tasks = max(backlog.due_tasks, total)
+                await asyncio.sleep(_PAUSE_S)
+        finally:
+            backlog.scan = None
+            backlog.reuse_until_s = time.monotonic() + _PAUSE_S + worked_s * _REUSE_RATIO

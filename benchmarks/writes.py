@@ -40,12 +40,14 @@ class Load:
         rpc: The call that z4 receives. CreateTasks carries a request ID, as it does from the Python client.
         callers: The number of concurrent calls, or of streams.
         batch_size: The number of tasks or puts in each call.
+        has_request_ids: True if each task has its own request ID.
     """
 
     name: str
     rpc: Rpc
     callers: int
     batch_size: int = 1
+    has_request_ids: bool = False
 
 
 BATCHES = Load("Batches of 500, 16 callers", Rpc.CREATE_TASKS, 16, BATCH_SIZE)
@@ -54,7 +56,8 @@ STREAMS = Load("16 streams, against etcd's puts from 64 callers", Rpc.CREATE_TAS
 LOADS = (
     Load("Single creates, one caller", Rpc.CREATE_TASK, 1),
     SINGLE_CREATES,
-    Load("Single creates, 64 callers, with request IDs", Rpc.CREATE_TASKS, 64),
+    Load("Single creates, 64 callers, with request IDs", Rpc.CREATE_TASK, 64, has_request_ids=True),
+    Load("Python client's batches of one, 64 callers", Rpc.CREATE_TASKS, 64),
     Load("Single creates, 256 callers", Rpc.CREATE_TASK, 256),
     STREAMS,
     BATCHES,
@@ -62,7 +65,9 @@ LOADS = (
 
 
 def _build_creates(load: Load) -> Iterator[bytes]:
-    tasks = build_tasks(_name_namespace(load), _DISTINCT_TASKS)
+    tasks = list(build_tasks(_name_namespace(load), _DISTINCT_TASKS))
+    for task in tasks if load.has_request_ids else ():
+        task.request_id = UNIQUE_ID
     if load.rpc is not Rpc.CREATE_TASKS:
         return repeat_with_fresh_ids(task.SerializeToString() for task in tasks)
     return repeat_with_fresh_ids(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any, Final
 
 from grpc import StatusCode
@@ -27,6 +28,7 @@ from h2rpc.grpc_messages import (
 
 _START: Final = ((b":status", b"200"), CONTENT_TYPE)
 _OK: Final = ((b"grpc-status", b"0"),)
+_NO_OPTIONS: Final = CallOptions(None, b"")
 
 
 class DirectCall:
@@ -46,12 +48,17 @@ class DirectCall:
         self._half_closed = ended
         self.has_ended = False
         """True once the response has been sent or the client has cancelled the call."""
-        self._options = CallOptions(None, b"")
+        self._options = _NO_OPTIONS
         try:
             self._options = CallOptions.of(headers)
         except CallEnded as error:
             self.end(error)
-        self._messages = MessageParser(max_message_bytes, self._options.encoding)
+        self._max_message_bytes = max_message_bytes
+        self._has_data = False
+
+    @cached_property
+    def _messages(self) -> MessageParser:
+        return MessageParser(self._max_message_bytes, self._options.encoding)
 
     def invocation_metadata(self) -> Metadata:
         return metadata_of(self._headers)
@@ -74,6 +81,7 @@ class DirectCall:
 
     def on_data(self, data: bytes, ended: bool) -> None:
         self._half_closed = ended
+        self._has_data = True
         if data:
             self._connection.engine.consumed(len(data), self._stream_id)
         if self.has_ended:
@@ -178,6 +186,14 @@ class UnaryCall(DirectCall):
 
     def on_data(self, data: bytes, ended: bool) -> None:
         is_plain_and_whole = ended and self._options.encoding == b"identity"
+        size = len(data) - 5
+        is_only_frame = is_plain_and_whole and not (self._has_data or self.has_ended)
+        if is_only_frame and size <= self._max_message_bytes and int.from_bytes(data[:5], "big") == size:
+            # Most requests are one uncompressed message in one frame, which needs no parser.
+            self._half_closed = True
+            self._connection.engine.consumed(len(data), self._stream_id)
+            self._begin(data[5:], self)
+            return
         if self._admit is not None and not (is_plain_and_whole or self.has_ended):
             try:
                 self._admit(self.invocation_metadata(), self.peer())

@@ -38,11 +38,15 @@ _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _GZIP_OR_DEFLATE: Final = 47
 """The zlib `wbits` value that accepts both gzip and deflate headers."""
 _CODES: Final = {str(code.value[0]).encode(): code for code in StatusCode}
+_PROTOCOL_HEADERS: Final = frozenset(
+    (b":method", b":scheme", b":path", b":authority", b"te", b"content-type", b"grpc-accept-encoding")
+)
+"""The headers that every call has. They are neither options nor metadata, so they are never decoded."""
 
 
 def is_grpc(content_type: bytes) -> bool:
     """Return True for a gRPC content type. gRPC-Web is a different protocol and does not match."""
-    return bool(_CONTENT_TYPE.match(content_type))
+    return content_type == b"application/grpc" or bool(_CONTENT_TYPE.match(content_type))
 
 
 class CallEnded(Exception):
@@ -274,8 +278,14 @@ def fields(metadata: Metadata) -> list[tuple[bytes, bytes]]:
 def metadata_of(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
     """Convert header fields to gRPC metadata. `CallOptions.of` must have validated them first."""
     return tuple(
-        (name.decode("latin-1"), _decode_base64(value) if name.endswith(b"-bin") else value.decode("latin-1"))
-        for name, value in headers
+        [
+            (
+                name.decode("latin-1"),
+                _decode_base64(value) if name.endswith(b"-bin") else value.decode("latin-1"),
+            )
+            for name, value in headers
+            if name not in _PROTOCOL_HEADERS
+        ]
     )
 
 
@@ -294,6 +304,8 @@ class CallOptions(NamedTuple):
         """
         timeout, encoding = None, b"identity"
         for name, value in headers:
+            if name in _PROTOCOL_HEADERS:
+                continue
             if name == b"grpc-timeout":
                 timeout = _timeout_s(value)
             elif name == b"grpc-encoding":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Final, NamedTuple, TypeVar
 
@@ -226,11 +226,9 @@ class TaskCreates:
             async with holder.evictable(buffer_full()):  # A batch that has started is never evicted.
                 holder.hold(len(data))
             if is_forwarded(context):
-                return await _wait_until_deadline(call_task(self._creator.lead_batch(data)), context)
+                return await _wait_until_deadline(self._creator.lead_batch(data), context)
             timeout_s = time_left_s(context)
-            answer = await _wait_until_deadline(
-                call_task(self._creator.create_batch(data, timeout_s)), context
-            )
+            answer = await _wait_until_deadline(self._creator.create_batch(data, timeout_s), context)
         self._count("CreateTasks", answer.counts, context)
         return answer.data
 
@@ -297,12 +295,13 @@ def _evicted_error() -> CallError:
     )
 
 
-async def _wait_until_deadline(future: asyncio.Future[T], context: Context) -> T:
-    """Wait for `future` until shortly after the deadline of the call.
+async def _wait_until_deadline(work: Awaitable[T], context: Context) -> T:
+    """Wait for `work` until shortly after the deadline of the call.
 
     The grace period lets the operation report its own timeout, which can state that nothing was written.
     """
     try:
-        return await asyncio.wait_for(future, time_left_s(context) + _CLOSE_TIMEOUT_S)
+        async with asyncio.timeout(time_left_s(context) + _CLOSE_TIMEOUT_S):
+            return await work
     except TimeoutError:
         raise outcome_unknown() from None

@@ -31,7 +31,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from h2rpc.read_scheduler import Share, call_task
+from h2rpc.read_scheduler import Share
 from h2rpc.sockets import address_text
 from z4sql.rpc.errors import (
     NO_LEADER,
@@ -58,6 +58,8 @@ _MAX_CALLERS: Final = 1_024
 """Number of callers whose recent conversion time is tracked for fair scheduling."""
 _DEADLINE_GRACE_S: Final = 0.25
 """Grace period after a deadline, so that a handler can return its own, more specific error."""
+_WATCH_DELAY_S: Final = 0.02
+"""How long a call runs before its connection is watched. Most calls finish sooner, and save that work."""
 _GZIP: Final = 16 + zlib.MAX_WBITS
 _TIMEOUT_DIGITS: Final = 10
 _CLIENT_CLOSED: Final = 499
@@ -217,7 +219,7 @@ class JsonGateway:
             raise CallError(StatusCode.UNIMPLEMENTED, f"unsupported content-encoding {encoding!r}; use gzip")
         async with self._bodies.read(request, self._max_bytes) as body:
 
-            def convert(on_value: Callable[[], None]) -> bytes:
+            def convert(on_value: Callable[[], None] | None) -> bytes:
                 text = body if encoding == "identity" else _decompress(body, self._max_bytes)
                 read_message(text, message, on_value)
                 return message.SerializeToString()
@@ -226,7 +228,11 @@ class JsonGateway:
             return await self._convert(request, caller_key, size, convert)
 
     async def _convert(
-        self, request: Request, caller_key: str, size: int, convert: Callable[[Callable[[], None]], bytes]
+        self,
+        request: Request,
+        caller_key: str,
+        size: int,
+        convert: Callable[[Callable[[], None] | None], bytes],
     ) -> bytes:
         """Run a conversion between JSON and protobuf, in a thread if the message is large.
 
@@ -236,11 +242,11 @@ class JsonGateway:
             request: The HTTP request, which is watched for a disconnect.
             caller_key: The caller that the conversion time is charged to.
             size: The size of the input, in bytes.
-            convert: Performs the conversion. Before each value it must call its argument, which raises an
-                error if the client has disconnected.
+            convert: Performs the conversion. Before each value it must call its argument, unless that is
+                None. The call raises an error if the client has disconnected.
         """
         if size <= _MAX_INLINE_BYTES:
-            return convert(lambda: None)
+            return convert(None)
         lock = self._small_lock if size <= _MAX_SMALL_BYTES else self._large_lock
         return await while_connected(request, _convert_in_thread(lock, caller_key, convert))
 
@@ -351,23 +357,35 @@ async def while_connected(request: Request, work: Awaitable[T], timeout_s: float
         TimeoutError: If `work` takes longer than `timeout_s` seconds.
         CallError: If the client disconnects or this peer is stopping.
     """
-    working = call_task(work)
-    watching = asyncio.create_task(wait_for_disconnect(request))
+    timeout = asyncio.timeout(timeout_s)
+    watcher: asyncio.Task[None] | None = None
+    is_disconnected = False
+
+    async def watch() -> None:
+        nonlocal is_disconnected
+        await wait_for_disconnect(request)
+        is_disconnected = True
+        if not timeout.expired():
+            timeout.reschedule(0.0)
+
+    def start_watching() -> None:
+        nonlocal watcher
+        watcher = asyncio.create_task(watch())
+
+    timer = asyncio.get_running_loop().call_later(_WATCH_DELAY_S, start_watching)
     try:
-        await asyncio.wait((working, watching), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-        if not working.done():
-            working.cancel()
-            await asyncio.wait((working,))
-        if not working.cancelled():
-            return working.result()
-        if watching.done():
-            raise client_disconnected_error()
-        raise TimeoutError
+        async with timeout:
+            return await work
+    except TimeoutError:
+        if is_disconnected:
+            raise client_disconnected_error() from None
+        raise
     except asyncio.CancelledError:
         raise shutting_down() from None
     finally:
-        watching.cancel()
-        working.cancel()
+        timer.cancel()
+        if watcher is not None:
+            watcher.cancel()
 
 
 async def wait_for_disconnect(request: Request) -> None:

@@ -74,7 +74,7 @@ class _FieldRef(NamedTuple):
     as_text: bool
 
 
-def read_message(data: bytes, message: Message, on_value: Callable[[], None] = lambda: None) -> None:
+def read_message(data: bytes, message: Message, on_value: Callable[[], None] | None = None) -> None:
     """Parse JSON into `message`. Empty `data` is treated as an empty object.
 
     Unknown fields are rejected. If they were ignored, a misspelled delay would deliver a task immediately.
@@ -87,7 +87,7 @@ def read_message(data: bytes, message: Message, on_value: Callable[[], None] = l
     _fill(message, read_json(data or b"{}", on_value), "")
 
 
-def read_json(data: bytes, on_value: Callable[[], None]) -> object:
+def read_json(data: bytes, on_value: Callable[[], None] | None) -> object:
     """Parse a JSON request body, with limits on its number of values.
 
     Args:
@@ -97,8 +97,11 @@ def read_json(data: bytes, on_value: Callable[[], None]) -> object:
     Raises:
         CallError: INVALID_ARGUMENT if the JSON is malformed or exceeds a limit.
     """
+    # A short body cannot exceed the limits, because each value takes at least two bytes.
+    is_short = on_value is None and len(data) <= 2 * min(MAX_MEMBERS, MAX_VALUES)
+    decoder = _FAST_DECODER if is_short else _decoder(on_value or (lambda: None))
     try:
-        return _decoder(on_value).decode(data.decode("utf-8-sig"))
+        return decoder.decode(data.decode("utf-8-sig"))
     except UnicodeDecodeError:
         raise malformed("the request body must be UTF-8 encoded JSON") from None
     except RecursionError:
@@ -179,6 +182,9 @@ def _build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return members
 
 
+_FAST_DECODER: Final = json.JSONDecoder(object_pairs_hook=_build_object, parse_int=_parse_int)
+
+
 def _fill(message: Message, source: object, prefix: str) -> None:
     """Copy the JSON object `source` into `message`. `prefix` is its field path, empty at the root."""
     if not isinstance(source, dict):
@@ -248,6 +254,8 @@ def _set_value(message: Message, ref: _FieldRef, value: object, path: str) -> No
             setattr(message, field.name, value.encode())
         elif field.type == FieldDescriptor.TYPE_BYTES:
             setattr(message, field.name, _from_base64(value))
+        elif field.type == FieldDescriptor.TYPE_STRING and isinstance(value, str) and not field.is_repeated:
+            setattr(message, field.name, value)
         else:
             json_format.ParseDict({field.name: value}, message)
     except (json_format.ParseError, ValueError):

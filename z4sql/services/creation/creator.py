@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -51,6 +51,8 @@ one can be filling.
 """
 _MAX_TASK_BYTES = MAX_PAYLOAD_BYTES + (64 << 10)
 """An upper bound on the size of a valid request. Forwarding a larger one could fail its whole batch."""
+_MAX_SMALL_BATCH_BYTES: Final = 2 << 10
+"""The size up to which a CreateTasks call waits to share a round of replication, as a single create does."""
 _NOTHING_DONE = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED})
 
 
@@ -74,6 +76,8 @@ class Creator:
         self._forwarder = Forwarder(context.forwarding, self.lead_batch)
         self._pending: list[_PendingCreate] = []
         self._pending_bytes = 0
+        self._pending_batches: list[tuple[bytes, Callable[[bytes | RaftError], None]]] = []
+        """The commands of small CreateTasks calls, which are proposed with the pending creates."""
         self._batch = OpenBatch(self._propose_pending)
 
     async def close(self) -> None:
@@ -112,6 +116,11 @@ class Creator:
         return None
 
     def _propose_pending(self) -> None:
+        batches, self._pending_batches = self._pending_batches, []
+        for data, ended in batches:
+            self._submit(data, ended)
+        if not self._pending:
+            return
         arrived, self._pending = self._pending, []
         size, self._pending_bytes = self._pending_bytes, 0
         if len(arrived) <= MAX_TASKS_PER_COMMAND and size <= GROUP_BYTES:
@@ -144,8 +153,11 @@ class Creator:
             self._batch.answered(len(creates))
             _report_results(creates, command, None)
             return
+        self._submit(command.data, ended)
+
+    def _submit(self, command: bytes, ended: Callable[[bytes | RaftError], None]) -> None:
         try:
-            self._host.propose(command.data, ended)
+            self._host.propose(command, ended)
         except NotAccepted as error:
             ended(error)
 
@@ -206,7 +218,11 @@ class Creator:
             [new_task(task) for task in request.tasks], request.request_id, with_etags=request.with_etags
         )
 
+        is_small = len(data) <= _MAX_SMALL_BATCH_BYTES
+
         def ended(result: bytes | RaftError) -> None:
+            if is_small:
+                self._batch.answered()
             if future.done():
                 return
             if isinstance(result, bytes):
@@ -216,11 +232,13 @@ class Creator:
 
         if command.data is None:
             future.set_result(encode_batch_response(command, None))
-            return future
-        try:
-            self._host.propose(command.data, ended)
-        except NotAccepted as error:
-            raise from_raft(error) from None
+        elif is_small:
+            self._pending_batches.append((command.data, ended))
+            self._batch.add()
+            if len(self._pending_batches) >= MAX_GATHERED_TASKS:
+                self._batch.end()
+        else:
+            self._submit(command.data, ended)
         return future
 
 

@@ -68,13 +68,16 @@ def encode_created_task(
         ).SerializeToString()
     if (
         request.HasField("deliver_at")
-        and not request.deliver_at.nanos
-        and not (request.request_id or request.tts_seconds or request.tts_ms or request.HasField("expire_at"))
+        and not request.deliver_at.nanos % 1000
+        and not (request.tts_seconds or request.tts_ms or request.HasField("expire_at"))
         and not request.unique_key
         and not UnknownFieldSet(request)
     ):
         tail = _TASK_ETAG_HEAD + etag.encode() if etag else b""
-        return b"".join((_TASK_ID_HEAD, task_id.encode(), data, _TASK_SCHEDULED, tail))
+        if request.request_id:
+            tail += pb.Task(request_id=request.request_id).SerializeToString()
+        # The request ID has the field number of the task ID. The last occurrence of a field takes precedence.
+        return b"".join((data, _TASK_ID_HEAD, task_id.encode(), _TASK_SCHEDULED, tail))
     task = pb.Task(
         id=task_id,
         namespace=request.namespace,

@@ -345,7 +345,7 @@ async def test_unauthenticated_request_is_not_decompressed(
     services.add_to(application)
     listener = Listener(application, "127.0.0.1", 0, direct=direct_calls(methods) if is_direct else {})
     await listener.start()
-    monkeypatch.setattr(MessageParser, "_inflated", lambda *_: pytest.fail("unpacked"))
+    monkeypatch.setattr(MessageParser, "_decompress_inline", lambda *_: pytest.fail("unpacked"))
     packed = {"compression": grpc.Compression.Gzip, "timeout": 60}
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
         with pytest.raises(grpc.aio.AioRpcError) as rejection:

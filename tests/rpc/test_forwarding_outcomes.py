@@ -105,7 +105,7 @@ async def send(known: FakeLeadership, lead: Lead, *, tried: bool = False) -> Cal
 def test_local_create_reports_unknown_outcome_only_if_it_may_have_applied(
     lead: Lead, tried: bool, code: StatusCode
 ) -> None:
-    error = asyncio.run(send(FakeLeadership(local=True), lead, was_attempted=tried))
+    error = asyncio.run(send(FakeLeadership(local=True), lead, tried=tried))
     assert error.code is code
     assert (error.reason == OUTCOME_UNKNOWN) == (code is StatusCode.DEADLINE_EXCEEDED)
 

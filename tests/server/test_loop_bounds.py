@@ -20,7 +20,7 @@ from raftcore.core.types import Index, NodeId, ShardId
 from raftcore.host.runner import ReplicaRunner
 from raftcore.kv import watches
 from raftcore.kv._pb import kv_pb2 as kv
-from tests.delivery.test_fairness import Steady
+from tests.delivery.test_fairness import SteadyConsumer
 from tests.delivery.world import World, run
 from tests.raftcore.kv.test_shard import command, serving
 from tests.raftcore.replica.driver import Calls, Cluster
@@ -191,7 +191,7 @@ def test_pattern_consumer_joins_its_queues_in_steps(
         with count_calls(due_queue.DueQueue, "__init__") as counter:
             if not connects_first:
                 await world.create(list(map(NewTask, names)))
-            consumer = Steady(world, ["a.*"], 10)
+            consumer = SteadyConsumer(world, ["a.*"], 10)
             if connects_first:
                 await world.create(list(map(NewTask, names)))
             assert sorted(await asyncio.wait_for(consumer.had(100), 60)) == sorted(names)
@@ -206,11 +206,11 @@ def test_pattern_consumer_gets_tasks_of_a_recreated_namespace(tmp_path: Path) ->
 
     async def play() -> None:
         world = World(tmp_path / "state", 1)
-        Steady(world, ["other.*"], 1)
+        SteadyConsumer(world, ["other.*"], 1)
         await world.create([NewTask("a")])
         await world.carry_out(purge(TaskLog()))
         assert await world.carry_out(world.builder.delete_namespace("a")) == b"\1"
-        consumer = Steady(world, ["a*"], 1)
+        consumer = SteadyConsumer(world, ["a*"], 1)
         await world.create([NewTask("a")])
         assert await asyncio.wait_for(consumer.had(1), 60) == ["a"]
 
@@ -223,7 +223,7 @@ def test_leases_of_a_departed_consumer_are_returned_in_steps(
     async def play() -> None:
         world = World(tmp_path / "state", 1)
         await world.create([NewTask("a")] * 100)
-        Steady(world, ["a"], 100)
+        SteadyConsumer(world, ["a"], 100)
         await asyncio.sleep(1)
         with count_calls(leases.SettlementBatcher, "add") as counter:
             world.dispatcher.consumers[0].leave()

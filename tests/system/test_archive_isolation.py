@@ -106,7 +106,7 @@ def test_backlog_of_one_namespace_does_not_delay_another(
         for _ in range(4):  # More than one page.
             client.cancel("large", client.create("large", payload=bytes(1 << 20), delay=timedelta(days=1)))
     finish(peer, "small")
-    monkeypatch.setattr(archive, "TURN_S", 0)
+    monkeypatch.setattr(archive, "TIME_SLICE_S", 0)
     assert run_archiver(peer, tmp_path, "--once", "large", "small") == 0
     order = [line.partition("namespace=")[2][:5] for line in capsys.readouterr().out.splitlines()]
     assert order[:3] == ["large", "small", "large"]

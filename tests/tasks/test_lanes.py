@@ -356,5 +356,5 @@ def planted(right: str, wrong: str) -> Callable[[], lanes.LaneTable]:
         # Dataclasses look up their module in `sys.modules`.
         patched.setitem(sys.modules, lanes.__name__, changed)
         exec(compile(source.replace(right, wrong), "planted", "exec"), changed.__dict__)
-    changed.__dict__.update(_READ_AHEAD=lanes._READ_AHEAD, _KEPT_MAX=lanes._KEPT_MAX)
+    changed.__dict__.update(_READ_AHEAD=lanes._READ_AHEAD, _MAX_CACHED_LANES=lanes._MAX_CACHED_LANES)
     return changed.LaneTable  # type: ignore[no-any-return]  # of a module that was made here

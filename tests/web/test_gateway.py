@@ -21,9 +21,9 @@ from tests.h2rpc.frames import (
     END_STREAM,
     HEADERS,
     OPENING,
-    answer_to,
     frame,
     literal,
+    response_to,
 )
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.methods import Context, Methods
@@ -200,7 +200,7 @@ async def test_call_interrupted_by_shutdown_reports_unknown_outcome(version: str
     else:
         lines = b"".join(b"%b: %b\r\n" % field for field in ((b"host", b"a"), *fields))
         sent = b"POST %b HTTP/1.1\r\n%b\r\n{}" % (PATH.encode(), lines)
-    answering = asyncio.ensure_future(answer_to(listener.port, sent))
+    answering = asyncio.ensure_future(response_to(listener.port, sent))
     async with asyncio.timeout(WAIT_S):
         await started.wait()
         await listener.stop(0.1)

@@ -12,7 +12,7 @@ MYSQL := $(if $(Z4_REFERENCE_SERVER),,.mysql/mysqld)
 
 PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --timeout 300
 
-.PHONY: help setup upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
+.PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-single bench-consensus bench-backups bench-stalls screenshots proto \
 	docs settings-doc compose_up compose_down clean
 
@@ -34,9 +34,13 @@ $(BIN)/python:
 	exit 1
 
 # Most installed modules are never imported, so they are not compiled in advance.
-$(STAMP): pyproject.toml constraints.txt | $(BIN)/python
+$(STAMP): pyproject.toml constraints.txt z4sql/tasks/accelerator/loops.c | $(BIN)/python
 	$(BIN)/pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[dev,demo]'
 	touch $@
+
+## Compile the C accelerator and show any errors. `make setup` also compiles it, but ignores a failure.
+accelerator: | $(BIN)/python
+	$(BIN)/python z4sql/tasks/accelerator/build.py
 
 ## Pin the newest allowed version of every dependency in constraints.txt.
 upgrade-deps: | $(BIN)/python
@@ -92,13 +96,27 @@ test-clients: $(STAMP)
 ## Run each fuzz target for FUZZ_S seconds. Findings are saved in .fuzz/.
 FUZZ_S ?= 60
 FUZZ_TARGETS ?= packets statements lowering connections
-fuzz: $(STAMP)
-	$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/pip install --quiet --disable-pip-version-check atheris
+fuzz: $(VENV)/.atheris-installed
 	set -e; for target in $(FUZZ_TARGETS); do \
 		mkdir -p .fuzz/$$target; \
 		$(BIN)/python -m fuzz.$$target -max_total_time=$(FUZZ_S) -timeout=10 -rss_limit_mb=3000 -max_len=4096 \
 			-verbosity=0 -print_final_stats=1 -artifact_prefix=.fuzz/$$target- .fuzz/$$target fuzz/corpus/$$target; \
 	done
+
+## Fuzz the C accelerator under AddressSanitizer and UBSan for SANITIZE_S seconds. Needs GCC.
+SANITIZE_S ?= 600
+fuzz-accelerator: $(VENV)/.atheris-installed
+	mkdir -p .fuzz/accelerator
+	CC=gcc CFLAGS='-g -O1 -fsanitize=address,undefined -fno-sanitize-recover=all' \
+		$(BIN)/python z4sql/tasks/accelerator/build.py .fuzz/sanitized.so
+	FUZZ_LIBRARY=.fuzz/sanitized.so LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libstdc++.so)" \
+		ASAN_OPTIONS=detect_leaks=0 PYTHONMALLOC=malloc \
+		$(BIN)/python -m fuzz.accelerator -max_total_time=$(SANITIZE_S) -timeout=60 -rss_limit_mb=3000 -max_len=1024 \
+		-len_control=0 -verbosity=0 -print_final_stats=1 -artifact_prefix=.fuzz/accelerator- .fuzz/accelerator
+
+$(VENV)/.atheris-installed: $(STAMP)
+	$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/pip install --quiet --disable-pip-version-check atheris
+	touch $@
 
 ## Regenerate the README's screenshot of the console. Needs Chromium.
 screenshots: $(STAMP)

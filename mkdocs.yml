@@ -99,6 +99,7 @@ nav:
       - Operate a cluster:
           - how-to/run-a-cluster.md
           - how-to/deploy-as-a-service.md
+          - how-to/use-the-c-accelerator.md
           - how-to/manage-voters-and-replicas.md
           - how-to/monitor-a-cluster.md
           - how-to/back-up-and-restore.md

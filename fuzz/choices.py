@@ -20,9 +20,9 @@ class Choices:
 
     def below(self, bound: int) -> int:
         width = 1 if self._narrow and bound <= 1 << 8 else 2
-        return int.from_bytes(self.taken(width), "little") % max(1, bound)
+        return int.from_bytes(self.take(width), "little") % max(1, bound)
 
-    def taken(self, count: int) -> bytes:
+    def take(self, count: int) -> bytes:
         piece = self._data[self._at : self._at + count]
         self._at += count
         return piece

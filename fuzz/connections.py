@@ -47,9 +47,9 @@ def one_input(data: bytes) -> None:
     choices = Choices(data)
     match choices.below(4):
         case 0:
-            sent = choices.taken(len(data))
+            sent = choices.take(len(data))
         case 1:
-            sent = OPENING + choices.taken(len(data))
+            sent = OPENING + choices.take(len(data))
         case _:
             sent = OPENING + b"".join(_frames(choices))
     _loop.run_until_complete(_conversation(sent))
@@ -68,17 +68,17 @@ def _frames(choices: Choices) -> list[bytes]:
                 block = request(b"/test.Service/" + _METHODS[choices.below(len(_METHODS))], *fields)
                 sent.append(frame(1, (4, 5, 0)[choices.below(3)], stream, block))
             case 2 | 3:
-                body = message(choices.taken(choices.below(30)))
+                body = message(choices.take(choices.below(30)))
                 sent.append(frame(0, choices.below(2), stream, body[: len(body) - choices.below(3)]))
             case 4:
                 sent.append(frame(3, 0, stream, b"\0\0\0\x08"))
             case 5:
-                sent.append(frame(8, 0, stream * choices.below(2), choices.taken(4)))
+                sent.append(frame(8, 0, stream * choices.below(2), choices.take(4)))
             case 6:
-                sent.append(frame(9, 4, stream, literal(b"x", choices.taken(choices.below(30)))))
+                sent.append(frame(9, 4, stream, literal(b"x", choices.take(choices.below(30)))))
             case _:
                 sent.append(
-                    frame(choices.below(12), choices.below(256), stream, choices.taken(choices.below(20)))
+                    frame(choices.below(12), choices.below(256), stream, choices.take(choices.below(20)))
                 )
     return sent
 

@@ -84,7 +84,7 @@ def _command(choices: Choices) -> bytes:
         case 0 | 1:
             return bytes((Commands.COM_STMT_PREPARE.value,)) + _STATEMENTS[choices.below(len(_STATEMENTS))]
         case 2 | 3:
-            values = choices.taken(choices.below(40))
+            values = choices.take(choices.below(40))
             flags = bytes((choices.below(4),)) + struct.pack("<I", 1)
             return bytes((Commands.COM_STMT_EXECUTE.value,)) + statement + flags + values
         case 4:
@@ -92,19 +92,17 @@ def _command(choices: Choices) -> bytes:
             return bytes((Commands.COM_STMT_FETCH.value,)) + statement + rows
         case 5:
             place = struct.pack("<H", choices.below(4))
-            return bytes((Commands.COM_STMT_SEND_LONG_DATA.value,)) + statement + place + choices.taken(9)
+            return bytes((Commands.COM_STMT_SEND_LONG_DATA.value,)) + statement + place + choices.take(9)
         case 6:
             return bytes((Commands.COM_STMT_RESET.value,)) + statement
         case 7:
             return bytes((Commands.COM_STMT_CLOSE.value,)) + statement
         case 8:
-            return (
-                bytes((Commands.COM_CHANGE_USER.value,)) + b"ann\0\0z4\0" + choices.taken(choices.below(30))
-            )
+            return bytes((Commands.COM_CHANGE_USER.value,)) + b"ann\0\0z4\0" + choices.take(choices.below(30))
         case 9:
             return bytes((Commands.COM_QUERY.value,)) + _STATEMENTS[choices.below(len(_STATEMENTS))]
         case _:
-            return bytes((choices.below(256),)) + choices.taken(choices.below(20))
+            return bytes((choices.below(256),)) + choices.take(choices.below(20))
 
 
 async def _conversation(sent: bytes, choice: int) -> None:

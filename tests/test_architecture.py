@@ -90,7 +90,7 @@ LAYERS = {
     "cli.cluster": "raftcore.kv times proto access client rpc backup server cli.base",
     "cli.z4t": "cli.base cli.tasks cli.cluster",
     "cli.dev": "proto client server testing cli.base cli.z4t",
-    "cli.z4": "access runtime server testing cli.base cli.tasks cli.cluster cli.dev",
+    "cli.z4": "versions access tasks runtime server testing cli.base cli.tasks cli.cluster cli.dev",
     "cli": "grpc_defaults",
 }
 EXCEPTIONS = {

@@ -94,7 +94,7 @@ def test_directory_creation_error_names_the_variable(tmp_path: Path, variable: s
 
 @pytest.mark.parametrize("program", ["z4", "z4t"])
 def test_programs_print_their_version(program: str) -> None:
-    assert run(f"z4sql.cli.{program}", "--version").stdout == f"{program} {RELEASE}\n"
+    assert run(f"z4sql.cli.{program}", "--version").stdout.startswith(f"{program} {RELEASE}\n")
 
 
 def test_first_log_event_reports_the_version_and_data_directory(tmp_path: Path) -> None:

@@ -32,10 +32,11 @@ with ImportBlocker("rich"):
     )
 from z4sql.cli.base.connection import read_endpoints
 from z4sql.cli.base.errors import CommandError, redact_stderr
-from z4sql.cli.base.parser import Commands, Parser, PrintVersion, create_common_flags, format_example
+from z4sql.cli.base.parser import Commands, Parser, create_common_flags, format_example
 from z4sql.cli.base.terminal import escaped_output
 from z4sql.cli.cluster import backup
 from z4sql.cli.tasks import archive, push
+from z4sql.versions import RELEASE
 
 _TOPICS: Final = {
     "services": ("server", "push", "archive"),
@@ -43,6 +44,16 @@ _TOPICS: Final = {
     "security": ("user", "certs"),
     "disaster recovery": ("restore", "recover"),
 }
+
+
+class _PrintServerVersion(argparse.Action):
+    """The action of ``--version``, which also prints the implementation that a peer would use."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
+        from z4sql.tasks import accelerator
+
+        print(f"{parser.prog} {RELEASE}\ntask loops: {accelerator.status}")
+        parser.exit()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -59,7 +70,12 @@ def make_parser() -> argparse.ArgumentParser:
         epilog=format_example("z4 demo"),
         allow_abbrev=False,
     )
-    parser.add_argument("--version", action=PrintVersion, nargs=0, help="print the version")
+    parser.add_argument(
+        "--version",
+        action=_PrintServerVersion,
+        nargs=0,
+        help="print the version, and whether the C accelerator is in use",
+    )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     _add_server(_add_command(commands, "server", "run a peer", "--peer-id peer1 --bootstrap-cluster"))
     _add_demo(_add_command(commands, "demo", "run a local three-peer cluster with sample data", "--once"))

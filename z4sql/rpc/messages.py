@@ -22,6 +22,7 @@ from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError, invalid, malformed
 from z4sql.rpc.limits import check_limits
+from z4sql.tasks import accelerator
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.events import EVENT_NAMES
 from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
@@ -33,6 +34,7 @@ from z4sql.tasks.record import (
     NONE,
     STATE_NAMES,
     Extra,
+    Header,
     Record,
     etag,
     read_header,
@@ -282,14 +284,11 @@ def encode_settled(token: int) -> bytes:
 def encode_task(delivery: Delivery) -> bytes:
     """Encode the delivered task as a Task message, without its event history."""
     record, place = delivery.record, delivery.task_key
-    header, at = read_header(record), HEADER_BYTES
-    if clock := delivery.clock:
-        attempt_at_us = header.last_attempt_at_us
-        clock.show(header)
-        if header.lease_until_us != NONE:
-            # Use the current offset, so that `lease_until` minus the attempt time is the lease duration even
-            # if the clock was stepped.
-            header.last_attempt_at_us = attempt_at_us + clock.offset_us
+    if loops := accelerator.loops:
+        shown = bytes(_read_shown_header(delivery)) + record[HEADER_BYTES:] if delivery.clock else record
+        if task := loops.encode_task(delivery.task_id, place, shown, delivery.payload, etag(record)):
+            return task
+    header, at = _read_shown_header(delivery), HEADER_BYTES
     metadata = record[at : (at := at + header.metadata_length)]
     owner = record[at : (at := at + header.lease_owner_length)]
     error = record[at : (at := at + header.last_error_length)]
@@ -328,6 +327,19 @@ def encode_task(delivery: Delivery) -> bytes:
     return b"".join(parts)
 
 
+def _read_shown_header(delivery: Delivery) -> Header:
+    """Return the header of a delivered task, with its timestamps converted to wall-clock time."""
+    header = read_header(delivery.record)
+    if clock := delivery.clock:
+        attempt_at_us = header.last_attempt_at_us
+        clock.show(header)
+        if header.lease_until_us != NONE:
+            # Use the current offset, so that `lease_until` minus the attempt time is the lease duration even
+            # if the clock was stepped.
+            header.last_attempt_at_us = attempt_at_us + clock.offset_us
+    return header
+
+
 def _encode_extras(record: bytes) -> list[bytes]:
     """Return the encoded Task fields for the optional values in ``record``."""
     extras = Record(record).extras
@@ -354,6 +366,8 @@ def encode_large_varint(number: int) -> bytes:
     This is faster than `varint` for numbers that differ only in their low bits, because the encoding of the
     high bits is cached.
     """
+    if loops := accelerator.loops:
+        return loops.varint(number)
     low = number & _LOW_MASK
     if low == number:
         return varint(number)

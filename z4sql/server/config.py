@@ -475,7 +475,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
 
 _LINK: Final = re.compile(r"(tcp|udp|sctp)://\S+:(\d+)")
 _LINKED: Final = r"_SERVICE_(HOST|PORT(_\w+)?)|_PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?"
-_CLIENT_VARIABLES: Final = ("ENDPOINT", "TOKEN", "TOKEN_FILE")
+_OTHER_VARIABLES: Final = ("ENDPOINT", "TOKEN", "TOKEN_FILE", "ACCELERATOR")
 
 
 def _is_link(variable: str, environment: Mapping[str, str]) -> bool:
@@ -498,7 +498,7 @@ def _is_link(variable: str, environment: Mapping[str, str]) -> bool:
 
 def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the ``Z4_*`` variables that are not settings, each with the closest valid name or ""."""
-    known = [PREFIX + name.upper() for name in (*_FIELDS, *_CLIENT_VARIABLES)]
+    known = [PREFIX + name.upper() for name in (*_FIELDS, *_OTHER_VARIABLES)]
     return {
         variable: next(iter(get_close_matches(variable, known, n=1)), "")
         for variable in environment

@@ -18,15 +18,26 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from hashlib import blake2b
+from itertools import compress
 
 import numpy as np
 
 from raftcore import Membership, ShardId, encode_membership, require
+from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.due import Due
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
 from z4sql.tasks.events import truncate_utf8
-from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id, format_ids, namespace_prefix, time_bytes
+from z4sql.tasks.keys import (
+    ID_CHARACTERS,
+    SUFFIX_BYTES,
+    TIME_BYTES,
+    decode_suffix,
+    format_id,
+    format_ids,
+    namespace_prefix,
+    time_bytes,
+)
 from z4sql.tasks.lifecycle import (
     MAX_RANGE_LIMIT,
     MAX_RETIRED,
@@ -40,6 +51,7 @@ from z4sql.tasks.model import (
     MAX_METADATA_BYTES,
     MAX_METADATA_PAIRS,
     MAX_PAYLOAD_BYTES,
+    MAX_REQUEST_ID_BYTES,
     MAX_UNIQUE_FOR_MS,
     MIN_DELIVER_AT_US,
     MemberAddresses,
@@ -227,7 +239,7 @@ class CreateCommand:
 
     def outcome(self, result: bytes | None) -> CreateResult:
         """Decode the state machine's result into task IDs and errors. Pass None if nothing was proposed."""
-        ids = [""] * len(self._tasks)
+        ids = [""] * (len(self._accepted) + len(self.invalid))
         problems: dict[int, CreateError] = dict(self.invalid)
         if result is None:
             return CreateResult(ids, problems)
@@ -236,16 +248,17 @@ class CreateCommand:
             problems |= {position: Conflict("") for position in self._accepted}
         elif outcome == CreateOutcome.MIXED:
             self._read_items(result, ids, problems)
-        elif len(self._accepted) < 64:  # vectorizing has a fixed cost of about 64 single IDs
-            for ordinal, position in enumerate(self._accepted):
-                ids[position] = format_id(self._tasks[position].due_us(clock_us), first + ordinal)
+        elif self.invalid:
+            new_ids = _format_new_ids(self._list_delivery_times(clock_us), first)
+            for position, task_id in zip(self._accepted, new_ids, strict=True):
+                ids[position] = task_id
         else:
-            due = np.array([self._tasks[at].due_us(clock_us) for at in self._accepted], np.int64)
-            sequences = np.uint64(first) + np.arange(len(due), dtype=np.uint64)
-            text = format_ids(due, sequences).tobytes().decode()
-            for ordinal, position in enumerate(self._accepted):
-                ids[position] = text[26 * ordinal : 26 * ordinal + 26]
+            ids = _format_new_ids(self._list_delivery_times(clock_us), first)
         return CreateResult(ids, problems, self._etags_of(outcome, clock_us, result))
+
+    def _list_delivery_times(self, clock_us: int) -> Sequence[int]:
+        """Return the delivery time of each accepted task, with delays measured from ``clock_us``."""
+        return [self._tasks[position].due_us(clock_us) for position in self._accepted]
 
     def _etags_of(self, outcome: int, clock_us: int, result: bytes) -> list[str]:
         """Return the etag of each task that this command created, and empty strings for the others.
@@ -254,7 +267,7 @@ class CreateCommand:
         """
         if not self._etags:
             return []
-        etags = [""] * len(self._tasks)
+        etags = [""] * (len(self._accepted) + len(self.invalid))
         if outcome == CreateOutcome.CONFLICT or clock_us != self._clock_us:
             return etags
         all_created = outcome == CreateOutcome.DONE
@@ -267,9 +280,10 @@ class CreateCommand:
         at = CREATED.size
         trailer = result[at + _ITEM_BYTES * len(self._accepted) :]
         limits = json.loads(trailer) if trailer else []
+        format_task_id = accelerator.loops.format_id if accelerator.loops else format_id
         for position in self._accepted:
             outcome, task_key = result[at], result[at + 1 : at + 17]
-            task_id = format_id(*decode_suffix(task_key))
+            task_id = format_task_id(*decode_suffix(task_key))
             if outcome == ItemOutcome.CONFLICT:
                 problems[position] = Conflict(task_id)
             elif outcome == ItemOutcome.HELD:
@@ -281,6 +295,48 @@ class CreateCommand:
             else:
                 ids[position] = task_id
             at += _ITEM_BYTES
+
+
+class _AcceleratedCreate(CreateCommand):
+    """A `CreateCommand` whose tasks were encoded by the accelerator. All of them are valid."""
+
+    __slots__ = ("_encoded", "_prefixes")
+
+    def __init__(
+        self,
+        data: bytes,
+        tasks: Sequence[accelerator.EncodedTask],
+        prefixes: Sequence[bytes],
+        *,
+        etags: Sequence[str],
+        clock_us: int,
+    ) -> None:
+        super().__init__(data, (), list(range(len(tasks))), {}, etags=etags, clock_us=clock_us)
+        self._encoded = tasks
+        self._prefixes = prefixes
+
+    def counts(self, created: CreateResult) -> Mapping[str, int]:
+        counts = Counter(compress(self._prefixes, created.ids))
+        return {prefix[1:].decode(): count for prefix, count in counts.items()}
+
+    def _list_delivery_times(self, clock_us: int) -> Sequence[int]:
+        # A retry receives the result of the original command, which measured its delays from an earlier time.
+        shift_us = clock_us - self._clock_us
+        return [
+            due_us if by_clock else due_us + shift_us for _, _, due_us, by_clock, _, _, _, _ in self._encoded
+        ]
+
+
+def _format_new_ids(delivery_times_us: Sequence[int], first: int) -> list[str]:
+    """Return the IDs of tasks with these delivery times and consecutive sequence numbers from ``first``."""
+    count, loops = len(delivery_times_us), accelerator.loops
+    if loops or count < 64:  # Vectorizing has a fixed cost of about 64 IDs that are formatted in Python.
+        return list(
+            map(loops.format_id if loops else format_id, delivery_times_us, range(first, first + count))
+        )
+    sequences = np.uint64(first) + np.arange(count, dtype=np.uint64)
+    text = format_ids(np.array(delivery_times_us, np.int64), sequences).tobytes().decode()
+    return [text[at : at + ID_CHARACTERS] for at in range(0, len(text), ID_CHARACTERS)]
 
 
 class CommandBuilder:
@@ -417,6 +473,45 @@ class CommandBuilder:
         data = envelope.SerializeToString()
         etags = [etag(record).hex() for record in records] if with_etags else ()
         return CreateCommand(data, tasks, accepted, invalid, prefixes, etags=etags, clock_us=clock_us)
+
+    def create_accelerated(self, batch: bytes, request_id: str, *, with_etags: bool) -> CreateCommand | None:
+        """Build the same command as `create_tasks` directly from an encoded request, with the accelerator.
+
+        Args:
+            batch: An encoded CreateTasksRequest that protobuf has accepted. Only its tasks are read.
+            request_id: Makes the whole command idempotent.
+            with_etags: Whether to compute the etags of the new tasks.
+
+        Returns:
+            The command, or None if the caller must use `create_tasks`. That is the case if the accelerator is
+            not in use, or if anything in the request is invalid or unusual.
+        """
+        if accelerator.loops is None or len(request_id.encode()) > MAX_REQUEST_ID_BYTES:
+            return None
+        stamp, offset_us = self.stamp_us(), self.offset_us()
+        tasks = accelerator.loops.encode_new_tasks(batch, stamp, offset_us)
+        if not tasks:
+            return None
+        task_keys, records, _, by_clock, timings, orders, request_ids, contents = zip(*tasks, strict=True)
+        envelope = pb.Command(version=self.cluster_version(), stamp_us=stamp, request_id=request_id)
+        command = envelope.create_tasks
+        command.task_keys.extend(task_keys)
+        command.records.extend(records)
+        command.by_clock = any(by_clock)
+        if offset_us:
+            command.clock_us = stamp + offset_us
+        if any(orders):
+            command.orders.extend(orders)
+        for position in compress(range(len(tasks)), request_ids):
+            request = command.requests[position]
+            request.id, request.fingerprint = request_ids[position].decode(), digest(contents[position])
+        prefixes = [task_key[:-TIME_BYTES] for task_key in task_keys]
+        if request_id:
+            envelope.fingerprint = _batch_fingerprint(command, timings, records, {})
+            envelope.request_scope = _request_scope(envelope.version, set(prefixes))
+        etags = [etag(record).hex() for record in records] if with_etags else ()
+        data = envelope.SerializeToString()
+        return _AcceleratedCreate(data, tasks, prefixes, etags=etags, clock_us=stamp + offset_us)
 
     def set_namespace(
         self, namespace: str, change: SettingsChange, request_id: str = "", targets: Sequence[str] = ()

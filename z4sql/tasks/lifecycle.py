@@ -19,6 +19,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple, TypeVar, assert_never
 
 from raftcore import require
+from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import QuotaExceeded, UnsupportedCommand
@@ -328,19 +329,24 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
     taken: set[bytes] = set()
     expired: set[bytes] = set()
     counted: set[bytes] = set()
-    limited = table.lanes.limited
+    limited, loops, (stamp_us, clock_us) = table.lanes.limited, accelerator.loops, now
     items = zip(task_keys, table.find_many(task_keys), command.next_attempt_at_us, strict=True)
     for ordinal, (task_key, data, next_attempt_at_us) in enumerate(items):
         if data is None or task_key in taken or task_key in expired:
             continue
-        record = apply_lease(
+        record = (
+            loops
+            and loops.apply_lease(
+                data, next_attempt_at_us, token + ordinal, owner, until_us, stamp_us, clock_us
+            )
+        ) or apply_lease(
             data,
             next_attempt_at_us,
             token + ordinal,
             owner=owner,
             until_us=until_us,
-            stamp_us=now.monotonic_us,
-            clock_us=now.clock_us,
+            stamp_us=stamp_us,
+            clock_us=clock_us,
         )
         order = order_of(data)
         if record is None:
@@ -376,6 +382,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     seen: set[bytes] = set()
     done: list[bytes] = []
     errors, results = dict(command.errors), dict(command.results)
+    loops = accelerator.loops
     items = zip(
         task_keys, table.find_many(task_keys), command.tokens, command.kinds, command.at_us, strict=True
     )
@@ -388,7 +395,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
             outcomes[position] = SettleOutcome.REPEATED
             continue
         if number == _ACK and position not in errors and position not in results:
-            acked = apply_ack(data, token, stamp_us)
+            acked = (loops and loops.apply_ack(data, token, stamp_us)) or apply_ack(data, token, stamp_us)
             if acked is not None:
                 table.put_encoded(task_key, acked[0], index_key(DUE, task_key, acked[1]), FINISH, finished)
                 if order := order_of(data):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -31,6 +31,7 @@ from z4sql.services.creation.forwarder import (
     CreateResult,
     Forwarder,
     QueuedCreate,
+    batch_request,
 )
 from z4sql.services.creation.responses import (
     BatchResponse,
@@ -38,7 +39,7 @@ from z4sql.services.creation.responses import (
     encode_batch_response,
     rejection_error,
 )
-from z4sql.tasks.commands import CreateCommand
+from z4sql.tasks.commands import CommandBuilder, CreateCommand
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.model import MAX_METADATA_BYTES, MAX_METADATA_PAIRS, MAX_PAYLOAD_BYTES, NewTask, check_sizes
 
@@ -130,9 +131,8 @@ class Creator:
             self._propose(arrived[lo:hi])
 
     def _propose(self, creates: list[_PendingCreate]) -> None:
-        command = self._builder.create_tasks(
-            [new_task(create.request) for create in creates], with_etags=True
-        )
+        batch = batch_request("", [create.data for create in creates])
+        command = build_command(self._builder, batch, (create.request for create in creates), with_etags=True)
 
         def ended(result: bytes | RaftError) -> None:
             if isinstance(result, bytes):
@@ -214,8 +214,8 @@ class Creator:
         _check_batch(request, len(data))
         self._reports.check_disk_space()
         future: asyncio.Future[BatchResponse] = asyncio.get_running_loop().create_future()
-        command = self._builder.create_tasks(
-            [new_task(task) for task in request.tasks], request.request_id, with_etags=request.with_etags
+        command = build_command(
+            self._builder, data, request.tasks, request.request_id, with_etags=request.with_etags
         )
 
         is_small = len(data) <= _MAX_SMALL_BATCH_BYTES
@@ -304,6 +304,20 @@ def _report_results(creates: list[_PendingCreate], command: CreateCommand, resul
             if problem
             else CreateResult(created.ids[position], "", created.etags[position])
         )
+
+
+def build_command(
+    builder: CommandBuilder,
+    batch: bytes,
+    tasks: Iterable[pb.CreateTaskRequest],
+    request_id: str = "",
+    *,
+    with_etags: bool,
+) -> CreateCommand:
+    """Build the command for the encoded CreateTasksRequest ``batch``, whose decoded tasks are ``tasks``."""
+    return builder.create_accelerated(batch, request_id, with_etags=with_etags) or builder.create_tasks(
+        [new_task(task) for task in tasks], request_id, with_etags=with_etags
+    )
 
 
 def new_task(request: pb.CreateTaskRequest) -> NewTask:

@@ -1,7 +1,8 @@
-"""Parses and formats human-readable times and durations. Times are UTC unless they specify an offset."""
+"""Parses and formats human-readable times, durations and rates. Times without an offset are UTC."""
 
 from __future__ import annotations
 
+import math
 import re
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
@@ -18,6 +19,9 @@ _UNITS_MS: Final = {
 }
 _PART: Final = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|min|m|h|d|w)\s*")
 _STEPS: Final = ((365 * 86_400, "y"), (86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
+_PERIODS_S: Final = {"second": 1, "minute": 60, "hour": 3_600, "day": 86_400, "week": 7 * 86_400}
+_PERIOD_ALIASES: Final = {"sec": "s", "second": "s", "minute": "min", "hour": "h", "day": "d", "week": "w"}
+_PERIOD_WORD: Final = re.compile(f"({'|'.join(_PERIOD_ALIASES)})s?$")
 _TIME_FORMATS: Final = '"now", "+3h", "2h ago", "2022-04-16 10:00" (UTC) or "2022-04-16T12:00:00+02:00"'
 
 
@@ -44,6 +48,38 @@ def parse_duration(text: str) -> timedelta:
         return timedelta(milliseconds=total_ms)
     except OverflowError:
         raise ValueError(f"invalid duration {text!r}: too long") from None
+
+
+def parse_rate(text: str) -> float:
+    """Parse a rate such as ``100 per minute``, ``100/min`` or ``5 per 10s``, and return it per second.
+
+    A bare number is a rate per second.
+
+    Raises:
+        ValueError: If `text` is not a positive rate.
+    """
+    count, *periods = re.split("per|/", text.lower(), maxsplit=1)
+    period = _PERIOD_WORD.sub(lambda word: _PERIOD_ALIASES[word[1]], periods[0].strip() if periods else "s")
+    try:
+        rate = float(count) / parse_duration(f"1{period}" if period.isalpha() else period).total_seconds()
+    except (ValueError, ZeroDivisionError):
+        rate = 0.0
+    if not 0 < rate < math.inf:
+        raise ValueError(f"invalid rate {text!r} (examples: 10, 100 per minute, 1000/day, 5 per 10s)")
+    return rate
+
+
+def format_rate(per_second: float | None) -> str:
+    """Format a rate as ``100 per minute``, with the shortest period in which the count is a whole number.
+
+    The result is empty if `per_second` is None.
+    """
+    if per_second is None:
+        return ""
+    for period, seconds in _PERIODS_S.items():
+        if math.isclose(count := per_second * seconds, round(count)):
+            return f"{round(count)} per {period}"
+    return f"{per_second:.10g} per second"
 
 
 def parse_timestamp(text: str, now: datetime) -> datetime:

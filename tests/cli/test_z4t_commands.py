@@ -23,7 +23,7 @@ import pytest
 from tests.system.idle_process import within
 from tests.waiting import wait_for
 from z4sql.cli import z4t
-from z4sql.client import Client, InvalidArgument, NewTask, UniqueKeyHeld
+from z4sql.client import BatchResult, Client, InvalidArgument, NewTask, UniqueKeyHeld
 from z4sql.testing import TestCluster
 
 Run = Callable[..., tuple[int, str, str]]
@@ -97,12 +97,14 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
         assert last.task.id == second
         last.ack()
         code, out, _ = run("limit", "set", "lanes", "acme", "--max-concurrency", "none", "--rate-limit", "10")
-        assert code == 0 and re.search(r"limits +rate 10/s", out)
+        assert code == 0 and re.search(r"limits +rate 10 per second", out)
         released = next(coming)
         assert (released.task.id, released.task.priority, released.task.limit_key) == (waits, 9, "acme")
         released.ack()
     code, out, _ = run("namespace", "set", "lanes", "--max-concurrency", "5", "--rate-limit-per-key", "0.5")
-    assert re.search(r"limits +concurrency 5\n", out) and re.search(r"limits per key +rate 0.5/s\n", out)
+    assert re.search(r"limits +concurrency 5\n", out) and re.search(
+        r"limits per key +rate 30 per minute\n", out
+    )
     code, out, _ = run("namespace", "set", "lanes", "--max-concurrency", "none", "-o", "json")
     assert "max_concurrency" not in json.loads(out) and json.loads(out)["rate_limit_per_key"] == 0.5
     for wrong in (
@@ -199,7 +201,43 @@ def test_explain_cites_a_rate_limit_only_when_it_is_exhausted(run: Run, client: 
     with client.consume("rated", limit=1) as tasks:
         next(iter(tasks)).ack()
     _, out, _ = run("task", "explain", "rated", second)
-    assert "is blocked: the namespace has reached its rate limit of 0.01" in out
+    assert "is blocked: the namespace has reached its rate limit of 36 per hour" in out
+
+
+def test_rate_limits_accept_periods_and_bursts(run: Run, client: Client) -> None:
+    _, out, _ = run("namespace", "set", "bursts", "--rate-limit", "100 per day", "--burst", "3")
+    assert re.search(r"limits +rate 100 per day, burst 3\n", out)
+    limit = client.namespaces.set_limit("bursts", "k", rate_limit="7/hour", burst=2)
+    assert (limit.rate_limit, limit.burst) == (7 / 3600, 2)
+    rows = client.sql("SELECT rate_limit_text, burst FROM lanes WHERE namespace = 'bursts'")
+    assert list(rows) == [{"rate_limit_text": "7 per hour", "burst": 2}]
+    *_, last = (client.create("bursts") for _ in range(4))
+    with client.consume("bursts", limit=3) as tasks:
+        for delivery in tasks:
+            delivery.ack()
+    assert client.get("bursts", last).blocked_by.endswith("rate limit of 100 per day")
+    with pytest.raises(InvalidArgument) as caught:
+        client.namespaces.set("bursts", rate_limit_per_key="100 per fortnight")
+    assert caught.value.field == "rate_limit_per_key_text"
+    assert client.namespaces.set("bursts", burst=None).burst is None
+    assert run("limit", "delete", "bursts", "k")[0] == 0 and not list(client.namespaces.limits("bursts"))
+
+
+def test_callback_is_explained_and_receives_the_result_of_its_batch(run: Run, client: Client) -> None:
+    first, _ = (client.create("batched", batch="import") for _ in range(2))
+    callback = client.create("batched", after_batch="import")
+    client.cancel("batched", first)
+    assert "batch 'import' has unfinished members (1 of 2)" in run("task", "explain", "batched", callback)[1]
+    rows = client.sql("SELECT total, canceled, waiting_callbacks FROM batches WHERE namespace = 'batched'")
+    assert list(rows) == [{"total": 2, "canceled": 1, "waiting_callbacks": 1}]
+    received = []
+    with client.consume("batched", limit=2) as tasks:
+        for delivery in tasks:
+            received.append((delivery.task.batch, delivery.task.after_batch, delivery.task.batch_result))
+            delivery.ack()
+    result = BatchResult(done=1, dead=0, canceled=1, expired=0)
+    assert received == [("import", "", None), ("", "import", result)]
+    assert client.get("batched", callback).batch_result == result
 
 
 def test_schedule_is_created_shown_paused_and_deleted(run: Run, client: Client) -> None:

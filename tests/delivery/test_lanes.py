@@ -13,7 +13,7 @@ from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.tasks.lifecycle import SettleKind
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.model import BatchResult, NewTask
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.record import Record
 
@@ -132,6 +132,50 @@ def test_rate_limits_are_enforced_and_fully_used(tmp_path: Path) -> None:
             times = [at_s for at_s, record in hands.received_tasks if lane in (None, record.lane)]
             took_s = times[-1] - times[0]
             assert 0.95 < took_s * rate / len(times) < 1.25, (lane, took_s)
+
+    run(play())
+
+
+@pytest.mark.parametrize("per_key", [False, True])
+def test_burst_is_not_refilled_by_failovers(tmp_path: Path, per_key: bool) -> None:
+    async def play() -> None:
+        world = World(tmp_path / "state", 3)
+        limits = (
+            SettingsChange(rate_limit_per_key=0.1, burst_per_key=20)
+            if per_key
+            else SettingsChange(rate_limit=0.1, burst=20)
+        )
+        await world.configure("n", limits)
+        await world.create(numbered(60, limit_key="a" * per_key))
+        worker, started_s = RecordingWorker(world, credit=100), world.loop.time()
+        for count in (20, 22, 25):
+            await worker.wait_for_tasks(count)
+            await asyncio.sleep(1)
+            world.depose()
+            await asyncio.sleep(2)
+            worker.connect()
+        for count, (at_s, _) in enumerate(worker.received_tasks, 1):
+            allowed_s = max(0, count - 20) * 10
+            assert allowed_s <= at_s - started_s < allowed_s + 1, count
+
+    run(play())
+
+
+def test_callbacks_start_after_their_batch_and_obey_their_own_lanes(tmp_path: Path) -> None:
+    async def play() -> None:
+        world = World(tmp_path / "state", 4)
+        await world.configure(
+            "n", SettingsChange(max_attempts=2, max_concurrency=4, max_concurrency_per_key=1)
+        )
+        lanes: list[dict[str, object]] = [{}, {"priority": 3}, {"group": "g"}, {"limit_key": "k"}]
+        callbacks = [task for lane in lanes for task in numbered(3, after_batch="b", **lane)]
+        await world.create(callbacks + [task for lane in lanes for task in numbered(3, batch="b", **lane)])
+        worker = RecordingWorker(world, credit=50, fails=lambda record: number(record) == 0)
+        received = await worker.wait_for_tasks(32, within_s=10)
+        results = [BatchResult.from_extras(record.extras) for record in received]
+        assert results == [None] * 16 + [BatchResult(done=8, dead=4, canceled=0, expired=0)] * 16
+        assert worker.most["\2\1\0g"] == worker.most["\3\1\0k"] == 1 and worker.most["all"] <= 4
+        assert audit(world.store()) == []
 
     run(play())
 

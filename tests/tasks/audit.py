@@ -33,7 +33,7 @@ from z4sql.tasks.keys import (
     split_index_key,
     time_bytes,
 )
-from z4sql.tasks.lanes import EXPIRING, Lane
+from z4sql.tasks.lanes import EXPIRING, Lane, all_lanes, batch_lane
 from z4sql.tasks.quotas import quotas_in, task_size
 from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Extra, Record, State, due_value
 from z4sql.tasks.schedules import scan_occurrences, schedules_in
@@ -55,6 +55,7 @@ def audit(store: Store, *, with_due_index: bool = True) -> list[str]:
 def _differences(store: Store, indexed: bool) -> Iterator[str]:
     counts: Counter[tuple[bytes, int]] = Counter()
     in_lanes: Counter[tuple[bytes, int]] = Counter()
+    members: Counter[tuple[bytes, bool]] = Counter()
     for key, data in _all(store, TASK):
         task_key = key[1:]
         record = _read(data)
@@ -64,6 +65,8 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
         counts[task_key[:-SUFFIX_BYTES], record.state] += 1
         if record.lane and record.state not in FINISHED:
             in_lanes[task_key[:-SUFFIX_BYTES] + record.lane, record.state] += 1
+        if (batch := record.extras.get(Extra.BATCH)) is not None:
+            members[task_key[:-SUFFIX_BYTES] + batch_lane(batch), record.state in FINISHED] += 1
         for difference in _audit_task(store, task_key, data, record, indexed=indexed):
             yield f"{_describe_task(task_key)}: {difference}"
     yield from _audit_indexes(store, indexed)
@@ -71,6 +74,7 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
     yield from _audit_unique_keys(store)
     yield from _audit_schedules(store)
     yield from _audit_lanes(store, in_lanes, indexed=indexed)
+    yield from _audit_batches(store, members)
     yield from _audit_counters(store, counts)
     yield from _check_quotas(store, counts)
 
@@ -150,6 +154,21 @@ def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bo
                 yield f"{named}: its head is not in the due index"
     for (key, _), count in tasks.items():
         yield f"{key!r}: {count} tasks are in a lane that does not exist"
+
+
+def _audit_batches(store: Store, members: Counter[tuple[bytes, bool]]) -> Iterator[str]:
+    """Yield batch inconsistencies. ``members`` counts tasks by batch lane and by whether they finished."""
+    for lane in all_lanes(store):
+        if (progress := lane.progress) is None:
+            continue
+        unfinished, finished = (members.pop((lane.key[1:], state), 0) for state in (False, True))
+        actual, counted = (unfinished, unfinished + finished), (progress.unfinished, progress.stored)
+        if actual != counted:
+            yield f"batch {lane.text!r}: unfinished and stored members are {actual}, counted as {counted}"
+        if any(bool(head.index_kind) == bool(unfinished) for head in lane.heads.values()):
+            yield f"batch {lane.text!r}: its callbacks must be indexed exactly if all members have finished"
+    for (key, _), count in members.items():
+        yield f"{key!r}: {count} tasks are in a batch that does not exist"
 
 
 def _audit_record(data: bytes, record: Record) -> Iterator[str]:

@@ -22,6 +22,7 @@ UINT32_MAX = (1 << 32) - 1
 LIMITS: Final[tuple[Any, ...]] = (
     *("max_concurrency", "rate_limit"),
     *("max_concurrency_per_key", "rate_limit_per_key"),
+    *("burst", "burst_per_key"),
 )
 """The names of the concurrency and rate limits of a namespace."""
 _MAX_MS = timedelta.max // timedelta(milliseconds=1)
@@ -283,6 +284,8 @@ class Namespace:
         archived_until: All tasks that finished before this time are archived. It is None if none are yet.
         dead_retention: How long dead tasks are retained.
         due_tasks: The number of scheduled tasks whose time has come. Only `get` and `list` report it.
+        burst: The number of tasks that `rate_limit` lets start together, or None for one.
+        burst_per_key: The default burst size of each limit key, or None for one.
     """
 
     name: str
@@ -305,6 +308,8 @@ class Namespace:
     archived_until: datetime | None = None
     dead_retention: timedelta = timedelta(days=14)
     due_tasks: int = 0
+    burst: int | None = None
+    burst_per_key: int | None = None
 
     def is_paused(self, at: datetime) -> bool:
         """Return True if delivery is paused at the timezone-aware time `at`."""
@@ -348,6 +353,7 @@ class Limit:
         overrides_defaults: True if the key overrides the namespace's default limits for keys.
         group_tasks: The number of unfinished tasks in a *group* of the same name. These limits do not apply
             to them.
+        burst: The number of tasks that `rate_limit` lets start together, or None for one.
     """
 
     namespace: str
@@ -358,6 +364,7 @@ class Limit:
     waiting: int
     overrides_defaults: bool = False
     group_tasks: int = 0
+    burst: int | None = None
 
     @classmethod
     def from_message(cls, message: pb.Limit) -> Limit:
@@ -371,6 +378,7 @@ class Limit:
             message.waiting,
             message.overrides_defaults,
             message.group_tasks,
+            message.burst or None,
         )
 
 

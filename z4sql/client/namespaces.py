@@ -7,7 +7,7 @@ import uuid
 from collections.abc import AsyncIterator, Sequence
 from datetime import datetime, timedelta
 from types import EllipsisType
-from typing import Final
+from typing import Any, Final
 
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.errors import (
@@ -94,9 +94,11 @@ class AsyncNamespaces:
         retention: timedelta | EllipsisType = ...,
         dead_retention: timedelta | EllipsisType = ...,
         max_concurrency: int | EllipsisType | None = ...,
-        rate_limit: float | EllipsisType | None = ...,
+        rate_limit: float | str | EllipsisType | None = ...,
+        burst: int | EllipsisType | None = ...,
         max_concurrency_per_key: int | EllipsisType | None = ...,
-        rate_limit_per_key: float | EllipsisType | None = ...,
+        rate_limit_per_key: float | str | EllipsisType | None = ...,
+        burst_per_key: int | EllipsisType | None = ...,
     ) -> Namespace:
         """Change the given settings of a namespace, and create the namespace if it does not exist.
 
@@ -115,9 +117,13 @@ class AsyncNamespaces:
             dead_retention: Replaces `retention` for dead tasks (initially 14 days, or `retention` if that is
                 longer).
             max_concurrency: The maximum number of tasks that run concurrently. 0 blocks all tasks.
-            rate_limit: The maximum number of tasks that start per second. It must be positive.
+            rate_limit: The rate at which tasks may start: a positive number per second, or a string such as
+                ``"100 per minute"``.
+            burst: The number of tasks that `rate_limit` lets start together after an idle period. Without it,
+                starts are spaced evenly.
             max_concurrency_per_key: The default concurrency limit of each limit key.
             rate_limit_per_key: The default rate limit of each limit key.
+            burst_per_key: The default burst size of each limit key.
 
         Returns:
             The namespace after the change.
@@ -138,9 +144,9 @@ class AsyncNamespaces:
             retention_seconds=_encode_seconds(retention, "retention"),
             dead_retention_seconds=_encode_seconds(dead_retention, "dead_retention"),
             max_concurrency=encode_limit(max_concurrency, "max_concurrency"),
-            rate_limit=_encode_rate_limit(rate_limit, "rate_limit"),
+            **_encode_rate_limit(rate_limit, burst),
             max_concurrency_per_key=encode_limit(max_concurrency_per_key, "max_concurrency_per_key"),
-            rate_limit_per_key=_encode_rate_limit(rate_limit_per_key, "rate_limit_per_key"),
+            **_encode_rate_limit(rate_limit_per_key, burst_per_key, "_per_key"),
         )
         return await self._update(request)
 
@@ -150,7 +156,8 @@ class AsyncNamespaces:
         limit_key: str,
         *,
         max_concurrency: int | EllipsisType | None = ...,
-        rate_limit: float | EllipsisType | None = ...,
+        rate_limit: float | str | EllipsisType | None = ...,
+        burst: int | EllipsisType | None = ...,
     ) -> Limit:
         """Override the limits of one limit key, and create the namespace if it does not exist.
 
@@ -161,7 +168,10 @@ class AsyncNamespaces:
             name: The namespace.
             limit_key: The limit key.
             max_concurrency: The maximum number of tasks that run concurrently. 0 pauses the key.
-            rate_limit: The maximum number of tasks that start per second. It must be positive.
+            rate_limit: The rate at which tasks may start: a positive number per second, or a string such as
+                ``"100 per minute"``.
+            burst: The number of tasks that `rate_limit` lets start together after an idle period. Without it,
+                starts are spaced evenly.
 
         Returns:
             The limits and usage of the key after the change.
@@ -175,7 +185,7 @@ class AsyncNamespaces:
             namespace=name,
             limit_key=limit_key,
             max_concurrency=encode_limit(max_concurrency, "max_concurrency"),
-            rate_limit=_encode_rate_limit(rate_limit, "rate_limit"),
+            **_encode_rate_limit(rate_limit, burst),
         )
         response = await self._connection.call(Rpc.SET_LIMIT, request, pb.Limit, self._timeout_s)
         return Limit.from_message(response)
@@ -322,10 +332,14 @@ def _encode_seconds(duration: timedelta | EllipsisType, name: str) -> int | None
     return seconds
 
 
-def _encode_rate_limit(limit: float | EllipsisType | None, name: str) -> float | None:
-    """Return the field value of a rate limit, or None if it was omitted. The value 0 removes the limit."""
-    if isinstance(limit, int | float) and not limit > 0:
-        raise InvalidArgument(f"{name}: must be positive, got {limit}; pass None to remove the limit")
-    if limit is ...:
-        return None
-    return 0 if limit is None else limit
+def _encode_rate_limit(
+    rate: float | str | EllipsisType | None, burst: int | EllipsisType | None, suffix: str = ""
+) -> dict[str, Any]:
+    """Return the request fields for the given parts of a rate limit. The value 0 removes a part."""
+    fields = {}
+    for name, value in ((f"rate_limit{suffix}", rate), (f"burst{suffix}", burst)):
+        if value == "" or (isinstance(value, int | float) and not value > 0):
+            raise InvalidArgument(f"{name}: must be positive, got {value!r}; pass None to remove the limit")
+        if value is not ...:
+            fields[f"{name}_text" if value is rate and isinstance(value, str) else name] = value or 0
+    return fields

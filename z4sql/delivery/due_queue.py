@@ -528,7 +528,7 @@ class DueQueue:
 
     def _available_starts(self, settings: NamespaceSettings, now_us: int) -> int:
         """Return how many more tasks the namespace's limits allow. If none, arrange to run again later."""
-        limits = Limits.of(settings.max_concurrency, settings.rate_limit)
+        limits = Limits.of_namespace(settings)
         if limits.interval_us:
             stored = Lane(self._ns_prefix, b"", self._context.store.get(LANE + self._ns_prefix)).next_start_us
             self._next_start_us = max(stored, self._next_start_us if self._leasing else 0)
@@ -622,8 +622,8 @@ class DueQueue:
         except NotAccepted:
             return False
         self._leasing.update((due_task.task_key, due_task.next_attempt_at_us) for due_task in selected)
-        if per_second := self.settings().rate_limit:
-            limits, now_us = Limits.of(None, per_second), lease_until_us - lease_ms * 1000
+        if (settings := self.settings()).rate_limit:
+            limits, now_us = Limits.of_namespace(settings), lease_until_us - lease_ms * 1000
             for _ in selected:
                 self._next_start_us = limits.after_start_us(self._next_start_us, now_us)
         self._rounds += 1

@@ -77,7 +77,7 @@ class Retention:
         """For each length-prefixed namespace, the expiry index of its tasks that have a priority or a
         lane.
         """
-        self._key_limits: dict[bytes, tuple[int | None, float | None]] = {}
+        self._key_limits: dict[bytes, tuple[float | None, ...]] = {}
         """Each namespace's default limits for limit keys at the time its lanes were last refreshed."""
         self._loop = asyncio.get_running_loop()
         self._checked_s = self._loop.time()
@@ -157,7 +157,11 @@ class Retention:
                 if checking:
                     self._check_archive(name, settings)
                     await self._check_missed(name)
-                limits = (settings.max_concurrency_per_key, settings.rate_limit_per_key)
+                limits = (
+                    settings.max_concurrency_per_key,
+                    settings.rate_limit_per_key,
+                    settings.burst_per_key,
+                )
                 if checking or self._key_limits.get(key[1:], ()) != limits:
                     self._key_limits[key[1:]] = limits
                     await self._check_lanes(key[1:], settings)

@@ -76,6 +76,8 @@ def _explain_scheduled(
         lines.append(_explain_paused(namespace, now))
     elif is_future and consumers is not None and not consumers:
         lines.append(f"No consumer of {task.namespace!r} is connected. Start one before the task is due.")
+    if is_future and task.after_batch and task.batch_result is None:
+        lines.append(f"It also waits until batch {task.after_batch!r} has no unfinished members.")
     last = task.events[-1] if task.events else None
     if is_future and last is not None and last.kind == "snoozed":
         cause = f": {last.detail}" if last.detail else ""

@@ -26,7 +26,7 @@ from z4sql.tasks import accelerator
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.events import EVENT_NAMES
 from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
-from z4sql.tasks.model import INVALID_NANOS_US, Task
+from z4sql.tasks.model import INVALID_NANOS_US, BatchResult, Task
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import (
     FLAG_EXTRAS,
@@ -39,6 +39,7 @@ from z4sql.tasks.record import (
     etag,
     read_header,
 )
+from z4sql.times import format_rate
 
 M = TypeVar("M", bound=Message)
 _STATES: Final = tuple(b"\x52" + bytes((len(name),)) + name.encode() for name in STATE_NAMES)
@@ -91,6 +92,9 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
         limit_key=task.limit_key,
         unique_key=task.unique_key,
         blocked_by=task.blocked_by,
+        batch=task.batch,
+        after_batch=task.after_batch,
+        batch_result=task.batch_result and task.batch_result._asdict(),
         result=task.result,
         progress=task.progress,
     )
@@ -130,6 +134,10 @@ def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps)
         rate_limit=settings.rate_limit,
         max_concurrency_per_key=settings.max_concurrency_per_key,
         rate_limit_per_key=settings.rate_limit_per_key,
+        burst=settings.burst,
+        burst_per_key=settings.burst_per_key,
+        rate_limit_text=format_rate(settings.rate_limit),
+        rate_limit_per_key_text=format_rate(settings.rate_limit_per_key),
     )
     if settings.paused_until_us is not None:
         set_timestamp(message.paused_until, settings.paused_until_us)
@@ -347,6 +355,8 @@ def _encode_extras(record: bytes) -> list[bytes]:
     for kind, tag in _TEXT_EXTRAS:
         if kind in extras:
             parts += (tag, _length(len(extras[kind])), extras[kind])
+    if result := BatchResult.from_extras(extras):
+        parts.append(pb.Task(batch_result=result._asdict()).SerializeToString())
     return parts
 
 
@@ -354,6 +364,8 @@ _TEXT_EXTRAS: Final = (
     (Extra.GROUP, b"\xca\x0c"),
     (Extra.LIMIT_KEY, b"\xd2\x0c"),
     (Extra.UNIQUE_KEY, b"\xe2\x0d"),
+    (Extra.BATCH, b"\xd2\x23"),
+    (Extra.AFTER_BATCH, b"\xda\x23"),
     (Extra.RESULT, b"\x82\x0f"),
     (Extra.PROGRESS, b"\xb2\x22"),
 )

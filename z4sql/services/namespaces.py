@@ -36,6 +36,7 @@ from z4sql.tasks.model import validate_name
 from z4sql.tasks.namespaces import ANY, NamespaceSettings, SettingsChange
 from z4sql.tasks.quotas import NO_LIMIT, Quota
 from z4sql.tasks.reader import PAGE_BYTES
+from z4sql.times import format_rate, parse_rate
 
 PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 1_000
@@ -47,6 +48,7 @@ _NAMES_PER_STEP: Final = 2_000
 _MESSAGES_PER_STEP: Final = 50
 _SETTINGS: Final = tuple(name for name in SettingsChange.__slots__ if name != "paused_until_us")
 """The settings that have the same name in `SettingsChange` and in UpdateNamespaceRequest."""
+_RATE_FIELDS_OF_VERSION_4: Final = ("burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text")
 
 
 class Namespaces:
@@ -97,6 +99,7 @@ class Namespaces:
         """Change the settings of a namespace, or of a pattern and all namespaces that it matches."""
         request = parse(pb.UpdateNamespaceRequest, data)
         name, change = request.namespace, _change(request)
+        self._check_version(request)
         is_pattern = name.endswith(ANY)
         timeout_s = RANGE_TIMEOUT_S if is_pattern else TIMEOUT_S
         forwarded_response = await self._forwarding.unary(Rpc.UPDATE_NAMESPACE, data, context, timeout_s)
@@ -114,6 +117,12 @@ class Namespaces:
         if needs_steps:
             await self._set_in_steps(name, change, context)
         return self._message(name, settings).SerializeToString()
+
+    def _check_version(self, request: pb.UpdateNamespaceRequest | pb.SetLimitRequest) -> None:
+        """Raise `CallError` if a request has fields that the previous release would ignore."""
+        for field, _ in request.ListFields():
+            if field.name in _RATE_FIELDS_OF_VERSION_4 and self._builder.cluster_version() < 4:
+                raise upgrade_incomplete(f"{field.name} cannot be set")
 
     async def _set(
         self, name: str, change: SettingsChange, context: Context, request_id: str, targets: Sequence[str]
@@ -155,6 +164,8 @@ class Namespaces:
 
     async def set_limit(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.SetLimitRequest, data)
+        self._check_version(request)
+        _convert_rate_text(request, "rate_limit")
 
         def make() -> bytes:
             try:
@@ -163,6 +174,7 @@ class Namespaces:
                     request.limit_key,
                     max_concurrency=request.max_concurrency if request.HasField("max_concurrency") else None,
                     rate_limit=(request.rate_limit if request.HasField("rate_limit") else None),
+                    burst=request.burst if request.HasField("burst") else None,
                 )
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
@@ -243,13 +255,16 @@ class Namespaces:
         reader = require_open(self._state.reader())
         lane, group = (reader.lane(namespace, name(limit_key)) for name in (limit_key_lane, group_lane))
         settings = reader.settings(namespace) or NamespaceSettings()
+        rate_limit = lane.rate_limit or settings.rate_limit_per_key
         return pb.Limit(
             namespace=namespace,
             limit_key=limit_key,
             max_concurrency=settings.max_concurrency_per_key
             if lane.max_concurrency is None
             else lane.max_concurrency,
-            rate_limit=lane.rate_limit or settings.rate_limit_per_key,
+            rate_limit=rate_limit,
+            rate_limit_text=format_rate(rate_limit),
+            burst=lane.burst or settings.burst_per_key,
             running=lane.running,
             waiting=lane.waiting,
             overrides_defaults=lane.has_own_limits,
@@ -312,11 +327,31 @@ def _quota_message(quota: Quota) -> pb.Quota:
     )
 
 
+def _convert_rate_text(request: pb.UpdateNamespaceRequest | pb.SetLimitRequest, field: str) -> None:
+    """Set the rate `field` of `request` from its text form, if the request has one. An empty text means 0.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the text is not a rate, or if the request has both forms.
+    """
+    text_field = f"{field}_text"
+    if not request.HasField(text_field):
+        return
+    if request.HasField(field):
+        raise invalid(text_field, f"cannot be combined with {field}; set only one of them")
+    text = getattr(request, text_field)
+    try:
+        setattr(request, field, parse_rate(text) if text else 0)
+    except ValueError as error:
+        raise invalid(text_field, str(error)) from None
+
+
 def _change(request: pb.UpdateNamespaceRequest) -> SettingsChange:
     """Return the settings that `request` specifies.
 
     A ``paused_until`` at or before the epoch means that a pause lasts until it is lifted explicitly.
     """
+    _convert_rate_text(request, "rate_limit")
+    _convert_rate_text(request, "rate_limit_per_key")
     specified = {name: getattr(request, name) for name in _SETTINGS if request.HasField(name)}
     if request.HasField("paused_until"):
         specified["paused_until_us"] = instant_us(request.paused_until)

@@ -29,7 +29,7 @@ from z4sql.tasks.model import (
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, STATE_NAMES, State
-from z4sql.times import format_timestamp
+from z4sql.times import format_rate, format_timestamp
 
 PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 1_000
@@ -195,6 +195,9 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
     """
     settings = reader.settings(task.namespace) or NamespaceSettings()
     if (lane := reader.lane_of(task)) is not None:
+        if (progress := lane.progress) is not None and progress.unfinished:
+            members = progress.unfinished + sum(progress.result)
+            return f"batch {lane.text!r} has unfinished members ({progress.unfinished} of {members})"
         label = f"{'group' if lane.is_group else 'limit key'} {lane.text!r}"
         if lane.is_group and lane.running:
             return f"another task in {label} is running, and a group runs one task at a time"
@@ -211,8 +214,9 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
                 f"{label} has reached its concurrency limit of {limits.max_concurrency} ({lane.running} "
                 "running)"
             )
-        if limits.next_start_us(lane.next_start_us, now_us) > now_us:
-            return f"{label} has reached its rate limit of {limits.rate_limit:g} tasks per second"
+        if lane.starts_from_us(now_us, limits, now_us) > now_us:
+            rate = format_rate(lane.rate_limit or settings.rate_limit_per_key)
+            return f"{label} has reached its rate limit of {rate}"
     running = reader.counts(task.namespace)[State.LEASED]
     if settings.max_concurrency == 0:
         return "the namespace is paused because its concurrency limit is 0"
@@ -223,8 +227,8 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
         )
     namespace_lane = reader.lane(task.namespace)
     limits = namespace_lane.limits(settings)
-    if limits.next_start_us(namespace_lane.next_start_us, now_us) > now_us:
-        return f"the namespace has reached its rate limit of {limits.rate_limit:g} tasks per second"
+    if namespace_lane.starts_from_us(now_us, limits, now_us) > now_us:
+        return f"the namespace has reached its rate limit of {format_rate(settings.rate_limit)}"
     return ""
 
 

@@ -26,7 +26,7 @@ from raftcore import Membership, ShardId, encode_membership, require
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.due import Due
-from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused, UpgradeRequired
 from z4sql.tasks.events import truncate_utf8
 from z4sql.tasks.keys import (
     ID_CHARACTERS,
@@ -78,6 +78,8 @@ from z4sql.tasks.namespaces import (
 from z4sql.tasks.quotas import NO_LIMIT
 from z4sql.tasks.record import (
     ETAG_BYTES,
+    FLAG_AWAITS_BATCH,
+    FLAG_IN_BATCH,
     MAX_LAST_ERROR_BYTES,
     MAX_LEASE_OWNER_BYTES,
     MAX_PAYLOAD_INLINE_BYTES,
@@ -420,7 +422,8 @@ class CommandBuilder:
                     )
                 text = check_sizes(task)
                 task_request_id = validate_request_id(task.request_id) if task.request_id else b""
-                extras, in_lane = b"", task.priority or task.group or task.limit_key
+                flags = _batch_flags(task, envelope.version) if task.batch or task.after_batch else 0
+                extras, in_lane = b"", task.priority or task.group or task.limit_key or flags
                 if in_lane or task.unique_key:
                     extras = encode_extras(validate_extras(task))
                 unique = None
@@ -445,6 +448,7 @@ class CommandBuilder:
                 expire_at_us=task.expire_at_us,
                 by_clock=by_clock,
                 extras=extras,
+                flags=flags,
             )
             any_by_clock |= by_clock
             any_lanes = any_lanes or bool(in_lane)
@@ -579,6 +583,7 @@ class CommandBuilder:
         *,
         max_concurrency: int | None = None,
         rate_limit: float | None = None,
+        burst: int | None = None,
     ) -> bytes:
         """Return a command that sets the concurrency and rate limits of a limit key.
 
@@ -589,18 +594,20 @@ class CommandBuilder:
                 unchanged.
             rate_limit: The rate limit. 0 restores the namespace's default, and None leaves it
                 unchanged.
+            burst: The burst size, with the same special values. It requires cluster version 4.
 
         Raises:
             InvalidTask: If a name is invalid or a limit is out of range.
         """
         validate_new_namespace(namespace)
         validate_name("limit_key", limit_key)
-        check_change(SettingsChange(max_concurrency=max_concurrency, rate_limit=rate_limit))
+        check_change(SettingsChange(max_concurrency=max_concurrency, rate_limit=rate_limit, burst=burst))
         limit = pb.SetLimit(
             namespace=namespace,
             limit_key=limit_key,
             max_concurrency=max_concurrency,
             rate_limit=rate_limit,
+            burst=burst,
         )
         return pb.Command(
             version=self.cluster_version(), stamp_us=self.stamp_us(), set_limit=limit
@@ -682,6 +689,17 @@ def _add_tasks(
         command.orders.extend(map(order_of, records))
     if occurrence is not None:
         command.occurrence.CopyFrom(occurrence)
+
+
+def _batch_flags(task: NewTask, cluster_version: int) -> int:
+    """Return the record flags of a batch member or a callback.
+
+    Raises:
+        UpgradeRequired: If the cluster version is below 4.
+    """
+    if cluster_version < 4:
+        raise UpgradeRequired("batch" if task.batch else "after_batch")
+    return bool(task.batch) * FLAG_IN_BATCH | bool(task.after_batch) * FLAG_AWAITS_BATCH
 
 
 def _unique_task(task: NewTask) -> pb.UniqueTask:

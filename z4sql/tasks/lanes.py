@@ -1,4 +1,4 @@
-"""Enforces the order of groups, and the concurrency and rate limits of limit keys and namespaces.
+"""Enforces the order of groups, the limits of limit keys and namespaces, and the wait for batches.
 
 A *lane* consists of the waiting and running tasks of one group or one limit key. Its tasks wait in separate
 queues. Only the *head* of each queue is in the due index, and only while the lane may start a task. The
@@ -8,6 +8,10 @@ A group has one queue, ordered by deliver_at, and runs one task at a time. A lim
 priority, ordered by next attempt. One is for monotonic times and one for wall-clock times, which shift when
 the clock is changed. A new head is indexed after all entries that are already due, so lanes are served
 round-robin.
+
+The lane of a batch counts the members (`BatchProgress`), which wait in their own lanes if they have any. Its
+queues hold the callbacks, and it has no capacity while a member is unfinished. A lease command *releases* a
+callback from this lane, after which the callback is an ordinary task.
 
 The due index is divided into levels (`z4sql.tasks.keys.level_prefix`). Heads are at level ``2 * priority +
 1``, and tasks that have a priority but no lane are at level ``2 * priority``. All leased tasks are at level
@@ -23,6 +27,7 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import islice
 from typing import Final, NamedTuple
@@ -40,11 +45,12 @@ from z4sql.tasks.keys import (
     level_prefix,
     time_bytes,
 )
-from z4sql.tasks.model import MAX_PRIORITY
+from z4sql.tasks.model import MAX_PRIORITY, BatchResult
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import (
     EXPIRES_AT,
     EXTRA,
+    FINISHED,
     FLAG_BY_CLOCK,
     NEVER,
     NONE,
@@ -69,8 +75,15 @@ _SECOND_US: Final = 1_000_000
 _GROUP: Final = bytes((Extra.GROUP,))
 LIMIT_KEY: Final = bytes((Extra.LIMIT_KEY,))
 """The byte that starts the encoded name of a limit key's lane."""
+_BATCH: Final = bytes((Extra.AFTER_BATCH,))
 _NOT_INDEXED: Final = b"\0"
 _LANE: Final = struct.Struct("<IIQqid")
+_BURST: Final = struct.Struct("<I")
+"""Follows `_LANE` if a limit key has its own burst size. It is shorter than `_HEAD`, so the length shows."""
+_PROGRESS: Final = struct.Struct("<QQqq?4Q")
+"""Follows `_LANE` in the lane of a batch."""
+UNREPORTED_BATCH_US: Final = 86_400_000_000
+"""How long the counts of a batch without stored tasks are retained for a callback that may yet be created."""
 _WAITING_VALUE: Final = struct.Struct("<BBqQ")
 """The value of a waiting task's key.
 
@@ -91,17 +104,25 @@ class Limits(NamedTuple):
     Attributes:
         max_concurrency: The maximum number of concurrently running tasks.
         interval_us: The time between two starts, or 0 if there is no rate limit.
+        burst: The number of tasks that may start together. The rate limit is a token bucket of this size,
+            implemented as the generic cell rate algorithm, which stores only the time of the next start.
     """
 
     max_concurrency: int = UNLIMITED
     interval_us: int = 0
+    burst: int = 1
 
     @classmethod
     @lru_cache(maxsize=1_024)
-    def of(cls, max_concurrency: int | None, rate_limit: float | None) -> Limits:
-        """Create limits from a concurrency limit and a rate. None means unlimited."""
+    def of(cls, max_concurrency: int | None, rate_limit: float | None, burst: int | None = None) -> Limits:
+        """Create limits from a concurrency limit, a rate and a burst size. None means that one is not set."""
         interval_us = round(_SECOND_US / rate_limit) if rate_limit else 0
-        return cls(UNLIMITED if max_concurrency is None else max_concurrency, interval_us)
+        return cls(UNLIMITED if max_concurrency is None else max_concurrency, interval_us, burst or 1)
+
+    @classmethod
+    def of_namespace(cls, settings: NamespaceSettings) -> Limits:
+        """Return the limits that apply to all tasks of a namespace together."""
+        return cls.of(settings.max_concurrency, settings.rate_limit, settings.burst)
 
     @property
     def rate_limit(self) -> float:
@@ -109,8 +130,9 @@ class Limits(NamedTuple):
 
     @property
     def slack_us(self) -> int:
-        """How early a task may start, in microseconds. See `SLACK_US`."""
-        return SLACK_US if self.interval_us < SLACK_US else 0
+        """How early a task may start because of the burst size or `SLACK_US`, in microseconds."""
+        burst_us = (self.burst - 1) * self.interval_us
+        return SLACK_US if self.interval_us < SLACK_US and burst_us < SLACK_US else burst_us
 
     @property
     def late_us(self) -> int:
@@ -144,6 +166,71 @@ class Limits(NamedTuple):
 
 _NO_LIMITS: Final = Limits()
 _SERIAL_LIMITS: Final = Limits(max_concurrency=1)
+_BLOCKED_LIMITS: Final = Limits(max_concurrency=0)
+
+
+@dataclass(slots=True)
+class BatchProgress:
+    """The counters of a batch.
+
+    Attributes:
+        unfinished: The number of members that are scheduled or leased.
+        stored: The number of members that are not deleted, including those of earlier uses of the name.
+        started_at_us: The monotonic time since which ``finished`` has been counting.
+        changed_at_us: The monotonic time of the last change to the counts, or 0 if there was none.
+        is_reported: True if all callbacks were released and no member was added since. The next new member
+            then starts a new batch under the same name.
+        finished: The number of members by final state. Deleting a finished member does not change it.
+    """
+
+    unfinished: int = 0
+    stored: int = 0
+    started_at_us: int = 0
+    changed_at_us: int = 0
+    is_reported: bool = False
+    finished: dict[int, int] = field(default_factory=lambda: dict.fromkeys(sorted(FINISHED), 0))
+
+    @classmethod
+    def decode(cls, value: bytes) -> BatchProgress:
+        unfinished, stored, started_at_us, changed_at_us, is_reported, *counts = _PROGRESS.unpack(value)
+        finished: dict[int, int] = dict(zip(sorted(FINISHED), counts, strict=True))
+        return cls(unfinished, stored, started_at_us, changed_at_us, is_reported, finished)
+
+    def encode(self) -> bytes:
+        times = (self.started_at_us, self.changed_at_us)
+        return _PROGRESS.pack(self.unfinished, self.stored, *times, self.is_reported, *self.result)
+
+    @property
+    def result(self) -> BatchResult:
+        return BatchResult(*self.finished.values())
+
+    def add_member(self, now_us: int) -> None:
+        """Count a new member."""
+        if not self.changed_at_us or (self.is_reported and not self.unfinished):
+            self.finished, self.started_at_us = dict.fromkeys(self.finished, 0), now_us
+        self.unfinished += 1
+        self.stored += 1
+        self.changed_at_us, self.is_reported = now_us, False
+
+    def update_member(self, record: Record, now_us: int) -> None:
+        """Count a member that has finished or was redriven."""
+        if record.state in FINISHED:
+            self.unfinished -= 1
+            self.finished[record.state] += 1
+        else:
+            self.unfinished += 1
+            # A member that finished during an earlier use of the name is not in the counts.
+            if record.was_at_us >= self.started_at_us and self.finished[record.was_state]:
+                self.finished[record.was_state] -= 1
+        self.changed_at_us = now_us
+
+    def remove_member(self, record: Record, now_us: int, *, is_replaced: bool) -> None:
+        """Count a deleted member. An unfinished one counts as canceled, unless another task replaces it."""
+        self.stored -= 1
+        if record.was_state not in FINISHED:
+            self.unfinished -= 1
+            self.finished[State.CANCELED] += not is_replaced
+            self.changed_at_us = now_us
 
 
 _Item = tuple[bytes, bytes]
@@ -288,7 +375,7 @@ class _Queue:
 
 
 class Lane:
-    """The stored state of one group or limit key.
+    """The stored state of one group, limit key or batch.
 
     The lane with an empty name represents the whole namespace.
 
@@ -298,11 +385,14 @@ class Lane:
             `read_latest`.
         max_concurrency: The lane's own concurrency limit, or None to use the namespace's default.
         rate_limit: The lane's own rate limit, or None to use the namespace's default.
+        burst: The lane's own burst size, or None to use the namespace's default.
+        progress: The counters of a batch, or None for other lanes.
     """
 
     __slots__ = (
         "_prefix",
         "arrival_count",
+        "burst",
         "is_group",
         "key",
         "latest",
@@ -310,6 +400,7 @@ class Lane:
         "name",
         "next_start_us",
         "ns_prefix",
+        "progress",
         "queues",
         "rate_limit",
         "running",
@@ -323,6 +414,8 @@ class Lane:
         self.running = self.waiting = self.arrival_count = self.latest = self.next_start_us = 0
         self.max_concurrency: int | None = None
         self.rate_limit: float | None = None
+        self.burst: int | None = None
+        self.progress = BatchProgress() if name.startswith(_BATCH) else None
         self.queues: dict[int, _Queue] = {}
         """The queues by number, in ascending order."""
         if value is not None:
@@ -330,7 +423,12 @@ class Lane:
             self.next_start_us, max_concurrency, per_second = limits
             self.max_concurrency = None if max_concurrency < 0 else max_concurrency
             self.rate_limit = per_second or None
-            for number, index, time, sort_key, waits in _HEAD.iter_unpack(value[_LANE.size :]):
+            heads = value[_LANE.size :]
+            if self.progress is not None:
+                self.progress, heads = BatchProgress.decode(heads[: _PROGRESS.size]), heads[_PROGRESS.size :]
+            elif len(heads) % _HEAD.size:
+                (self.burst,), heads = _BURST.unpack_from(heads), heads[_BURST.size :]
+            for number, index, time, sort_key, waits in _HEAD.iter_unpack(heads):
                 queue = self.queues[number] = _Queue(self._prefix, number)
                 index_entry = index + level_prefix(ns_prefix, waits[0]) + time + sort_key[-SUFFIX_BYTES:]
                 queue.begin((queue.prefix + sort_key, waits), b"" if index == _NOT_INDEXED else index_entry)
@@ -366,11 +464,11 @@ class Lane:
 
     @property
     def has_own_limits(self) -> bool:
-        return self.max_concurrency is not None or self.rate_limit is not None
+        return self.max_concurrency is not None or self.rate_limit is not None or self.burst is not None
 
     @property
     def text(self) -> str:
-        """The name of the group or limit key, as the client specified it."""
+        """The name of the group, limit key or batch, as the client specified it."""
         return self.name[EXTRA.size :].decode()
 
     @property
@@ -390,14 +488,24 @@ class Lane:
         """Return the lane's effective limits, using the namespace's ``settings`` as defaults."""
         if self.is_group:
             return _SERIAL_LIMITS
+        if self.progress is not None:
+            return _BLOCKED_LIMITS if self.progress.unfinished else _NO_LIMITS
         if settings is None:
-            return Limits.of(self.max_concurrency, self.rate_limit)
+            return Limits.of(self.max_concurrency, self.rate_limit, self.burst)
         if not self.name:
-            return Limits.of(settings.max_concurrency, settings.rate_limit)
+            return Limits.of_namespace(settings)
         return Limits.of(
             settings.max_concurrency_per_key if self.max_concurrency is None else self.max_concurrency,
             self.rate_limit or settings.rate_limit_per_key,
+            self.burst or settings.burst_per_key,
         )
+
+    def is_obsolete_batch(self, now_us: int) -> bool:
+        """Return True if this is a batch that has no stored tasks, and no callback needs its counts."""
+        progress = self.progress
+        if progress is None or progress.stored or self.waiting:
+            return False
+        return progress.is_reported or now_us - progress.changed_at_us >= UNREPORTED_BATCH_US
 
     def is_head(self, task_key: bytes) -> bool:
         """Return True if the task with the key ``task_key`` is the first waiting task of this group."""
@@ -429,6 +537,8 @@ class Lane:
 
     def is_up_to_date(self, settings: NamespaceSettings | None, now: ClusterMoment) -> bool:
         """Return True if the lane is up to date, so that `LaneTable.refresh` would change nothing."""
+        if self.is_obsolete_batch(now.monotonic_us):
+            return False
         limits = self.limits(settings)
         if not self.waiting and not self.running and self.next_start_us:
             return limits.next_start_us(self.next_start_us, now.monotonic_us) > 0
@@ -460,13 +570,19 @@ class Lane:
     def encode(self) -> bytes:
         """Return the lane's stored value, or empty bytes if it has no state to store."""
         own_concurrency, per_second = self.max_concurrency, self.rate_limit or 0.0
+        progress = self.progress
         if own_concurrency is None:
-            if not (self.running or self.waiting or self.next_start_us or per_second):
+            is_used = self.running or self.waiting or self.next_start_us or per_second or self.burst
+            if not (is_used or (progress and progress.changed_at_us)):
                 return b""
             own_concurrency = -1
         value = _LANE.pack(
             self.running, self.waiting, self.arrival_count, self.next_start_us, own_concurrency, per_second
         )
+        if progress is not None:
+            value += progress.encode()
+        elif self.burst:
+            value += _BURST.pack(self.burst)
         for queue in self.queues.values():
             value += queue.encode() if queue.encoded is None else queue.encoded
         return value
@@ -488,6 +604,11 @@ def limit_key_lane(limit_key: str) -> bytes:
 def group_lane(group: str) -> bytes:
     """Return the encoded lane name of a group."""
     return encode_extra(Extra.GROUP, group.encode())
+
+
+def batch_lane(batch: bytes) -> bytes:
+    """Return the encoded lane name of a batch."""
+    return encode_extra(Extra.AFTER_BATCH, batch)
 
 
 def uses_wall_clock(key: bytes, ns_prefix: bytes) -> bool:
@@ -697,7 +818,7 @@ class LaneTable:
         namespace_lane: Lane | None = None
         limits = _NO_LIMITS
         if settings is not None:
-            limits = Limits.of(settings.max_concurrency, settings.rate_limit)
+            limits = Limits.of_namespace(settings)
             if limits.interval_us:
                 namespace_lane = self._touch(ns_prefix, b"")
             next_start_us = namespace_lane.next_start_us if namespace_lane is not None else 0
@@ -749,27 +870,59 @@ class LaneTable:
             lane.next_start_us = limits.after_start_us(lane.next_start_us, stamp_us)
         return True
 
+    def batch_of(self, task_key: bytes, member: Record) -> BatchProgress:
+        """Return the counters of a member's batch, for the caller to change."""
+        progress = self._touch(task_key[:-SUFFIX_BYTES], batch_lane(member.extras[Extra.BATCH])).progress
+        assert progress is not None
+        return progress
+
+    def release(self, task_key: bytes, callback: Record) -> BatchResult | None:
+        """Remove a callback from the lane of its batch and return the counts, or None if it must wait.
+
+        It also waits while the namespace has no capacity, so a callback without another lane starts in the
+        same command. The dispatcher would not notice it if it were left in the due index.
+        """
+        ns_prefix = task_key[:-SUFFIX_BYTES]
+        lane, namespace_lane = self._touch(ns_prefix, callback.lane), self._touch(ns_prefix, b"")
+        limits = namespace_lane.limits(self.limited.get(ns_prefix))
+        capacity = limits.capacity(
+            self._leased(ns_prefix), namespace_lane.next_start_us, self.now.monotonic_us
+        )
+        assert lane.progress is not None
+        if lane.progress.unfinished or capacity <= 0:
+            return None
+        self._dequeue_previous(task_key, callback, callback.order)
+        lane.progress.is_reported |= not lane.waiting
+        return lane.progress.result
+
     def mark_for_reindex(self, task_key: bytes, order: Order) -> None:
         """Mark a task's lane for reindexing because the task was indexed as due but could not be leased."""
         if name := order[1:]:
             self._touch(task_key[:-SUFFIX_BYTES], name)
 
     def set_limits(
-        self, ns_prefix: bytes, name: bytes, max_concurrency: int | None, rate_limit: float | None
+        self,
+        ns_prefix: bytes,
+        name: bytes,
+        max_concurrency: int | None,
+        rate_limit: float | None,
+        burst: int | None,
     ) -> None:
         """Set a lane's own limits.
 
-        None leaves a limit unchanged. A ``max_concurrency`` of -1 or a ``rate_limit`` of 0 restores the
-        namespace's default.
+        None leaves a limit unchanged. A ``max_concurrency`` of -1, or a ``rate_limit`` or ``burst`` of 0,
+        restores the namespace's default.
         """
         lane = self._touch(ns_prefix, name)
         if max_concurrency is not None:
             lane.max_concurrency = None if max_concurrency < 0 else max_concurrency
         if rate_limit is not None:
             lane.rate_limit = rate_limit or None
+        if burst is not None:
+            lane.burst = burst or None
 
     def forget(self, ns_prefix: bytes, max_count: int | None) -> bool:
-        """Delete the limits of up to ``max_count`` stored keys of an empty namespace, or of all if None.
+        """Delete up to ``max_count`` stored limit keys and batches of an empty namespace, or of all if None.
 
         Returns:
             True if no keys remain.
@@ -779,7 +932,8 @@ class LaneTable:
         names |= {lane.name for lane in self._changed if lane.ns_prefix == ns_prefix}
         for name in sorted(names):
             lane = self._touch(ns_prefix, name)
-            lane.max_concurrency = lane.rate_limit = None
+            lane.max_concurrency = lane.rate_limit = lane.burst = None
+            lane.progress = lane.progress and BatchProgress()
             lane.next_start_us = 0
         return is_complete
 
@@ -795,6 +949,8 @@ class LaneTable:
         """Update the queue heads and due index entries of all marked lanes. Call this after each command."""
         wanted: list[tuple[Lane, _Queue, _Item, Limits]] = []
         for lane in self._touched:
+            if lane.progress is not None and lane.is_obsolete_batch(self.now.monotonic_us):
+                lane.progress = BatchProgress()
             limits = lane.limits(self.limited.get(lane.ns_prefix))
             if lane.next_start_us:
                 lane.next_start_us = limits.next_start_us(lane.next_start_us, self.now.monotonic_us)

@@ -28,7 +28,9 @@ from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, index_key, time_bytes
 from z4sql.tasks.quotas import find_violation
 from z4sql.tasks.record import (
     FINISHED,
+    FLAG_AWAITS_BATCH,
     FLAG_BY_CLOCK,
+    FLAG_IN_BATCH,
     FLAGS_AT,
     MAX_LAST_ERROR_BYTES,
     MAX_LEASE_OWNER_BYTES,
@@ -331,9 +333,11 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
     counted: set[bytes] = set()
     limited, loops, (stamp_us, clock_us) = table.lanes.limited, accelerator.loops, now
     items = zip(task_keys, table.find_many(task_keys), command.next_attempt_at_us, strict=True)
-    for ordinal, (task_key, data, next_attempt_at_us) in enumerate(items):
-        if data is None or task_key in taken or task_key in expired:
+    for ordinal, (task_key, found, next_attempt_at_us) in enumerate(items):
+        if found is None or task_key in taken or task_key in expired:
             continue
+        is_callback = found[FLAGS_AT] & FLAG_AWAITS_BATCH
+        data = _release_if_due(table, task_key, next_attempt_at_us, now) if is_callback else found
         record = (
             loops
             and loops.apply_lease(
@@ -372,6 +376,16 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
     return lease_result(tokens)
 
 
+def _release_if_due(table: TaskTable, task_key: bytes, next_attempt_at_us: int, now: ClusterMoment) -> bytes:
+    """Release a callback from its batch if it could be leased otherwise, and return its current record."""
+    data = table.find(task_key)  # An earlier item of the same command may have released it.
+    assert data is not None
+    leased = apply_lease(
+        data, next_attempt_at_us, 0, owner=b"", until_us=0, stamp_us=now.monotonic_us, clock_us=now.clock_us
+    )
+    return table.release_callback(task_key, data) if leased and data[FLAGS_AT] & FLAG_AWAITS_BATCH else data
+
+
 def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     """Apply a settle command, and return one `SettleOutcome` byte per item.
 
@@ -394,7 +408,8 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         if number == _ACK and data[STATE_AT] == _DONE and token_of(data) == token:
             outcomes[position] = SettleOutcome.REPEATED
             continue
-        if number == _ACK and position not in errors and position not in results:
+        is_plain = position not in errors and position not in results and not data[FLAGS_AT] & FLAG_IN_BATCH
+        if number == _ACK and is_plain:
             acked = (loops and loops.apply_ack(data, token, stamp_us)) or apply_ack(data, token, stamp_us)
             if acked is not None:
                 table.put_encoded(task_key, acked[0], index_key(DUE, task_key, acked[1]), FINISH, finished)

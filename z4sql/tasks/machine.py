@@ -649,6 +649,7 @@ class _ApplyBatch:
             limit_key_lane(limit.limit_key),
             limit.max_concurrency if limit.HasField("max_concurrency") else None,
             limit.rate_limit if limit.HasField("rate_limit") else None,
+            limit.burst if limit.HasField("burst") else None,
         )
         return b""
 

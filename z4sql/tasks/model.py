@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.errors import InvalidTask
@@ -181,10 +182,10 @@ def out_of_range(field_name: str, timestamp_us: int) -> InvalidTask:
 
 
 def validate_extras(task: NewTask) -> dict[int, bytes]:
-    """Validate a task's priority, group, limit key and unique key, and return them by `Extra` number.
+    """Validate a task's optional fields, and return them by `Extra` number.
 
     Raises:
-        InvalidTask: If one of them is invalid, or if the task has both a group and a limit key.
+        InvalidTask: If one of them is invalid, or if two of them cannot be combined.
     """
     extras: dict[int, bytes] = {}
     if task.priority:
@@ -202,11 +203,17 @@ def validate_extras(task: NewTask) -> dict[int, bytes]:
         extras[Extra.LIMIT_KEY] = validate_name("limit_key", task.limit_key)
     if task.unique_key:
         extras[Extra.UNIQUE_KEY] = validate_name("unique_key", task.unique_key)
+    if task.batch:
+        extras[Extra.BATCH] = validate_name("batch", task.batch)
+    if task.after_batch:
+        extras[Extra.AFTER_BATCH] = validate_name("after_batch", task.after_batch)
+        if task.after_batch == task.batch:
+            raise InvalidTask("after_batch", "must differ from batch, because a task cannot wait for itself")
     return extras
 
 
 def validate_name(field_name: str, name: str) -> bytes:
-    """Validate a group name, a limit key or a unique key, and return it as UTF-8.
+    """Validate the name of a group or a batch, a limit key or a unique key, and return it as UTF-8.
 
     Raises:
         InvalidTask: If the name is empty, too long, not valid Unicode, or contains control characters.
@@ -269,6 +276,27 @@ def check_sizes(task: NewTask) -> bytes:
     return metadata_text
 
 
+_BATCH_RESULT: Final = struct.Struct("<4Q")
+
+
+class BatchResult(NamedTuple):
+    """The number of members of a batch in each final state, as stored in a released callback."""
+
+    done: int
+    dead: int
+    canceled: int
+    expired: int
+
+    @classmethod
+    def from_extras(cls, extras: Mapping[int, bytes]) -> BatchResult | None:
+        """Return the result in a record's optional fields, or None if it has none."""
+        value = extras.get(Extra.BATCH_RESULT)
+        return None if value is None else cls(*_BATCH_RESULT.unpack(value))
+
+    def encode(self) -> bytes:
+        return _BATCH_RESULT.pack(*self)
+
+
 @dataclass(slots=True, frozen=True)
 class Task:
     """A stored task. Timestamps are microseconds since the epoch (UTC), and None represents NULL."""
@@ -307,6 +335,10 @@ class Task:
     """The progress that a worker reported most recently."""
     blocked_by: str = ""
     """The reason why the task cannot start when it is due. It is set only when a single task is read."""
+    batch: str = ""
+    after_batch: str = ""
+    batch_result: BatchResult | None = None
+    """How the members of ``after_batch`` ended, or None until that batch releases the task."""
 
     @classmethod
     def from_record(cls, task_key: bytes, data: bytes, payload: bytes, clock: ClockSteps = NEVER_SET) -> Task:
@@ -348,6 +380,9 @@ class Task:
             unique_key=record.extras.get(Extra.UNIQUE_KEY, b"").decode(),
             result=record.result,
             progress=record.extras.get(Extra.PROGRESS, b"").decode(),
+            batch=record.extras.get(Extra.BATCH, b"").decode(),
+            after_batch=record.extras.get(Extra.AFTER_BATCH, b"").decode(),
+            batch_result=BatchResult.from_extras(record.extras),
         )
 
 

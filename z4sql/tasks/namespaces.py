@@ -46,6 +46,9 @@ class NamespaceSettings:
     max_concurrency_per_key: int | None = None
     """The concurrency limit for each limit key that does not have its own."""
     rate_limit_per_key: float | None = None
+    burst: int | None = None
+    """The number of tasks that the rate limit lets start together after an idle period. None means 1."""
+    burst_per_key: int | None = None
 
     @property
     def effective_dead_retention_seconds(self) -> int:
@@ -69,6 +72,8 @@ _NO_LIMIT: Final[Mapping[str, int]] = {
     "rate_limit": 0,
     "max_concurrency_per_key": -1,
     "rate_limit_per_key": 0,
+    "burst": 0,
+    "burst_per_key": 0,
 }
 """The value that removes each limit in a `SettingsChange`."""
 _WEEK_SECONDS: Final = 7 * 86_400
@@ -84,10 +89,12 @@ LIMITS: Final[Mapping[str, tuple[float, float]]] = {
     "rate_limit": (0, 1_000_000),
     "max_concurrency_per_key": (-1, 1_000_000_000),
     "rate_limit_per_key": (0, 1_000_000),
+    "burst": (0, 100_000),
+    "burst_per_key": (0, 100_000),
 }
 """The minimum and maximum of each setting. The leader checks them, and the state machine does not."""
 _MIN_RATE: Final = 1e-7
-"""The lowest rate limit, about one start in four months. Intervals must fit in 64-bit microseconds."""
+"""The lowest rate limit, about one start in four months. A full burst must fit in 64-bit microseconds."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -113,6 +120,9 @@ class SettingsChange:
     """The rate limit, or 0 to remove it."""
     max_concurrency_per_key: int | None = None
     rate_limit_per_key: float | None = None
+    burst: int | None = None
+    """The burst size of the rate limit, or 0 to remove it."""
+    burst_per_key: int | None = None
 
     @property
     def limits(self) -> list[str]:

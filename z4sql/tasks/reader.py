@@ -370,7 +370,7 @@ class TaskReader:
         return any(lane.name for lane in first)
 
     def lane_of(self, task: Task) -> Lane | None:
-        """Return the lane of a task's group or limit key, or None if it has neither."""
+        """Return the lane of a task's group, limit key or awaited batch, or None if it has none."""
         record = self._store.get(TASK + task.task_key)
         name = b"" if record is None else order_of(record)[1:]
         return self.lane(task.namespace, name) if name else None

@@ -271,7 +271,12 @@ class Record(Header):
 
     @property
     def lane(self) -> bytes:
-        """The encoded name of the task's group or limit key, or empty if it has neither."""
+        """The encoded name of the task's lane, or empty if it has none.
+
+        A callback is in the lane of its batch until it is released, and then in its group or limit key.
+        """
+        if self.flags & FLAG_AWAITS_BATCH:
+            return encode_extra(Extra.AFTER_BATCH, self.extras[Extra.AFTER_BATCH])
         return next((encode_extra(kind, self.extras[kind]) for kind in _LANES if kind in self.extras), b"")
 
     @property
@@ -347,6 +352,8 @@ def order_of(record: bytes) -> Order:
     flags = record[FLAGS_AT]
     if not flags & FLAG_EXTRAS:
         return b""
+    if flags & FLAG_AWAITS_BATCH:
+        return Record(record).order
     # This runs three times for every task that has extras, so it parses as little as possible.
     metadata, owner, error, request_id = _LENGTHS.unpack_from(record, REQUEST_FIELDS_OFFSET)
     start = HEADER_BYTES + metadata + owner + error + request_id
@@ -435,15 +442,16 @@ def new_record(
     expire_at_us: int | None = None,
     by_clock: bool = False,
     extras: bytes = b"",
+    flags: int = 0,
 ) -> bytes:
     """Return the encoded record of a new task.
 
     A payload larger than `MAX_PAYLOAD_INLINE_BYTES` is omitted, and the caller must store it separately.
     ``due_us`` is a wall-clock time if ``by_clock`` is set, otherwise a monotonic time. ``extras`` is the
-    output of `encode_extras`.
+    output of `encode_extras`, and ``flags`` holds the flags for batches.
     """
     has_external_payload = len(payload) > MAX_PAYLOAD_INLINE_BYTES
-    flags = (
+    flags |= (
         has_external_payload * FLAG_EXTERNAL_PAYLOAD | by_clock * FLAG_BY_CLOCK | bool(extras) * FLAG_EXTRAS
     )
     expire_at_us = NONE if expire_at_us is None else expire_at_us

@@ -35,7 +35,10 @@ from z4sql.tasks.quotas import Quota, QuotaTable, task_size
 from z4sql.tasks.record import (
     DUE_VALUE,
     FINISHED,
+    FLAG_AWAITS_BATCH,
     FLAG_BY_CLOCK,
+    FLAG_IN_BATCH,
+    FLAGS_AT,
     NONE,
     Extra,
     Order,
@@ -253,7 +256,26 @@ class TaskTable:
             put(TASK + task_key, data)
             if not order and self._indexed:
                 put(initial_index_key(task_key, data), due_value(data))
+            if data[FLAGS_AT] & FLAG_IN_BATCH:
+                self.lanes.batch_of(task_key, Record(data)).add_member(self.lanes.now.monotonic_us)
         self.lanes.wait(task_keys, records, orders)
+
+    def release_callback(self, task_key: bytes, data: bytes) -> bytes:
+        """Give a due callback the result of its batch if it may start, and return its current record.
+
+        The callback moves from the lane of the batch to the position that it would have without a batch.
+        """
+        record = Record(data)
+        result = self.lanes.release(task_key, record)
+        if result is None:
+            return data
+        record.extras[Extra.BATCH_RESULT] = result.encode()
+        record.flags &= ~FLAG_AWAITS_BATCH
+        data = record.encode()
+        self._batch.put(TASK + task_key, data)
+        self.cache_new([task_key], [data])
+        self.lanes.wait([task_key], [data], [record.order])
+        return data
 
     def put(self, task_key: bytes, record: Record, *, previous: bytes = b"") -> None:
         """Store a changed record, and update its index entries, lane and counters.
@@ -267,6 +289,8 @@ class TaskTable:
         state, was_state = record.state, record.was_state
         if state != was_state:
             self._counters.moved(task_key[:-SUFFIX_BYTES], was_state, state)
+            if record.flags & FLAG_IN_BATCH and (state in FINISHED) != (was_state in FINISHED):
+                self.lanes.batch_of(task_key, record).update_member(record, self.lanes.now.monotonic_us)
         if order := record.order:
             self.lanes.changed(task_key, record, data, previous or task_key, order)
         if self._indexed:
@@ -346,7 +370,7 @@ class TaskTable:
         ``payload`` is the new payload if it is stored separately from the record, otherwise None.
         """
         origin = get_id_key(task_key, previous)
-        self.remove(task_key, previous)
+        self.remove(task_key, previous, is_replaced=True)
         target = origin[:-SUFFIX_BYTES] + time_bytes(deliver_at_us) + origin[-TIME_BYTES:]
         if target != origin:
             record.origin_us = decode_suffix(origin[-SUFFIX_BYTES:])[0]
@@ -385,11 +409,13 @@ class TaskTable:
             self.unwritten_bytes += record.payload_length
         self.archives.retain(task_key, record, payload)
 
-    def remove(self, task_key: bytes, record: Record, *, is_retired: bool = False) -> None:
+    def remove(
+        self, task_key: bytes, record: Record, *, is_retired: bool = False, is_replaced: bool = False
+    ) -> None:
         """Delete a task together with its payload, index entries and other dependent keys.
 
         ``is_retired`` means that its retention period has ended. A done or dead task then holds its unique
-        key for the rest of the requested period.
+        key for the rest of the requested period. ``is_replaced`` means that another task takes over its ID.
         """
         delete = self._batch.delete
         delete(TASK + task_key)
@@ -402,6 +428,9 @@ class TaskTable:
             self._moved[origin] = None
         if order := record.order:
             self.lanes.removed(task_key, record, order)
+        if record.flags & FLAG_IN_BATCH:
+            progress = self.lanes.batch_of(task_key, record)
+            progress.remove_member(record, self.lanes.now.monotonic_us, is_replaced=is_replaced)
         if (name := record.extras.get(Extra.UNIQUE_KEY)) is not None:
             keeps_period = is_retired and record.was_state in (State.DONE, State.DEAD)
             now_us = self.lanes.now.monotonic_us

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, TextIO
 
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.terminal import data_stdout
-from z4sql.times import describe_time, format_duration, format_relative, format_timestamp
+from z4sql.times import describe_time, format_duration, format_rate, format_relative, format_timestamp
 
 if TYPE_CHECKING:
     from z4sql.client import Limit, Namespace, Task
@@ -206,8 +206,13 @@ def namespace_pairs(namespace: Namespace, now: datetime) -> list[tuple[str, str]
         ("backoff", _format_backoff(namespace)),
         ("retention", _format_seconds(namespace.retention)),
         ("archived until", _format_archive_state(namespace, now)),
-        ("limits", format_limits(namespace.max_concurrency, namespace.rate_limit)),
-        ("limits per key", format_limits(namespace.max_concurrency_per_key, namespace.rate_limit_per_key)),
+        ("limits", format_limits(namespace.max_concurrency, namespace.rate_limit, namespace.burst)),
+        (
+            "limits per key",
+            format_limits(
+                namespace.max_concurrency_per_key, namespace.rate_limit_per_key, namespace.burst_per_key
+            ),
+        ),
         ("created at", describe_time(namespace.created_at, now)),
     ]
 
@@ -220,11 +225,11 @@ def _format_archive_state(namespace: Namespace, now: datetime) -> str:
     return f"{'nothing yet' if until is None else describe_time(until, now)}, in {namespace.archive}"
 
 
-def format_limits(max_concurrency: int | None, rate_limit: float | None) -> str:
-    """Describe a concurrency limit and a rate limit, or return "" if both are None."""
+def format_limits(max_concurrency: int | None, rate_limit: float | None, burst: int | None) -> str:
+    """Describe a concurrency limit, a rate limit and its burst size, or return "" if all are None."""
     running = "" if max_concurrency is None else f"concurrency {max_concurrency}"
-    starts = "" if rate_limit is None else f"rate {rate_limit:g}/s"
-    return ", ".join(filter(None, (running, starts)))
+    starts = "" if rate_limit is None else f"rate {format_rate(rate_limit)}"
+    return ", ".join(filter(None, (running, starts, f"burst {burst}" if burst else "")))
 
 
 def limit_json(limit: Limit) -> dict[str, object]:
@@ -234,7 +239,7 @@ def limit_json(limit: Limit) -> dict[str, object]:
 
 def limit_row(limit: Limit) -> tuple[str, ...]:
     """Format a limit key as a table row with the columns in `LIMIT_TITLES`."""
-    limits = format_limits(limit.max_concurrency, limit.rate_limit)
+    limits = format_limits(limit.max_concurrency, limit.rate_limit, limit.burst)
     set_for = ("this key" if limit.overrides_defaults else "each key") if limits else ""
     return limit.limit_key, limits or "none", set_for, str(limit.running), str(limit.waiting)
 

@@ -37,6 +37,7 @@ from z4sql.cli.base.parser import (
     read_namespace,
 )
 from z4sql.cli.tasks.tasks import change_range, format_change_summary
+from z4sql.times import parse_rate
 
 _DAY_S = 86_400.0
 
@@ -224,7 +225,7 @@ def _add_limits(parser: argparse.ArgumentParser, suffix: str, scope: str, *, non
     """
     parser.add_argument(
         f"--max-concurrency{suffix}",
-        type=_parse_concurrency,
+        type=_parse_count,
         default=...,
         metavar="N",
         help=f"maximum number of running tasks {scope}, or 'none' for {none} (default: unchanged)",
@@ -233,17 +234,26 @@ def _add_limits(parser: argparse.ArgumentParser, suffix: str, scope: str, *, non
         f"--rate-limit{suffix}",
         type=_parse_rate,
         default=...,
-        metavar="X",
-        help=f"maximum task starts per second {scope}, or 'none' for {none} (default: unchanged)",
+        metavar="RATE",
+        help=f"maximum rate of task starts {scope}, per second or such as '100 per minute', or 'none' for "
+        f"{none} (default: unchanged)",
+    )
+    parser.add_argument(
+        f"--burst{suffix}",
+        type=_parse_count,
+        default=...,
+        metavar="N",
+        help=f"number of tasks {scope} that the rate limit lets start together, or 'none' to remove the "
+        "setting (default: unchanged)",
     )
 
 
-def _parse_concurrency(text: str) -> int | None:
+def _parse_count(text: str) -> int | None:
     if text == "none":
         return None
     if not text.isdecimal():
         raise argparse.ArgumentTypeError(
-            f"invalid concurrency {text!r}: expected a non-negative integer or 'none'"
+            f"invalid number {text!r}: expected a non-negative integer or 'none'"
         )
     return int(text)
 
@@ -252,12 +262,9 @@ def _parse_rate(text: str) -> float | None:
     if text == "none":
         return None
     try:
-        rate = float(text)
-    except ValueError:
-        rate = 0.0
-    if not 0 < rate < float("inf"):
-        raise argparse.ArgumentTypeError(f"invalid rate {text!r}: expected a positive number or 'none'")
-    return rate
+        return parse_rate(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{error}; use 'none' to remove the limit") from None
 
 
 def _list(options: argparse.Namespace) -> None:
@@ -290,6 +297,8 @@ def _set(options: argparse.Namespace) -> None:
         "rate_limit": options.rate_limit,
         "max_concurrency_per_key": options.max_concurrency_per_key,
         "rate_limit_per_key": options.rate_limit_per_key,
+        "burst": options.burst,
+        "burst_per_key": options.burst_per_key,
     }
     given = {name: value for name, value in given.items() if value is not None}
     # None removes a limit, so the flags of limits default to an ellipsis.
@@ -319,23 +328,26 @@ def _get_limit(options: argparse.Namespace) -> None:
 
 
 def _set_limit(options: argparse.Namespace) -> None:
-    if options.max_concurrency is ... and options.rate_limit is ...:
-        raise CommandError("specify --max-concurrency, --rate-limit or both", USAGE)
-    _change_limit(options, options.max_concurrency, options.rate_limit)
+    if options.max_concurrency is ... and options.rate_limit is ... and options.burst is ...:
+        raise CommandError("specify at least one of --max-concurrency, --rate-limit and --burst", USAGE)
+    _change_limit(options, options.max_concurrency, options.rate_limit, options.burst)
 
 
 def _delete_limit(options: argparse.Namespace) -> None:
-    _change_limit(options, None, None)
+    _change_limit(options, None, None, None)
 
 
 def _change_limit(
     options: argparse.Namespace,
     max_concurrency: int | EllipsisType | None,
     rate_limit: float | EllipsisType | None,
+    burst: int | EllipsisType | None,
 ) -> None:
     name, key = _read_limit_key(options)
     with connect(options, needs_leader=True) as client, _warn_if_created(client, name):
-        limit = client.namespaces.set_limit(name, key, max_concurrency=max_concurrency, rate_limit=rate_limit)
+        limit = client.namespaces.set_limit(
+            name, key, max_concurrency=max_concurrency, rate_limit=rate_limit, burst=burst
+        )
         _print_limit(options, limit)
 
 

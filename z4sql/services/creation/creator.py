@@ -21,6 +21,7 @@ from z4sql.rpc.errors import (
     invalid,
     no_leader,
     outcome_unknown,
+    upgrade_incomplete,
 )
 from z4sql.rpc.limits import MAX_BATCH_METADATA_BYTES
 from z4sql.rpc.messages import instant_us, parse
@@ -107,6 +108,7 @@ class Creator:
         if len(data) > _MAX_TASK_BYTES:
             raise _too_large(request)
         if not self._forwarding.is_ready_leader:
+            self._check_forwardable((request,))
             return self._forwarder.add(data, done)
         self._reports.check_disk_space()
         self._batch.add(pipelined=pipelined)
@@ -115,6 +117,11 @@ class Creator:
         if len(self._pending) >= MAX_GATHERED_TASKS:
             self._batch.end()
         return None
+
+    def _check_forwardable(self, requests: Sequence[pb.CreateTaskRequest]) -> None:
+        """Raise `CallError` if a request has fields that a leader of the previous release would ignore."""
+        if self._builder.cluster_version() < 4 and any(task.batch or task.after_batch for task in requests):
+            raise upgrade_incomplete("batch and after_batch cannot be used")
 
     def _propose_pending(self) -> None:
         batches, self._pending_batches = self._pending_batches, []
@@ -192,6 +199,7 @@ class Creator:
                     raise
         request = parse(pb.CreateTasksRequest, data)
         _check_batch(request, len(data))
+        self._check_forwardable(request.tasks)
         if not request.request_id:
             # The ID makes resending safe. It is random because identical batches are distinct requests.
             request.request_id = uuid.uuid4().hex

@@ -14,10 +14,11 @@ from z4sql.rpc.errors import (
     CallError,
     quota_exceeded,
     unique_key_held,
+    upgrade_incomplete,
 )
 from z4sql.rpc.messages import instant_us, set_timestamp, varint
 from z4sql.tasks.commands import CreateCommand, CreateError, UniqueKeyHeld
-from z4sql.tasks.errors import InvalidTask, QuotaExceeded
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UpgradeRequired
 from z4sql.tasks.keys import parse_id
 
 _RESULT_HEAD = bytes([pb.CreateTasksResponse.DESCRIPTOR.fields_by_name["results"].number << 3 | 2, 28])
@@ -109,6 +110,8 @@ def task_field(task: bytes) -> bytes:
 
 def rejection_error(problem: CreateError) -> CallError:
     """Convert the reason why a task was not created to the error for its client."""
+    if isinstance(problem, UpgradeRequired):
+        return upgrade_incomplete(f"{problem.field} cannot be used")
     if isinstance(problem, InvalidTask):
         return CallError(
             StatusCode.INVALID_ARGUMENT, str(problem), reason="INVALID_FIELD", field=problem.field

@@ -20,6 +20,7 @@ KEYS: dict[str, tuple[tuple[str, bool, tuple[str, ...]], ...]] = {
     ),
     "namespaces": (("PRIMARY", True, ("name",)),),
     "lanes": (("PRIMARY", True, ("namespace", "kind", "name")),),
+    "batches": (("PRIMARY", True, ("namespace", "name")),),
     "schedules": (("PRIMARY", True, ("namespace", "name")),),
     "members": (("PRIMARY", True, ("id",)),),
     "leases": (("task", False, ("namespace", "task_id")),),
@@ -63,6 +64,7 @@ TASK_EVENTS = replace(
     one_row_per_key=False,
     aliases={"queue": "namespace", "id": "task_id"},
 )
+BATCHES = _DEFINITIONS["batches"]
 NAMESPACES, LANES, SCHEDULES = (_DEFINITIONS[name] for name in ("namespaces", "lanes", "schedules"))
 LIVE = tuple(
     replace(_DEFINITIONS[name], live=True)
@@ -121,7 +123,7 @@ _VIEW_TABLES = replace(
     TASKS, bounded=False, view=True, columns=tuple(replace(column, key="") for column in TASKS.columns)
 )
 TABLES = (
-    *(TASKS, TASK_EVENTS, NAMESPACES, LANES, SCHEDULES, *LIVE),
+    *(TASKS, TASK_EVENTS, NAMESPACES, LANES, BATCHES, SCHEDULES, *LIVE),
     *(replace(_VIEW_TABLES, name=name, comment=view.comment) for name, view in VIEWS.items()),
 )
 TABLE_ALIASES = {"task": "tasks"}

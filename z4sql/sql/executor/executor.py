@@ -16,7 +16,7 @@ from sqlglot import exp
 
 from raftcore import RaftError
 from z4sql.sql.binder.bind import bind
-from z4sql.sql.catalog.z4_tables import DATABASE, LANES, SCHEDULES, VIEWS
+from z4sql.sql.catalog.z4_tables import BATCHES, DATABASE, LANES, SCHEDULES, VIEWS
 from z4sql.sql.context import Catalog, Consistency, StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import Interrupted, SqlError, TimedOut
@@ -40,6 +40,7 @@ from z4sql.sql.scan.nearest import NearestSource
 from z4sql.sql.scan.store_scan import (
     EventSource,
     TaskSource,
+    build_batches_table,
     build_lanes_table,
     build_namespaces_table,
     build_schedules_table,
@@ -508,6 +509,8 @@ def _whole_table(table: TableDefinition, view: CopyView, request: _Request) -> p
         step_rows = request.live_rows.get(table.name)
         if table.name == LANES.name:
             return build_lanes_table(table, view.store)
+        if table.name == BATCHES.name:
+            return build_batches_table(table, view.store)
         if table.name == SCHEDULES.name:
             return build_schedules_table(table, view.store)
         return (

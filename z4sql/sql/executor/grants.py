@@ -17,6 +17,7 @@ from z4sql.sql.values.types import TableDefinition
 _NAMESPACES: Final = {
     "namespaces": "name",
     "lanes": "namespace",
+    "batches": "namespace",
     "schedules": "namespace",
     "backlog": "namespace",
     "consumers": "namespace",

@@ -85,6 +85,8 @@ TYPES: Final[dict[str, pa.DataType]] = {
     "unique_key": pa.string_view(),
     "result": pa.binary_view(),
     "progress": pa.string_view(),
+    "batch": pa.string_view(),
+    "after_batch": pa.string_view(),
 }
 """The Arrow type of each task column.
 
@@ -99,6 +101,8 @@ _EXTRAS: Final = {
     "unique_key": Extra.UNIQUE_KEY,
     "result": Extra.RESULT,
     "progress": Extra.PROGRESS,
+    "batch": Extra.BATCH,
+    "after_batch": Extra.AFTER_BATCH,
 }
 """The columns that are stored as optional record fields, with the tag of each field."""
 

@@ -50,6 +50,7 @@ from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskReader, task_bounds
 from z4sql.tasks.record import State
 from z4sql.tasks.schedules import format_next_times
+from z4sql.times import format_rate
 
 MAX_BATCH_ROWS: Final = 16_384
 _GROWTH_FACTOR: Final = 4
@@ -450,6 +451,8 @@ def build_namespaces_table(definition: TableDefinition, store: Store) -> pa.Tabl
         "created_at": [clock.to_wall_clock(time_range.created_at_us) for time_range in settings],
         "dead_retention_seconds": [item.effective_dead_retention_seconds for item in settings],
         "paused_until": [time_range.paused_until_us for time_range in settings],
+        "rate_limit_text": [format_rate(item.rate_limit) or None for item in settings],
+        "rate_limit_per_key_text": [format_rate(item.rate_limit_per_key) or None for item in settings],
         "archive": [archives[name].location if name in archives else None for name in found],
         "archived_until": [
             clock.to_wall_clock(position_us(archives[name].after))
@@ -470,14 +473,15 @@ def build_lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
     reader = TaskReader(store)
     clock, settings = reader.clock(), reader.namespaces()
     rows: list[Row] = []
-    for lane in islice((lane for lane in all_lanes(store) if lane.name), MAX_LANES):
+    for lane in islice((lane for lane in all_lanes(store) if lane.is_group or lane.is_limit_key), MAX_LANES):
         name = lane.ns_prefix[1:].decode()
         namespace_settings = settings.get(name)
         if namespace_settings is None:
             continue
         lane.read_latest(store)
-        rate = lane.rate_limit or namespace_settings.rate_limit_per_key
-        max_concurrency = lane.limits(namespace_settings).max_concurrency
+        rate = None if lane.is_group else lane.rate_limit or namespace_settings.rate_limit_per_key
+        limits = lane.limits(namespace_settings)
+        next_start_us = lane.next_start_us and lane.next_start_us - (limits.burst - 1) * limits.interval_us
         rows.append(
             {
                 "namespace": name,
@@ -485,9 +489,33 @@ def build_lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
                 "name": lane.text,
                 "running": lane.running,
                 "waiting": lane.waiting,
-                "max_concurrency": None if max_concurrency == UNLIMITED else max_concurrency,
-                "rate_limit": None if lane.is_group else rate,
-                "next_start_at": clock.to_wall_clock(lane.next_start_us) if lane.next_start_us else None,
+                "max_concurrency": None if limits.max_concurrency == UNLIMITED else limits.max_concurrency,
+                "rate_limit": rate,
+                "next_start_at": clock.to_wall_clock(next_start_us) if next_start_us > 0 else None,
+                "burst": limits.burst if limits.burst > 1 else None,
+                "rate_limit_text": format_rate(rate) or None,
+            }
+        )
+    return build_table(definition, rows)
+
+
+def build_batches_table(definition: TableDefinition, store: Store) -> pa.Table:
+    """Return a table of the batches of all namespaces, with the number of members in each state."""
+    clock = TaskReader(store).clock()
+    rows: list[Row] = []
+    batches = ((lane, lane.progress) for lane in all_lanes(store) if lane.progress is not None)
+    for lane, progress in islice(batches, MAX_LANES):
+        lane.read_latest(store)
+        times = {"started_at": progress.started_at_us, "changed_at": progress.changed_at_us}
+        rows.append(
+            {
+                "namespace": lane.ns_prefix[1:].decode(),
+                "name": lane.text,
+                "total": progress.unfinished + sum(progress.result),
+                "unfinished": progress.unfinished,
+                **progress.result._asdict(),
+                "waiting_callbacks": lane.waiting,
+                **{name: clock.to_wall_clock(at_us) if at_us else None for name, at_us in times.items()},
             }
         )
     return build_table(definition, rows)

@@ -150,6 +150,7 @@ export async function namespaceListView({ query }) {
 }
 
 // Each entry is [field, label, hint]. Optional settings have a fourth element, the value that removes the limit.
+// The server parses the settings for which that value is a string.
 const SETTINGS = [
   ["maxAttempts", "Max attempts", "before a task is marked dead"],
   ["ackDeadlineSeconds", "Lease duration", "seconds; a consumer can override it"],
@@ -158,24 +159,30 @@ const SETTINGS = [
   ["maxBackoffMs", "Max backoff", "milliseconds"],
   ["retentionSeconds", "Retention", "seconds; 0 deletes finished tasks immediately"],
   ["maxConcurrency", "Max concurrency", "running tasks; 0 pauses delivery", -1],
-  ["rateLimit", "Rate limit", "tasks per second", 0],
+  ["rateLimitText", "Rate limit", "such as 100 per minute", ""],
+  ["burst", "Burst", "tasks that may start together", 0],
   ["maxConcurrencyPerKey", "Max concurrency per key", "running tasks per limit key", -1],
-  ["rateLimitPerKey", "Rate limit per key", "tasks per second per limit key", 0],
+  ["rateLimitPerKeyText", "Rate limit per key", "such as 100 per minute", ""],
+  ["burstPerKey", "Burst per key", "tasks of a limit key that may start together", 0],
 ];
-const settingValues = (settings) =>
-  Object.fromEntries(SETTINGS.map(([name, , , unsetValue]) => [name, settings[name] ?? unsetValue]));
-const formatLimits = (running, rate) =>
+const settingValues = (fields, settings) =>
+  Object.fromEntries(fields.map(([name, , , unsetValue]) => [name, settings[name] ?? unsetValue]));
+const formatLimits = (running, rate, burst) =>
   [
     running !== undefined && (running ? `${formatCount(running)} concurrent` : "paused (concurrency 0)"),
-    rate !== undefined && `${plural(rate, "task")} per second`,
+    rate,
+    burst && `burst ${formatCount(burst)}`,
   ]
     .filter(Boolean)
     .join(", ") || "none";
-const readNumbers = (form, fields) =>
+const readSettings = (form, fields) =>
   Object.fromEntries(
-    fields.map(([field, , , unsetValue]) => [field, form.get(field) === "" ? unsetValue : Number(form.get(field))]),
+    fields.map(([field, , , unsetValue]) => {
+      const text = form.get(field).trim();
+      return [field, text === "" ? unsetValue : unsetValue === "" ? text : Number(text)];
+    }),
   );
-const numberFields = (fields, now) =>
+const settingFields = (fields, now) =>
   h(
     "div",
     { class: "box settings" },
@@ -186,10 +193,10 @@ const numberFields = (fields, now) =>
         h("span", {}, title),
         h("input", {
           name: field,
-          type: "number",
+          type: unsetValue === "" ? "text" : "number",
           step: "any",
           required: unsetValue === undefined,
-          placeholder: unsetValue !== undefined && "no limit",
+          placeholder: unsetValue !== undefined && (field.startsWith("burst") ? "none" : "no limit"),
           value: now[field] ?? (unsetValue === undefined ? 0 : ""),
         }),
         h("span", { class: "muted" }, unit),
@@ -200,20 +207,21 @@ const showSettingsDialog = (name, settings) =>
   showDialog({
     title: `Settings for ${name}`,
     submitLabel: "Save",
-    body: numberFields(SETTINGS, settings),
+    body: settingFields(SETTINGS, settings),
     // Send only the edited fields, so that concurrent changes to the others are preserved.
     run: (form) => {
-      const before = settingValues(settings),
-        changed = Object.entries(readNumbers(form, SETTINGS)).filter(([field, value]) => value !== before[field]);
+      const before = settingValues(SETTINGS, settings),
+        changed = Object.entries(readSettings(form, SETTINGS)).filter(([field, value]) => value !== before[field]);
       return call("Admin/UpdateNamespace", { namespace: name, ...Object.fromEntries(changed) });
     },
   });
 
 const LANES_QUERY =
-  "SELECT kind, name, running, waiting, max_concurrency, rate_limit FROM lanes WHERE namespace = ? ORDER BY waiting DESC, running DESC, name LIMIT 10";
+  "SELECT kind, name, running, waiting, max_concurrency, rate_limit_text, burst FROM lanes WHERE namespace = ? ORDER BY waiting DESC, running DESC, name LIMIT 10";
 const KEY_LIMITS = [
   ["maxConcurrency", "Max concurrency", "running tasks; 0 pauses the key", -1],
-  ["rateLimit", "Rate limit", "tasks per second", 0],
+  ["rateLimitText", "Rate limit", "such as 100 per minute", ""],
+  ["burst", "Burst", "tasks that may start together", 0],
 ];
 
 // Render the groups, whose tasks run sequentially, and the limit keys, whose tasks share concurrency and rate limits.
@@ -229,12 +237,12 @@ function lanesPanel(namespace, lanes, { hasRole, runAction }) {
           submitLabel: "Save",
           body: [
             h("p", {}, "Leave a field empty to use the namespace's per-key limit."),
-            numberFields(KEY_LIMITS, own),
+            settingFields(KEY_LIMITS, own),
           ],
-          run: (form) => set(limitKey, readNumbers(form, KEY_LIMITS)),
+          run: (form) => set(limitKey, readSettings(form, KEY_LIMITS)),
         }),
       "Saved",
-      () => set(limitKey, { maxConcurrency: own.maxConcurrency ?? -1, rateLimit: own.rateLimit ?? 0 }),
+      () => set(limitKey, settingValues(KEY_LIMITS, own)),
     );
   };
   const section = panel(
@@ -248,7 +256,7 @@ function lanesPanel(namespace, lanes, { hasRole, runAction }) {
         ["Limit", "optional"],
         ...(hasRole("operate") ? ["Actions"] : []),
       ],
-      lanes.map(({ kind, name, running, waiting, max_concurrency: maxConcurrency, rate_limit: rate }) => [
+      lanes.map(({ kind, name, running, waiting, max_concurrency: maxConcurrency, rate_limit_text: rate, burst }) => [
         h(
           "span",
           { class: "name-cell" },
@@ -263,8 +271,31 @@ function lanesPanel(namespace, lanes, { hasRole, runAction }) {
         ),
         countCell(running),
         countCell(waiting),
-        kind === "group" ? "sequential" : formatLimits(maxConcurrency ?? undefined, rate ?? undefined),
+        kind === "group" ? "sequential" : formatLimits(maxConcurrency ?? undefined, rate, burst),
         ...(hasRole("operate") ? [kind !== "group" && actionButton("Edit", () => change(name), "quiet")] : []),
+      ]),
+    ),
+  );
+  section.classList.add("spaced");
+  return section;
+}
+
+const BATCHES_QUERY =
+  "SELECT * FROM batches WHERE namespace = ? ORDER BY unfinished > 0 DESC, changed_at DESC, name LIMIT 10";
+
+// Render the progress of a namespace's batches.
+function batchesPanel(namespace, batches) {
+  const section = panel(
+    "Batches",
+    "unfinished batches first",
+    table(
+      ["Name", "Finished", ["Dead", "num"], ["Canceled or expired", "num optional"], ["Waiting callbacks", "num"]],
+      batches.map(({ name, total, unfinished, dead, canceled, expired, waiting_callbacks: callbacks }) => [
+        h("a", { href: toTasks({ ns: encodeListItem(namespace), from: "-7d", to: "+7d", q: exactTerm(name) }) }, name),
+        `${formatCount(total - unfinished)} of ${formatCount(total)}`,
+        countCell(dead),
+        countCell(canceled + expired),
+        countCell(callbacks),
       ]),
     ),
   );
@@ -327,7 +358,7 @@ export async function namespaceView({ names: [name] }, context) {
     to = now + 6 * HOUR_MS,
     rangeParams = [name, toSqlTimestamp(from), toSqlTimestamp(to)];
   const where = "namespace = ? AND deliver_at >= ? AND deliver_at < ?";
-  const [settings, [counts], chartRows, consumers, latest, schedulePage, lanes] = await Promise.all([
+  const [settings, [counts], chartRows, consumers, latest, schedulePage, lanes, batches] = await Promise.all([
     call("Admin/GetNamespace", { namespace: name }),
     queryRows("SELECT * FROM namespaces WHERE name = ?", [name]),
     nullOnTimeout(
@@ -348,6 +379,7 @@ export async function namespaceView({ names: [name] }, context) {
     ),
     call("Schedules/ListSchedules", { namespace: name }),
     nullOnTimeout(queryRows(LANES_QUERY, [name])),
+    nullOnTimeout(queryRows(BATCHES_QUERY, [name])),
   ]);
   const isPaused = settings.paused && !(settings.pausedUntil && parseTimestamp(settings.pausedUntil) <= now);
   // The epoch means "indefinitely". It must be sent to clear the end time of a previous pause.
@@ -455,6 +487,7 @@ export async function namespaceView({ names: [name] }, context) {
           ),
           schedulePage.schedules.length > 0 && schedulesPanel(schedulePage, context),
           lanes?.length > 0 && lanesPanel(name, lanes, context),
+          batches?.length > 0 && batchesPanel(name, batches),
           h(
             "section",
             { class: "panel spaced" },
@@ -503,8 +536,11 @@ export async function namespaceView({ names: [name] }, context) {
                   : "nothing archived yet",
                 `, in ${settings.archive}`,
               ]),
-            fact("Limits", formatLimits(settings.maxConcurrency, settings.rateLimit)),
-            fact("Per-key limits", formatLimits(settings.maxConcurrencyPerKey, settings.rateLimitPerKey)),
+            fact("Limits", formatLimits(settings.maxConcurrency, settings.rateLimitText, settings.burst)),
+            fact(
+              "Per-key limits",
+              formatLimits(settings.maxConcurrencyPerKey, settings.rateLimitPerKeyText, settings.burstPerKey),
+            ),
           ),
         ),
       ),

@@ -72,6 +72,8 @@ function matchAnyField(input, isQuoted = false) {
     ["group_name = ?", [text]],
     ["limit_key = ?", [text]],
     ["unique_key = ?", [text]],
+    ["batch = ?", [text]],
+    ["after_batch = ?", [text]],
     ["namespace = ?", [text]],
     ["lease_owner = ?", [text]],
     ...(end && /\d/.test(text) ? [["id LIKE ?", [`%${end[1].toUpperCase()}`]]] : []),

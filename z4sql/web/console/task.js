@@ -550,6 +550,18 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
               searchableFact("Group", task.group),
               searchableFact("Limit key", task.limitKey),
               searchableFact("Unique key", task.uniqueKey),
+              searchableFact("Batch", task.batch),
+              searchableFact("After batch", task.afterBatch),
+              task.batchResult && [
+                h("dt", {}, "Batch result"),
+                h(
+                  "dd",
+                  {},
+                  ["done", "dead", "canceled", "expired"]
+                    .map((state) => `${task.batchResult[state] ?? 0} ${state}`)
+                    .join(", "),
+                ),
+              ],
               task.result && [
                 h("dt", {}, "Result"),
                 h("dd", { class: "mono" }, formatPayload({ payload: task.result }).payload),

@@ -30,7 +30,7 @@ const PAGE_SIZE = 50,
   MAX_SUGGESTIONS = 5000;
 const STEPS_S = [1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10_800, 21_600, 86_400, 604_800];
 const COLUMNS =
-  "namespace, id, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, finished_at, lateness_ms, group_name, limit_key";
+  "namespace, id, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, finished_at, lateness_ms, group_name, limit_key, after_batch";
 
 export const displayState = ({ state: name, attempts }) => (name === "scheduled" && attempts > 0 ? "failing" : name);
 
@@ -56,6 +56,7 @@ export function describeLastEvent(task) {
       const late = formatDuration(now - next);
       if (next > now) return "not due yet";
       // These tasks may be blocked by other tasks instead of lacking a consumer. The task view shows the cause.
+      if (task.after_batch) return `due for ${late}, after the batch ${task.after_batch}`;
       if (task.group_name) return `due for ${late}, in the group ${task.group_name}`;
       if (task.limit_key) return `due for ${late}, under the limit key ${task.limit_key}`;
       return `overdue by ${late}`;

@@ -1,0 +1,200 @@
+"""Tests for batches and their callbacks in the state machine."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.tasks.audit import audit
+from tests.tasks.task_log import TaskLog, opened
+from z4sql.tasks import lanes
+from z4sql.tasks.clock_steps import ClusterMoment
+from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.due import Due
+from z4sql.tasks.errors import InvalidTask, UpgradeRequired
+from z4sql.tasks.lanes import UNREPORTED_BATCH_US, Lane, all_lanes
+from z4sql.tasks.lifecycle import ChangeKind, SettleKind, Settlement, TaskChange, lease_outcome
+from z4sql.tasks.model import BatchResult, NewTask, Task, id_key
+from z4sql.tasks.namespaces import SettingsChange
+from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.record import FINISHED, State
+
+
+class Driver:
+    """Applies commands for the namespace ``n`` to a state machine."""
+
+    def __init__(self, path: Path) -> None:
+        self.machine, self.log = opened(path), TaskLog()
+        self.commands = LifecycleCommands(self.log.builder)
+
+    def apply(self, command: bytes) -> bytes:
+        self.log.now_us += 1_000
+        return self.log.carry_out(self.machine, command)
+
+    def create(self, **fields: Any) -> str:
+        self.log.now_us += 1_000
+        return self.log.create(self.machine, [NewTask("n", **fields)]).ids[0]
+
+    def find(self, task_id: str) -> Task | None:
+        return TaskReader(self.machine.store).get("n", task_id)
+
+    def get(self, task_id: str) -> Task:
+        task = self.find(task_id)
+        assert task is not None
+        return task
+
+    def lease(self, *task_ids: str) -> bool:
+        dues = [Due(task.task_key, task.next_attempt_at_us or 0, 0, None) for task in map(self.get, task_ids)]
+        return any(lease_outcome(self.apply(self.commands.lease("w", 1 << 60, dues))))
+
+    def settle(self, task_id: str, kind: SettleKind) -> None:
+        task = self.get(task_id)
+        self.apply(self.commands.settle([Settlement(task.task_key, task.lease_token, kind, self.log.now_us)]))
+
+    def run(self, task_id: str, kind: SettleKind = SettleKind.ACK) -> str:
+        assert self.lease(task_id)
+        self.settle(task_id, kind)
+        return task_id
+
+    def change(self, task_id: str, kind: ChangeKind) -> None:
+        self.apply(self.commands.change_task(TaskChange(id_key("n", task_id), kind, deliver_at_us=1)))
+
+    def retire(self, task_id: str) -> None:
+        task_keys = [self.get(task_id).task_key]
+        self.apply(self.commands.retire(task_keys, task_keys))
+
+    def report(self) -> BatchResult | None:
+        """Create and run a callback of the batch ``b``, and return its result."""
+        return self.get(self.run(self.create(after_batch="b"))).batch_result
+
+    def batches(self) -> list[Lane]:
+        return [lane for lane in all_lanes(self.machine.store) if lane.progress]
+
+
+@pytest.fixture
+def driver(tmp_path: Path) -> Iterator[Driver]:
+    created = Driver(tmp_path / "state")
+    yield created
+    assert audit(created.machine.store) == []
+    created.machine.close()
+
+
+def test_callback_of_an_empty_batch_starts_immediately(driver: Driver) -> None:
+    assert driver.report() == (0, 0, 0, 0)
+    assert driver.batches() == []
+
+
+def test_counts_outlive_the_members_until_they_are_reported(driver: Driver) -> None:
+    driver.retire(driver.run(driver.create(batch="b"), SettleKind.DEAD))
+    driver.retire(driver.run(driver.create(batch="b")))
+    driver.retire(driver.create(batch="b", expire_at_us=1))
+    assert driver.report() == BatchResult(done=1, dead=1, canceled=0, expired=1)
+
+
+def test_batch_is_deleted_after_its_report_or_a_day_or_with_its_namespace(driver: Driver) -> None:
+    for name in "bcd":
+        driver.retire(driver.run(driver.create(batch=name)))
+    callback = driver.run(driver.create(after_batch="b"))
+    driver.retire(callback)
+    first, _ = driver.batches()
+    assert first.is_up_to_date(None, ClusterMoment(driver.log.now_us, driver.log.now_us))
+    driver.log.now_us += UNREPORTED_BATCH_US
+    assert not first.is_up_to_date(None, ClusterMoment(driver.log.now_us, driver.log.now_us))
+    driver.apply(driver.commands.refresh_lanes([first.key[1:]]))
+    assert [lane.text for lane in driver.batches()] == ["d"]
+    assert driver.apply(driver.log.builder.delete_namespace("n")) == b"\1"
+    assert driver.batches() == []
+
+
+def test_name_starts_a_new_batch_after_its_callbacks(driver: Driver) -> None:
+    old = driver.run(driver.create(batch="b"), SettleKind.DEAD)
+    assert driver.report() == driver.report() == (0, 1, 0, 0)
+    driver.run(driver.create(batch="b"), SettleKind.DEAD)
+    assert driver.report() == (0, 1, 0, 0)
+    driver.change(old, ChangeKind.REDRIVE)
+    driver.run(old)
+    assert driver.report() == (1, 1, 0, 0)
+
+
+def test_replaced_member_counts_once(driver: Driver) -> None:
+    driver.create(batch="b", unique_key="u")
+    driver.run(driver.create(batch="b", unique_key="u", on_existing="replace"))
+    assert driver.report() == (1, 0, 0, 0)
+
+
+def test_retry_of_a_callback_ignores_later_members(driver: Driver) -> None:
+    driver.run(driver.create(batch="b"))
+    callback = driver.run(driver.create(after_batch="b"), SettleKind.NACK)
+    driver.create(batch="b")
+    assert driver.get(driver.run(callback)).batch_result == (1, 0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("version", "fields", "error"),
+    [(4, {"batch": "b", "after_batch": "b"}, InvalidTask), (3, {"after_batch": "b"}, UpgradeRequired)],
+)
+def test_invalid_callback_is_rejected(version: int, fields: dict[str, Any], error: type) -> None:
+    (problem,) = TaskLog(version).builder.create_tasks([NewTask("n", **fields)]).invalid.values()
+    assert (type(problem), problem.field) == (error, "after_batch")
+
+
+def test_limits_and_bursts_hold_after_a_restart(driver: Driver) -> None:
+    driver.apply(driver.log.builder.set_namespace("n", SettingsChange(rate_limit=0.01, burst=4)))
+    driver.apply(driver.log.builder.set_limit("n", "k", rate_limit=0.01, burst=2))
+    started = []
+    for limit_key in ("k", "k", "k", "", "", ""):
+        started.append(driver.lease(driver.create(limit_key=limit_key)))
+        driver.machine.close()
+        driver.machine.open()
+    assert started == [True, True, False, True, True, False]
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, 12))])
+def test_callbacks_see_exact_counts_in_random_histories(
+    driver: Driver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """A replica that applies the whole log at once, with a warm cache, must also reach the same state."""
+    chance, tasks, deleted = random.Random(seed), dict[str, Task](), list[Task]()
+    monkeypatch.setattr(lanes, "_MAX_CACHED_LANES", 0)
+    driver.apply(driver.log.builder.set_namespace("n", SettingsChange(max_concurrency=3)))
+    for name in "ab":  # A callback that never starts prevents the counts from restarting.
+        driver.create(after_batch=name, tts_seconds=10**6)
+    released = 0
+    for _ in range(400):
+        unfinished = [task for task in tasks.values() if task.state not in FINISHED]
+        if len(unfinished) < 3:
+            batch, after = chance.choice([("a", ""), ("b", ""), ("b", "a"), ("", "a"), ("", "b")])
+            lane = chance.choice([{}, {"group": "g"}, {"limit_key": "k"}, {"priority": 2}])
+            task = driver.get(driver.create(batch=batch, after_batch=after, **lane))
+        elif chance.random() < 0.2:
+            task = chance.choice([*tasks.values()])
+            driver.change(task.id, chance.choice([kind for kind in ChangeKind if kind != ChangeKind.UPDATE]))
+        elif (task := chance.choice(unfinished)).state is State.LEASED:
+            kinds = [SettleKind.ACK, SettleKind.DEAD, SettleKind.NACK, SettleKind.RELEASE]
+            driver.settle(task.id, chance.choice(kinds))
+        else:
+            driver.lease(task.id, task.id)
+        after_step = driver.find(task.id)
+        if after_step is None:
+            deleted.append(tasks.pop(task.id))
+            continue
+        tasks[task.id] = after_step
+        assert not (after_step.after_batch and after_step.attempts and after_step.batch_result is None)
+        if after_step.batch_result and not task.batch_result:
+            states = [item.state for item in tasks.values() if item.batch == task.after_batch]
+            assert FINISHED.issuperset(states)
+            gone = [item.state for item in deleted if item.batch == task.after_batch]
+            counts = Counter(states + [state if state in FINISHED else State.CANCELED for state in gone])
+            assert after_step.batch_result == tuple(counts[state] for state in sorted(FINISHED))
+            released += 1
+    assert released > 5
+    monkeypatch.undo()
+    replica = opened(tmp_path / "replica")
+    replica.apply(driver.log.entries)
+    assert list(replica.store.scan(b"", b"\xff")) == list(driver.machine.store.scan(b"", b"\xff"))
+    replica.close()

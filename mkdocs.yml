@@ -79,6 +79,7 @@ nav:
           - how-to/schedule-recurring-tasks.md
           - how-to/prevent-duplicate-tasks.md
           - how-to/prioritize-and-limit-tasks.md
+          - how-to/run-a-task-after-a-batch.md
           - how-to/create-tasks-in-a-transaction.md
           - how-to/handle-client-errors.md
       - Handle tasks:

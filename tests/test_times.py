@@ -11,9 +11,11 @@ from hypothesis import strategies as st
 
 from z4sql.times import (
     format_duration,
+    format_rate,
     format_relative,
     format_timestamp,
     parse_duration,
+    parse_rate,
     parse_timestamp,
 )
 
@@ -117,3 +119,29 @@ def test_relative_times_distinguish_past_and_future() -> None:
     assert format_relative(NOW + timedelta(hours=3), NOW) == "in 3 h"
     assert format_relative(NOW - timedelta(minutes=5), NOW) == "5 min ago"
     assert format_relative(NOW, NOW) == "now"
+
+
+@pytest.mark.parametrize(
+    ("text", "formatted"),
+    [
+        ("10", "10 per second"),
+        ("100 per minute", "100 per minute"),
+        (" 100 / Min ", "100 per minute"),
+        ("120/m", "2 per second"),
+        ("5 per 10 seconds", "30 per minute"),
+        ("1000/day", "1000 per day"),
+        ("1 per 1h30m", "16 per day"),
+        ("1e-7/sec", "1e-07 per second"),
+    ],
+)
+def test_rate_is_parsed_and_formatted(text: str, formatted: str) -> None:
+    assert format_rate(parse_rate(text)) == formatted
+    assert parse_rate(formatted) == pytest.approx(parse_rate(text))
+
+
+@pytest.mark.parametrize(
+    "text", ["", "0", "-1/s", "nan", "inf", "1/0s", "5 per", "per day", "1/month", "1/s/s"]
+)
+def test_invalid_rate_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match="invalid rate"):
+        parse_rate(text)

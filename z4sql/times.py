@@ -77,7 +77,8 @@ def format_rate(per_second: float | None) -> str:
     if per_second is None:
         return ""
     for period, seconds in _PERIODS_S.items():
-        if math.isclose(count := per_second * seconds, round(count)):
+        count = per_second * seconds
+        if math.isclose(count, round(count)):
             return f"{round(count)} per {period}"
     return f"{per_second:.10g} per second"
 

@@ -18,6 +18,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
+import pymysql
 import pytest
 
 from tests.system.idle_process import within
@@ -204,13 +205,22 @@ def test_explain_cites_a_rate_limit_only_when_it_is_exhausted(run: Run, client: 
     assert "is blocked: the namespace has reached its rate limit of 36 per hour" in out
 
 
-def test_rate_limits_accept_periods_and_bursts(run: Run, client: Client) -> None:
+def query(cluster: TestCluster, sql: str) -> tuple[tuple[object, ...], ...]:
+    with (
+        pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection,
+        connection.cursor() as cursor,
+    ):
+        cursor.execute(sql)
+        return cursor.fetchall()
+
+
+def test_rate_limits_accept_periods_and_bursts(run: Run, client: Client, cluster: TestCluster) -> None:
     _, out, _ = run("namespace", "set", "bursts", "--rate-limit", "100 per day", "--burst", "3")
     assert re.search(r"limits +rate 100 per day, burst 3\n", out)
     limit = client.namespaces.set_limit("bursts", "k", rate_limit="7/hour", burst=2)
     assert (limit.rate_limit, limit.burst) == (7 / 3600, 2)
-    rows = client.sql("SELECT rate_limit_text, burst FROM lanes WHERE namespace = 'bursts'")
-    assert list(rows) == [{"rate_limit_text": "7 per hour", "burst": 2}]
+    rows = query(cluster, "SELECT rate_limit_text, burst FROM lanes WHERE namespace = 'bursts'")
+    assert rows == (("7 per hour", 2),)
     *_, last = (client.create("bursts") for _ in range(4))
     with client.consume("bursts", limit=3) as tasks:
         for delivery in tasks:
@@ -223,13 +233,17 @@ def test_rate_limits_accept_periods_and_bursts(run: Run, client: Client) -> None
     assert run("limit", "delete", "bursts", "k")[0] == 0 and not list(client.namespaces.limits("bursts"))
 
 
-def test_callback_is_explained_and_receives_the_result_of_its_batch(run: Run, client: Client) -> None:
+def test_callback_is_explained_and_receives_the_result_of_its_batch(
+    run: Run, client: Client, cluster: TestCluster
+) -> None:
     first, _ = (client.create("batched", batch="import") for _ in range(2))
     callback = client.create("batched", after_batch="import")
     client.cancel("batched", first)
     assert "batch 'import' has unfinished members (1 of 2)" in run("task", "explain", "batched", callback)[1]
-    rows = client.sql("SELECT total, canceled, waiting_callbacks FROM batches WHERE namespace = 'batched'")
-    assert list(rows) == [{"total": 2, "canceled": 1, "waiting_callbacks": 1}]
+    rows = query(
+        cluster, "SELECT total, canceled, waiting_callbacks FROM batches WHERE namespace = 'batched'"
+    )
+    assert rows == ((2, 1, 1),)
     received = []
     with client.consume("batched", limit=2) as tasks:
         for delivery in tasks:

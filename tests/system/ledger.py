@@ -65,6 +65,8 @@ class Created:
     limit_key: str = ""
     priority: int = 0
     """The task's priority. Set only for tasks without a group or a limit key."""
+    batch: str = ""
+    after_batch: str = ""
 
     @property
     def due_us(self) -> int:

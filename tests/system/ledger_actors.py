@@ -32,6 +32,8 @@ class Actors:
         self.consuming = True
         self.finishing = True
         """Steady consumers keep running while this is True."""
+        self.uses_batches = False
+        """True if the cluster version supports batches."""
         self._addresses = list(addresses)
         self._seed = seed
         self._later: list[str] = []
@@ -90,6 +92,12 @@ class Actors:
                 wish.limit_key = f"key {generator.randrange(2)}"
             case 3 | 4:
                 wish.priority = generator.choice((4, 9))
+        if self.uses_batches and not wish.unique_key and (chance := generator.random()) < 0.3:
+            batch = f"batch {now // 2_000_000}"
+            if chance < 0.05 and not wish.group and not wish.limit_key and not wish.priority:
+                wish.after_batch = batch
+            else:
+                wish.batch = batch
         return wish
 
     async def _create_until_known(self, client: AsyncClient, wish: Created) -> None:
@@ -109,6 +117,8 @@ class Actors:
                     group=wish.group,
                     limit_key=wish.limit_key,
                     priority=wish.priority,
+                    batch=wish.batch,
+                    after_batch=wish.after_batch,
                 )
                 attempt.outcome = Outcome.OK
             except UniqueKeyHeld as held:

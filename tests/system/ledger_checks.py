@@ -11,6 +11,7 @@ The invariants are:
   not leased again, a lease is not settled twice, and a lease that was superseded cannot be settled.
 - I5 *No task is early.* A task is not leased before `deliver_at`, before the delay of a confirmed nack has
   elapsed, or at or after `expire_at`. This is checked with the leader's timestamps and the consumer's clock.
+  A callback is not leased for the first time while an acknowledged member of its batch is unfinished.
 - I6 *A task has one owner at a time.* It is leased again only if the previous lease expired (counting its
   confirmed extensions), its consumer released it, or the cluster saw the consumer disconnect. Each case has a
   recorded reason. Tokens never repeat, and the attempt number increases with the token.
@@ -89,6 +90,7 @@ def violations(history: History, ending: Ending, limits: Limits | None = None) -
         *ledger.doubled(),
         *ledger.done_again(),
         *ledger.early(),
+        *ledger.early_callbacks(),
         *ledger.shared(),
         *ledger.lives(),
         *ledger.disordered(),
@@ -104,11 +106,12 @@ def violations(history: History, ending: Ending, limits: Limits | None = None) -
 
 
 class _Lane(NamedTuple):
-    """The group, limit key or priority of a task. At most one of them is set."""
+    """The group, limit key, priority or awaited batch of a task. At most one of them is set."""
 
     group: str = ""
     limit_key: str = ""
     priority: int = 0
+    after_batch: str = ""
 
 
 _NO_LANE = _Lane()
@@ -125,7 +128,8 @@ class _Ledger:
         for create in history.creates:
             self._requests[create.request_id].append(create)
         self._lanes = {
-            one.request_id: _Lane(one.group, one.limit_key, one.priority) for one in history.creates
+            one.request_id: _Lane(one.group, one.limit_key, one.priority, one.after_batch)
+            for one in history.creates
         }
         self._deliveries: dict[str, list[Delivered]] = defaultdict(list)
         for delivery in sorted(history.deliveries, key=lambda one: one.token):
@@ -359,6 +363,19 @@ class _Ledger:
             if not left and not self._history.disturbed(delivery.leased_us, at_us, self._limits.aftermath_us):
                 yield f"{name} was taken away, and it had not left"
 
+    def early_callbacks(self) -> Iterator[str]:
+        members = [one for one in self._history.creates if one.batch and one.outcome is Outcome.OK]
+        for callback in self._one_peer.values():
+            batch = self._lanes.get(callback.request_id, _NO_LANE).after_batch
+            leases_us = [step.at_us for step in callback.steps if step.kind == "leased"]
+            if not (batch and leases_us and callback.whole_life):
+                continue
+            for member in members:
+                final = self._one_peer.get(member.task_id)
+                is_known = member.batch == batch and member.ended_us + self._limits.skew_us < leases_us[0]
+                if is_known and final is not None and final.steps and final.over_us > leases_us[0]:
+                    yield f"I5: {callback.task_id} was leased before {member.task_id} of {batch} finished"
+
     def disordered(self) -> Iterator[str]:
         # A log entry may contain several commands, each with its own timestamp.
         commands: dict[tuple[int, str, int], list[Delivered]] = defaultdict(list)
@@ -381,7 +398,9 @@ class _Ledger:
             (
                 one
                 for one in self._history.deliveries
-                if one.attempt == 1 and one.task_id in there and not self._lane(one).limit_key
+                if one.attempt == 1
+                and one.task_id in there
+                and not (self._lane(one).limit_key or self._lane(one).after_batch)
             ),
             key=lambda one: one.leased_us,
         )

@@ -22,7 +22,7 @@ from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks import lanes, lifecycle
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.due import Due
-from z4sql.tasks.lanes import Lane, LaneTable, Limits
+from z4sql.tasks.lanes import BatchProgress, Lane, LaneTable, Limits
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import Order
@@ -188,6 +188,10 @@ def groups_run_two_tasks_at_once() -> None:
     lanes._SERIAL_LIMITS = Limits(max_concurrency=2)  # type: ignore[misc]
 
 
+def callbacks_do_not_wait() -> None:
+    BatchProgress.add_member = BatchProgress.update_member = lambda *_: None  # type: ignore[method-assign]
+
+
 def limit_keys_have_no_limits() -> None:
     true = Lane.limits
 
@@ -222,6 +226,7 @@ PLANTED: dict[Callable[[], None], str] = {
     occurrences_are_made_twice: "I12",
     groups_run_two_tasks_at_once: "I13",
     limit_keys_have_no_limits: "I13",
+    callbacks_do_not_wait: "I5",
     ended_tasks_keep_their_places: "I8",
 }
 """Maps each bug to the invariant that it violates."""

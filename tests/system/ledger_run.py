@@ -160,6 +160,8 @@ async def run(
     addresses = [peer.service_address for peer in cluster.members]
     actors = Actors(addresses, "ledger", ATTEMPTS_MAX, seed)
     history = actors.history
+    info = await asyncio.to_thread(info_of, cluster.members[0])
+    actors.uses_batches = info is not None and info.cluster_version >= 4
     async with AsyncClient(addresses, timeout_s=20) as client:
         await client.namespaces.set(
             "ledger",

@@ -1,14 +1,20 @@
-"""Queries over a million tasks of one namespace, beside MySQL with the same rows in the same run.
+"""Measures SQL queries over a million tasks in one namespace, and compares them with MySQL on the same rows.
 
-``python -m benchmarks.reads [--tasks N] [--alone] [--stored N]``
+``python -m benchmarks.reads [--tasks N] [--z4-only] [--stored N] [--idle-stored N] [--directory PATH]``
 
-Each query runs a first time, after some seconds of quiet behind the loading, and then again as a dashboard
-would that refreshes: with a range that ends elsewhere each time (moved), and with the very same text; at the
-end once more as the first query of all after a restart of the SQL process, or of the other server with an
-empty buffer pool (the kernel has the files of both in memory). CPU is what the SQL process or the other
-server used for one run; wall time also has what else the machine does. With ``--stored 10000000`` nothing
-else is measured than narrow ranges, when a tenth of the tasks is there and when all are: what is stored
-beside them must not count. Be patient.
+Each query is measured in four situations:
+
+- first: The first run, a few seconds after the tasks were loaded.
+- shifted: Repeated runs whose range ends at a different time, as in a dashboard with a relative time range.
+- repeated: Repeated runs with identical text.
+- restarted: The first query after a restart of the SQL process, or of MySQL with an empty buffer pool. The
+  files of both servers are still in the page cache.
+
+CPU time is what the SQL process or MySQL used for one run. Wall time also depends on the machine's load.
+
+``--stored N`` and ``--idle-stored N`` instead check that narrow queries do not slow down as tasks accumulate.
+The former measures warm queries with N/10 and with N tasks. The latter measures the first query on a peer
+whose SQL replica is idle.
 """
 
 from __future__ import annotations
@@ -24,7 +30,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -34,17 +40,20 @@ import pymysql.cursors
 import uvloop
 
 from benchmarks.reference import Reference
+from benchmarks.stored_tasks import store_tasks
 from tests.sql.reference.reference_server import server_program
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AsyncClient, NewTask
+from z4sql.cluster.shards import TASKS
+from z4sql.tasks import model
 
 START: Final = datetime(2030, 1, 1, tzinfo=UTC)
 SPAN: Final = timedelta(days=10)
 RANGE: Final = "namespace = 'bench' AND deliver_at >= '2030-01-01' AND deliver_at < '2031-01-01'"
 HALF: Final = "namespace = 'bench' AND deliver_at >= '2030-01-06' AND deliver_at < '2031-01-01'"
-"""Of a part of a namespace no counter tells anything."""
+"""A range that covers half of the namespace, so that the task counters cannot replace a scan."""
 HOURS: Final = "namespace = 'bench' AND deliver_at >= '2030-01-03' AND deliver_at < '2030-01-03 03:36:00'"
-"""Of a million tasks 15 000."""
+"""A range that holds 15,000 of a million tasks."""
 NARROW: Final = "namespace = 'bench' AND deliver_at >= '2030-01-03 00:00:00' AND deliver_at < '{until}'"
 KEY: Final = "JSON_EXTRACT(metadata, '$.user_id') = 'user77@example.com'"
 QUERIES: Final = {
@@ -83,20 +92,24 @@ TARGETS: Final = {
     "grouped by state": 5.0,
     "histogram": 5.0,
 }
-"""How many times as fast as the other server a refresh should be, also one whose range moved."""
+"""The target speedup over MySQL for repeated and shifted runs."""
 DASHBOARD: Final = ("count of key", "grouped by key", "grouped by state", "histogram", "10 rows")
 DASHBOARDS: Final = 32
 DASHBOARDS_S: Final = 20.0
 NARROW_TITLES: Final = ("10 rows", "10 rows, one key", "top 20")
-SPREAD_RUNS: Final = 500
-REPEATED_MIN: Final = 3
-REPEATED_MAX: Final = 500
-REPEATED_MS: Final = 1_500.0
-CPU_STEP_MS: Final = 10.0
-"""Of the kernel's count: a single run of less CPU than that is told as that."""
+LATENCY_RUNS: Final = 500
+MIN_REPEATS: Final = 3
+MAX_REPEATS: Final = 500
+REPEAT_BUDGET_MS: Final = 1_500.0
+CPU_RESOLUTION_MS: Final = 10.0
+"""The resolution of the kernel's CPU accounting. A run that uses less is reported as this value."""
 QUIET_S: Final = 10.0
-"""Between the loading and the first query, of both."""
+"""The pause between loading the tasks and the first query, for both servers."""
 START_TIMEOUT_S: Final = 60.0
+STORED_BATCH: Final = 10_000
+STORED_INTERVAL: Final = timedelta(milliseconds=100)
+IDLE_ROUNDS: Final = 5
+IDLE_TIMEOUT_S: Final = 600.0
 FROM_2030: Final = " AND deliver_at >= '2030-01-01' AND deliver_at < '2040-01-01'"
 FULL: Final = f"SELECT namespace, id, deliver_at, metadata FROM tasks WHERE {RANGE}"
 
@@ -105,7 +118,7 @@ Connection: TypeAlias = "pymysql.connections.Connection[pymysql.cursors.Cursor]"
 
 @dataclass(slots=True)
 class Run:
-    """Wall time and the server's CPU of one run of a query."""
+    """The wall time and the server's CPU time for one run of a query."""
 
     wall_ms: float
     cpu_ms: float
@@ -113,25 +126,25 @@ class Run:
     def __str__(self) -> str:
         return f"{self.wall_ms:8.1f} ms, CPU {self.cpu_ms:7.1f} ms"
 
-    def ratios(self, other: Run) -> str:
-        """How many times as fast as another one."""
+    def format_speedup(self, other: Run) -> str:
+        """Format the speedup of this run over `other`, in wall time and in CPU time."""
         return f"{other.wall_ms / self.wall_ms:9.2f} {other.cpu_ms / self.cpu_ms:8.2f}"
 
 
 @dataclass(slots=True)
 class Timing:
-    """Of one query."""
+    """The measurements of one query in each situation, and the number of rows that it returns."""
 
-    settled: Run
-    moved: Run
-    refresh: Run
+    first: Run
+    shifted: Run
+    repeated: Run
     rows: int
     restarted: Run | None = None
 
 
 @dataclass(slots=True)
 class Server:
-    """A server under test: how to connect, its process, whose CPU and memory count, how to start it again."""
+    """A server under test, with the process whose CPU time and memory are measured."""
 
     connect: Callable[[], Connection]
     process_id: int
@@ -146,23 +159,23 @@ class Server:
         return int(found[1]) // 1024 if found is not None else 0
 
 
-def step(count: int) -> timedelta:
+def task_interval(count: int) -> timedelta:
     return SPAN / count
 
 
-def queries(count: int) -> dict[str, str]:
-    """The queries, with a narrow range of ten rows."""
-    until = datetime(2030, 1, 3) + 10 * step(count)
+def build_queries(count: int) -> dict[str, str]:
+    """Return the queries by title, with a narrow range that holds ten of `count` tasks."""
+    until = datetime(2030, 1, 3) + 10 * task_interval(count)
     return {name: query.replace("{until}", f"{until}") for name, query in QUERIES.items()}
 
 
-def tasks(numbers: Iterable[int], apart: timedelta) -> Iterator[NewTask]:
+def build_tasks(numbers: Iterable[int], interval: timedelta) -> Iterator[NewTask]:
     for n in numbers:
-        at = START + n * apart
-        yield NewTask(namespace="bench", deliver_at=at, metadata=metadata(n), payload=b"x" * 60)
+        at = START + n * interval
+        yield NewTask(namespace="bench", deliver_at=at, metadata=build_metadata(n), payload=b"x" * 60)
 
 
-def metadata(n: int) -> dict[str, str]:
+def build_metadata(n: int) -> dict[str, str]:
     return {
         "region": ("us-east-1", "eu-west-1", "ap-south-1")[n % 3],
         "tenant": f"tenant{n % 50}",
@@ -170,125 +183,129 @@ def metadata(n: int) -> dict[str, str]:
     }
 
 
-async def fill(endpoint: str, source: Iterator[NewTask]) -> None:
+async def create_tasks(endpoint: str, source: Iterator[NewTask]) -> None:
     async with AsyncClient(endpoint, timeout_s=60) as client:
 
-        async def caller() -> None:
+        async def create_batches() -> None:
             while batch := [task for _, task in zip(range(500), source, strict=False)]:
                 for result in await client.create_many(batch):
                     assert isinstance(result, str), result
 
-        await asyncio.gather(*(caller() for _ in range(4)))
+        await asyncio.gather(*(create_batches() for _ in range(4)))
 
 
-def changing(count: int) -> Iterator[str]:
-    """Ranges of ten rows, each another one."""
-    for n in range(SPREAD_RUNS):
-        since = datetime(2030, 1, 4) + n * step(count)
+def distinct_queries(count: int) -> Iterator[str]:
+    """Yield queries that each select a different range of ten rows."""
+    for n in range(LATENCY_RUNS):
+        since = datetime(2030, 1, 4) + n * task_interval(count)
         yield (
             f"SELECT * FROM tasks WHERE namespace = 'bench' AND deliver_at >= '{since}'"
-            f" AND deliver_at < '{since + 10 * step(count)}'"
+            f" AND deliver_at < '{since + 10 * task_interval(count)}'"
         )
 
 
-def copies(numbers: Iterable[int], apart: timedelta) -> Iterator[tuple[str, ...]]:
+def build_mysql_rows(numbers: Iterable[int], interval: timedelta) -> Iterator[tuple[str, ...]]:
     for n in numbers:
-        at = (START + n * apart).strftime("%Y-%m-%d %H:%M:%S.%f")
-        yield "bench", f"{n:026d}", at, json.dumps(metadata(n)), "x" * 60, "scheduled"
+        at = (START + n * interval).strftime("%Y-%m-%d %H:%M:%S.%f")
+        yield "bench", f"{n:026d}", at, json.dumps(build_metadata(n)), "x" * 60, "scheduled"
 
 
-def once(server: Server, connection: Connection, query: str) -> tuple[Run, int]:
-    """One run, and how many rows it gave."""
-    used_ms = server.cpu_ms()
+def run_once(server: Server, connection: Connection, query: str) -> tuple[Run, int]:
+    """Run a query once, and return its timing and its number of rows."""
+    cpu_before_ms = server.cpu_ms()
     with connection.cursor() as cursor:
         started = time.perf_counter()
         cursor.execute(query)
         rows = len(cursor.fetchall())
         wall_ms = (time.perf_counter() - started) * 1000
-        return Run(wall_ms, max(server.cpu_ms() - used_ms, CPU_STEP_MS)), rows
+        return Run(wall_ms, max(server.cpu_ms() - cpu_before_ms, CPU_RESOLUTION_MS)), rows
 
 
-def timed(server: Server, connection: Connection, query: str) -> Timing:
-    """The first run, and those behind it."""
-    first, rows = once(server, connection, query)
-    moved = repeated(server, connection, (ending_before(query, n) for n in itertools.count(1)), rows)
-    refresh = repeated(server, connection, itertools.repeat(query), rows)
-    return Timing(first, moved, refresh, rows)
+def measure_query(server: Server, connection: Connection, query: str) -> Timing:
+    """Measure the first, shifted and repeated runs of a query."""
+    first, rows = run_once(server, connection, query)
+    shifted = run_repeatedly(
+        server, connection, (shift_range_end(query, n) for n in itertools.count(1)), rows
+    )
+    repeated = run_repeatedly(server, connection, itertools.repeat(query), rows)
+    return Timing(first, shifted, repeated, rows)
 
 
-def repeated(server: Server, connection: Connection, asked: Iterator[str], rows: int) -> Run:
-    """The fastest of many runs, with the mean of their CPU."""
+def run_repeatedly(server: Server, connection: Connection, queries: Iterator[str], rows: int) -> Run:
+    """Run several queries, and return the shortest wall time and the mean CPU time."""
     fastest_ms, spent_ms, runs = float("inf"), 0.0, 0
-    used_ms = server.cpu_ms()
-    while runs < REPEATED_MIN or (runs < REPEATED_MAX and spent_ms < REPEATED_MS):
-        query = next(asked)
-        run, found = once(server, connection, query)
-        assert found == rows, f"{found} rows are not {rows}: {query}"
+    cpu_before_ms = server.cpu_ms()
+    while runs < MIN_REPEATS or (runs < MAX_REPEATS and spent_ms < REPEAT_BUDGET_MS):
+        query = next(queries)
+        run, found = run_once(server, connection, query)
+        assert found == rows, f"expected {rows} rows, got {found}: {query}"
         fastest_ms, spent_ms, runs = min(fastest_ms, run.wall_ms), spent_ms + run.wall_ms, runs + 1
-    return Run(fastest_ms, max(server.cpu_ms() - used_ms, CPU_STEP_MS) / runs)
+    return Run(fastest_ms, max(server.cpu_ms() - cpu_before_ms, CPU_RESOLUTION_MS) / runs)
 
 
-def ending_before(query: str, microseconds: int) -> str:
-    """The query with a range that ends earlier; no task is so near to its end."""
+def shift_range_end(query: str, microseconds: int) -> str:
+    """Return `query` with a range that ends `microseconds` earlier. It still selects the same tasks."""
     head, found, tail = re.split(r"(?<=deliver_at < ')([^']+)", query, maxsplit=1)
     return f"{head}{datetime.fromisoformat(found) - timedelta(microseconds=microseconds)}{tail}"
 
 
-def streamed(server: Server, query: str) -> str:
-    """The whole result, read row by row: rows a second, and by how much the server grew."""
-    before_mb = most_mb = server.resident_mb()
-    used_ms, started, rows = server.cpu_ms(), time.perf_counter(), 0
+def measure_streaming(server: Server, query: str) -> str:
+    """Stream the whole result of a query, and report the row rate and the server's memory growth."""
+    before_mb = peak_mb = server.resident_mb()
+    cpu_before_ms, started, rows = server.cpu_ms(), time.perf_counter(), 0
     with server.connect() as connection, connection.cursor(pymysql.cursors.SSCursor) as cursor:
         cursor.execute(query)
         while found := cursor.fetchmany(20_000):
             rows += len(found)
-            most_mb = max(most_mb, server.resident_mb())
-    took_s = time.perf_counter() - started
-    cpu_us = (server.cpu_ms() - used_ms) * 1000 / max(rows, 1)
-    return f"{rows} rows  {rows / took_s:10.0f} rows/s  CPU {cpu_us:5.2f} us/row  +{most_mb - before_mb} MB"
+            peak_mb = max(peak_mb, server.resident_mb())
+    elapsed_s = time.perf_counter() - started
+    cpu_us = (server.cpu_ms() - cpu_before_ms) * 1000 / max(rows, 1)
+    return (
+        f"{rows} rows  {rows / elapsed_s:10.0f} rows/s  CPU {cpu_us:5.2f} us/row  +{peak_mb - before_mb} MB"
+    )
 
 
-def dashboards(server: Server, panels: list[str], *, moving: bool) -> str:
-    """Many people look at the same panels at once; each refreshes twice, unless time is up.
+def measure_dashboards(server: Server, panels: list[str], *, shifted: bool) -> str:
+    """Report throughput and latency while `DASHBOARDS` concurrent clients run each panel's query twice.
 
-    ``moving``: each time with another end of the range.
+    The clients stop after `DASHBOARDS_S` seconds. If `shifted` is True, each range ends at a different time.
     """
-    waits_ms: list[float] = []
+    latencies_ms: list[float] = []
     failures: list[Exception] = []
 
-    def look(at: int) -> None:
+    def run_client(client: int) -> None:
         try:
             with server.connect() as connection, connection.cursor() as cursor:
-                for number in range(at, at + 2 * len(panels)):
-                    if time.perf_counter() - began > DASHBOARDS_S:
+                for number in range(client, client + 2 * len(panels)):
+                    if time.perf_counter() - started_s > DASHBOARDS_S:
                         return
                     panel = panels[number % len(panels)]
-                    panel = ending_before(panel, at * len(panels) + number) if moving else panel
+                    panel = shift_range_end(panel, client * len(panels) + number) if shifted else panel
                     started = time.perf_counter()
                     cursor.execute(panel)
                     cursor.fetchall()
-                    waits_ms.append((time.perf_counter() - started) * 1000)
+                    latencies_ms.append((time.perf_counter() - started) * 1000)
         except Exception as error:
             failures.append(error)
 
-    used_ms, began = server.cpu_ms(), time.perf_counter()
-    threads = [threading.Thread(target=look, args=(at,)) for at in range(DASHBOARDS)]
+    cpu_before_ms, started_s = server.cpu_ms(), time.perf_counter()
+    threads = [threading.Thread(target=run_client, args=(client,)) for client in range(DASHBOARDS)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
     assert not failures, failures[0]
-    waits_ms.sort()
-    took_s = time.perf_counter() - began
-    cpu_ms = (server.cpu_ms() - used_ms) / len(waits_ms)
+    latencies_ms.sort()
+    elapsed_s = time.perf_counter() - started_s
+    cpu_ms = (server.cpu_ms() - cpu_before_ms) / len(latencies_ms)
     return (
-        f"{len(waits_ms) / took_s:8.1f} queries/s  p50 {waits_ms[len(waits_ms) // 2]:8.0f} ms"
-        f"  p99 {waits_ms[len(waits_ms) * 99 // 100]:8.0f} ms  CPU {cpu_ms:8.1f} ms/query"
+        f"{len(latencies_ms) / elapsed_s:8.1f} queries/s  p50 {latencies_ms[len(latencies_ms) // 2]:8.0f} ms"
+        f"  p99 {latencies_ms[len(latencies_ms) * 99 // 100]:8.0f} ms  CPU {cpu_ms:8.1f} ms/query"
     )
 
 
-def sql_process(port: int) -> int:
-    """The process that listens on a port of loopback."""
+def find_listener(port: int) -> int:
+    """Return the ID of the process that listens on a local TCP port."""
     inodes = {
         line.split()[9]
         for table in ("/proc/net/tcp", "/proc/net/tcp6")
@@ -302,189 +319,268 @@ def sql_process(port: int) -> int:
             continue
         if links & {f"socket:[{inode}]" for inode in inodes}:
             return int(process.name)
-    raise LookupError(f"nobody listens on port {port}")
+    raise LookupError(f"no process listens on port {port}")
 
 
 def measure(server: Server, count: int, name: str) -> dict[str, Timing]:
-    asked = queries(count)
+    queries = build_queries(count)
     time.sleep(QUIET_S)
     print(f"{name:<8} memory             {server.resident_mb()} MB")
     with server.connect() as connection:
         found = {}
-        for title, query in asked.items():
-            timing = found[title] = timed(server, connection, query)
-            runs = f"first {timing.settled}   moved {timing.moved}   refresh {timing.refresh}"
+        for title, query in queries.items():
+            timing = found[title] = measure_query(server, connection, query)
+            runs = f"first {timing.first}   shifted {timing.shifted}   repeated {timing.repeated}"
             print(f"{name:<8} {title:<18} {runs}   {timing.rows} rows", flush=True)
-        print(f"{name:<8} 10 rows, others    {spread(server, connection, changing(count))}", flush=True)
-    print(f"{name:<8} full result        {streamed(server, FULL)}", flush=True)
-    panels = [asked[title] for title in DASHBOARD]
-    for title, moving in (("dashboards", False), ("moving ones", True)):
-        told = dashboards(server, panels, moving=moving)
-        print(f"{name:<8} {DASHBOARDS} {title:<15} {told}", flush=True)
+        print(
+            f"{name:<8} 10 rows, distinct  {measure_latency(server, connection, distinct_queries(count))}",
+            flush=True,
+        )
+    print(f"{name:<8} full result        {measure_streaming(server, FULL)}", flush=True)
+    panels = [queries[title] for title in DASHBOARD]
+    for title, shifted in (("dashboards", False), ("shifted panels", True)):
+        report = measure_dashboards(server, panels, shifted=shifted)
+        print(f"{name:<8} {DASHBOARDS} {title:<15} {report}", flush=True)
     print(f"{name:<8} memory             {server.resident_mb()} MB", flush=True)
-    for title, query in asked.items():
+    for title, query in queries.items():
         server = server.restart()
         with server.connect() as connection:
-            found[title].restarted, rows = once(server, connection, query)
-        assert rows == found[title].rows, f"{rows} rows are not {found[title].rows}: {query}"
+            found[title].restarted, rows = run_once(server, connection, query)
+        assert rows == found[title].rows, f"expected {found[title].rows} rows, got {rows}: {query}"
         print(f"{name:<8} {title:<18} restarted {found[title].restarted}", flush=True)
     return found
 
 
-def ours(directory: Path, count: int) -> dict[str, Timing]:
+def measure_z4(directory: Path, count: int) -> dict[str, Timing]:
     with LocalCluster(directory, free_ports(3)) as cluster:
         cluster.form()
-        uvloop.run(fill(cluster.peers[0].service_address, tasks(range(count), step(count))))
-        server = served(cluster)
-        await_last(server, START + (count - 1) * step(count))
+        uvloop.run(
+            create_tasks(cluster.peers[0].service_address, build_tasks(range(count), task_interval(count)))
+        )
+        server = z4_server(cluster)
+        wait_for_last_task(server, START + (count - 1) * task_interval(count))
         return measure(server, count, "z4")
 
 
-def served(cluster: LocalCluster) -> Server:
+def z4_server(cluster: LocalCluster) -> Server:
     port = cluster.peers[0].ports.sql
 
     def connect() -> Connection:
         return pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4")
 
-    server = Server(connect, sql_process(port), lambda: restarted(cluster, server))
+    server = Server(connect, find_listener(port), lambda: restart_sql_process(cluster, server))
     return server
 
 
-def restarted(cluster: LocalCluster, server: Server) -> Server:
-    """Another SQL process, as soon as it answers: the peer starts one when the former ends."""
+def restart_sql_process(cluster: LocalCluster, server: Server) -> Server:
+    """Kill the SQL process, and return its replacement as soon as that serves queries."""
     os.kill(server.process_id, signal.SIGKILL)
     deadline = time.monotonic() + START_TIMEOUT_S
     while True:
         try:
             with server.connect() as connection, connection.cursor() as cursor:
                 cursor.execute("SELECT COUNT(*) FROM namespaces")
-            return served(cluster)
+            return z4_server(cluster)
         except pymysql.err.OperationalError:
             if time.monotonic() > deadline:
                 raise
         time.sleep(0.02)
 
 
-def await_last(server: Server, last: datetime) -> None:
-    """Wait until the server shows the task that was written last."""
+def wait_for_last_task(server: Server, last: datetime) -> None:
+    """Wait until queries return the most recently created task, which is due at `last`."""
     with server.connect() as connection, connection.cursor() as cursor:
         cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         cursor.execute("SELECT MAX(deliver_at) FROM tasks WHERE namespace = 'bench'" + FROM_2030)
         ((found,),) = cursor.fetchall()
-        assert found >= last.replace(tzinfo=None) - timedelta(milliseconds=1), f"{found} is not {last}"
+        assert found >= last.replace(tzinfo=None) - timedelta(milliseconds=1), f"expected {last}, got {found}"
 
 
-def stored(directory: Path, count: int, *, alone: bool) -> None:
-    """Narrow ranges beside a tenth of ``count`` tasks, and beside all of them."""
+def measure_stored(directory: Path, count: int, *, z4_only: bool) -> None:
+    """Measure narrow queries with a tenth of `count` tasks stored, and again with all of them."""
     first = count // 10
-    apart, parts = step(first), (range(first), range(first, count))
+    interval, parts = task_interval(first), (range(first), range(first, count))
     with LocalCluster(directory, free_ports(3)) as cluster:
         cluster.form()
         for numbers in parts:
-            uvloop.run(fill(cluster.peers[0].service_address, tasks(numbers, apart)))
-            server = served(cluster)
-            await_last(server, START + (numbers.stop - 1) * apart)
-            narrow(server, first, f"z4       {numbers.stop:>9} stored")
-    found = None if alone else server_program()
+            uvloop.run(create_tasks(cluster.peers[0].service_address, build_tasks(numbers, interval)))
+            server = z4_server(cluster)
+            wait_for_last_task(server, START + (numbers.stop - 1) * interval)
+            measure_narrow(server, first, f"z4       {numbers.stop:>9} stored")
+    found = None if z4_only else server_program()
     if found is None:
         return
     reference = Reference(found, directory)
     try:
         reference.create()
         for numbers in parts:
-            reference.load(copies(numbers, apart), directory)
-            narrow(beside(reference), first, f"{'MySQL':<8} {numbers.stop:>9} stored")
+            reference.load(build_mysql_rows(numbers, interval), directory)
+            measure_narrow(mysql_server(reference), first, f"{'MySQL':<8} {numbers.stop:>9} stored")
     finally:
         reference.stop()
 
 
-def narrow(server: Server, apart: int, title: str) -> None:
-    """Narrow queries over tasks of which so many lie in `SPAN`."""
-    asked = queries(apart)
+def measure_narrow(server: Server, count: int, title: str) -> None:
+    """Measure narrow queries on a server that has `count` tasks within `SPAN`."""
+    queries = build_queries(count)
     with server.connect() as connection:
         for name in NARROW_TITLES:
-            moved = (ending_before(asked[name], n) for n in range(1, SPREAD_RUNS + 1))
-            print(f"{title}  {name:<18} {spread(server, connection, moved)}", flush=True)
+            shifted = (shift_range_end(queries[name], n) for n in range(1, LATENCY_RUNS + 1))
+            print(f"{title}  {name:<18} {measure_latency(server, connection, shifted)}", flush=True)
     print(f"{title}  memory {server.resident_mb()} MB", flush=True)
 
 
-def spread(server: Server, connection: Connection, asked: Iterable[str]) -> str:
-    """How long most runs of `SPREAD_RUNS` narrow queries take, and the slow ones."""
-    waits_ms, used_ms = [], server.cpu_ms()
+def measure_latency(server: Server, connection: Connection, queries: Iterable[str]) -> str:
+    """Report the median and 99th percentile latency and the mean CPU time of `LATENCY_RUNS` queries."""
+    latencies_ms, cpu_before_ms = [], server.cpu_ms()
     with connection.cursor() as cursor:
-        for query in asked:
+        for query in queries:
             started = time.perf_counter()
             cursor.execute(query)
             cursor.fetchall()
-            waits_ms.append((time.perf_counter() - started) * 1000)
-    waits_ms.sort()
-    cpu_ms = (server.cpu_ms() - used_ms) / SPREAD_RUNS
+            latencies_ms.append((time.perf_counter() - started) * 1000)
+    latencies_ms.sort()
+    cpu_ms = (server.cpu_ms() - cpu_before_ms) / LATENCY_RUNS
     return (
-        f"p50 {waits_ms[SPREAD_RUNS // 2]:6.2f} ms  p99 {waits_ms[SPREAD_RUNS * 99 // 100]:6.2f} ms"
+        f"p50 {latencies_ms[LATENCY_RUNS // 2]:6.2f} ms  p99 {latencies_ms[LATENCY_RUNS * 99 // 100]:6.2f} ms"
         f"  CPU {cpu_ms:5.2f} ms"
     )
 
 
-def theirs(directory: Path, count: int) -> tuple[str, dict[str, Timing]]:
-    """The name of the other server, and what it took."""
+def measure_mysql(directory: Path, count: int) -> tuple[str, dict[str, Timing]]:
+    """Return the name of the reference server and its timings, which are empty if it is not installed."""
     found = server_program()
     if found is None:
-        print("there is no MySQL to compare with: no ratio")
+        print("MySQL is not installed, so the comparison is skipped")
         return "", {}
     reference = Reference(found, directory)
     try:
         reference.create()
-        reference.load(copies(range(count), step(count)), directory)
-        return "MySQL", measure(beside(reference), count, "MySQL")
+        reference.load(build_mysql_rows(range(count), task_interval(count)), directory)
+        return "MySQL", measure(mysql_server(reference), count, "MySQL")
     finally:
         reference.stop()
 
 
-def beside(reference: Reference) -> Server:
+def mysql_server(reference: Reference) -> Server:
     def restart() -> Server:
         reference.restart()
-        return beside(reference)
+        return mysql_server(reference)
 
-    return Server(reference.connect, sql_process(reference.port), restart)
+    return Server(reference.connect, find_listener(reference.port), restart)
 
 
-def compare(one: dict[str, Timing], name: str, other: dict[str, Timing]) -> None:
-    titles = [f"{title:>9} {'by CPU':>8}" for title in ("restarted", "first", "moved", "refresh")]
-    print(f"\n{f'times as fast as {name}':<26} {' '.join(titles)}")
-    for title, timing in one.items():
-        theirs = other.get(title)
-        if theirs is None or timing.restarted is None or theirs.restarted is None:
+def print_comparison(z4_timings: dict[str, Timing], name: str, other: dict[str, Timing]) -> None:
+    titles = [f"{title:>9} {'by CPU':>8}" for title in ("restarted", "first", "shifted", "repeated")]
+    print(f"\n{f'speedup over {name}':<26} {' '.join(titles)}")
+    for title, timing in z4_timings.items():
+        baseline = other.get(title)
+        if baseline is None or timing.restarted is None or baseline.restarted is None:
             continue
-        assert theirs.rows == timing.rows, f"{title}: {name} answers {theirs.rows} rows, z4 {timing.rows}"
+        assert baseline.rows == timing.rows, f"{title}: {name} has {baseline.rows} rows, z4 has {timing.rows}"
         line = " ".join(
             (
-                timing.restarted.ratios(theirs.restarted),
-                timing.settled.ratios(theirs.settled),
-                timing.moved.ratios(theirs.moved),
-                timing.refresh.ratios(theirs.refresh),
+                timing.restarted.format_speedup(baseline.restarted),
+                timing.first.format_speedup(baseline.first),
+                timing.shifted.format_speedup(baseline.shifted),
+                timing.repeated.format_speedup(baseline.repeated),
             )
         )
         line = f"{title:<26} {line}"
         if title in TARGETS:
-            runs = ((theirs.moved, timing.moved), (theirs.refresh, timing.refresh))
-            ratio = min(their.cpu_ms / max(our.cpu_ms, 0.01) for their, our in runs)
+            runs = ((baseline.shifted, timing.shifted), (baseline.repeated, timing.repeated))
+            ratio = min(mysql.cpu_ms / max(z4.cpu_ms, 0.01) for mysql, z4 in runs)
             line += f"   target {TARGETS[title]:.0f}: {'met' if ratio >= TARGETS[title] else 'MISSED'} by CPU"
         print(line)
 
 
+def measure_idle(directory: Path, count: int) -> None:
+    """Measure the first narrow query on a single idle peer that stores `count` tasks.
+
+    If `directory` holds the peer of an earlier run, its tasks are reused.
+    """
+    with LocalCluster(directory, free_ports(1)) as cluster:
+        (peer,) = cluster.peers
+        peer.environment["Z4_SQL_IDLE_SECONDS"] = "1"
+        if not peer.directory.exists():
+            fill_peer(cluster, count)
+        cluster.form()
+        server = z4_server(cluster)
+        assert peer.pid is not None
+        peer_process = replace(server, process_id=peer.pid)
+        with server.connect() as connection:
+            for number in range(IDLE_ROUNDS):
+                wait_until_idle(peer.log, number + 1)
+                # New tasks give the peer something to flush when it creates the checkpoint.
+                new_tasks = build_tasks(range(count, count + STORED_BATCH), STORED_INTERVAL)
+                uvloop.run(create_tasks(peer.service_address, new_tasks))
+                since = START.replace(tzinfo=None) + count * number // IDLE_ROUNDS * STORED_INTERVAL
+                query = (
+                    f"SELECT * FROM tasks WHERE namespace = 'bench' AND deliver_at >= '{since}'"
+                    f" AND deliver_at < '{since + 10 * STORED_INTERVAL}'"
+                )
+                cpu_before_ms = peer_process.cpu_ms()
+                first, rows = run_once(server, connection, query)
+                peer_ms = peer_process.cpu_ms() - cpu_before_ms
+                assert rows == 10, f"expected 10 rows, got {rows}: {query}"
+                warm, _ = run_once(server, connection, shift_range_end(query, 1))
+                print(f"{count} stored   idle {first}, peer CPU {peer_ms:5.0f} ms   warm {warm}", flush=True)
+
+
+def fill_peer(cluster: LocalCluster, count: int) -> None:
+    """Initialize the only peer of `cluster`, stop it, and write `count` tasks directly into its state."""
+    (peer,) = cluster.peers
+    cluster.form()
+    cluster.stop()
+    (state,) = (peer.directory / "db").glob(f"state-{TASKS}-*")
+    start_us, interval_us = int(START.timestamp()) * 1_000_000, STORED_INTERVAL // timedelta(microseconds=1)
+    batch = [
+        model.NewTask("bench", build_metadata(n), b"x" * 60, start_us + n * interval_us)
+        for n in range(STORED_BATCH)
+    ]
+    started_s, cpu_before_s = time.perf_counter(), time.process_time()
+    store_tasks(state, batch, count // STORED_BATCH, STORED_BATCH * interval_us)
+    elapsed_s, cpu_s = time.perf_counter() - started_s, time.process_time() - cpu_before_s
+    print(f"stored {count} tasks in {elapsed_s:.0f} s, CPU {cpu_s:.0f} s", flush=True)
+
+
+def wait_until_idle(log: Path, times: int) -> None:
+    """Wait until the SQL replica has become idle `times` times since the peer last started."""
+    deadline = time.monotonic() + IDLE_TIMEOUT_S
+    while log.read_text().rpartition("peer_started")[2].count("sql_replica_idle") < times:
+        assert time.monotonic() < deadline, f"the SQL replica did not become idle: see {log}"
+        time.sleep(0.5)
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tasks", type=int, default=1_000_000)
-    parser.add_argument("--alone", action="store_true")
-    parser.add_argument("--stored", type=int, default=0)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--tasks", type=int, default=1_000_000, help="number of tasks (default: %(default)s)")
+    parser.add_argument("--z4-only", action="store_true", help="skip the comparison with MySQL")
+    parser.add_argument("--stored", type=int, metavar="N", help="measure only narrow queries, with N tasks")
+    parser.add_argument(
+        "--idle-stored",
+        type=int,
+        metavar="N",
+        help=f"measure only the first query on an idle peer with N tasks, a multiple of {STORED_BATCH}",
+    )
+    parser.add_argument(
+        "--directory",
+        type=Path,
+        help="data directory, which --idle-stored reuses in later runs (default: a temporary directory)",
+    )
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="z4-bench-") as directory:
-        if options.stored:
-            stored(Path(directory), options.stored, alone=options.alone)
-            return
-        found = ours(Path(directory), options.tasks)
-        name, beside = ("", {}) if options.alone else theirs(Path(directory), options.tasks)
-    compare(found, name, beside)
+    with tempfile.TemporaryDirectory(prefix="z4-bench-") as temporary:
+        directory = options.directory or Path(temporary)
+        if options.idle_stored:
+            measure_idle(directory, options.idle_stored)
+        elif options.stored:
+            measure_stored(directory, options.stored, z4_only=options.z4_only)
+        else:
+            timings = measure_z4(directory, options.tasks)
+            name, reference = ("", {}) if options.z4_only else measure_mysql(directory, options.tasks)
+            print_comparison(timings, name, reference)
 
 
 if __name__ == "__main__":

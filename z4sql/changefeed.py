@@ -4,6 +4,10 @@ The SQL process is such a subscriber (`z4sql.sql.scan.follower`). It connects ov
 its last applied index. The peer sends the entries after that index, or a checkpoint if the log no longer
 contains them. A subscriber that falls behind is served from the log again, so it costs the peer at most a
 bounded buffer.
+
+A subscriber that has no use for its copy pauses the feed. It then receives only heartbeats, and resumes from
+a new checkpoint. Meanwhile, the peer records which buckets of tasks change, so that the subscriber can reuse
+its cached data about the others.
 """
 
 from __future__ import annotations
@@ -14,7 +18,8 @@ import os
 import shutil
 import struct
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, dataclass, fields
 from enum import IntEnum
 from itertools import count
@@ -25,14 +30,17 @@ import structlog
 
 from h2rpc.sockets import socket_name
 from raftcore import Entry, Index, RaftError, StateDamaged, encode_entry
+from z4sql.tasks.keys import buckets_of
+from z4sql.tasks.machine import TaskMachine
 
-FEED_VERSION: Final = 5
+FEED_VERSION: Final = 6
 MAX_FRAME_BYTES: Final = 64 << 20
 HEAD = struct.Struct("<IB")
 APPLIED = struct.Struct("<Q")
 READ = struct.Struct("<Q")
 READ_INDEX = struct.Struct("<QQ")
-CONTACT = struct.Struct("<Q")
+CONTACT = struct.Struct("<QQ")
+"""The body of a heartbeat: the milliseconds since the peer's last cluster contact, and its applied index."""
 CONTACT_INTERVAL_S: Final = 0.2
 
 
@@ -50,6 +58,12 @@ class FrameType(IntEnum):
     CONTACT = 9
     ABSENT = 10
     """Reports why there is no state to follow, for example because the peer is not a cluster member."""
+    PAUSE = 11
+    """Requests that the peer stop sending entries."""
+    PAUSED = 12
+    """Confirms that no more entries follow."""
+    RESUME = 13
+    """Requests a checkpoint and the entries after it. The body is a `Hello`."""
 
 
 class FeedProtocolError(Exception):
@@ -67,6 +81,7 @@ class Hello:
         process: The subscriber's process ID.
         holds: The paths of the checkpoints that it uses, which may be inherited from a process that has
             exited. The peer deletes checkpoints that no subscriber holds.
+        is_paused: Whether the feed should start paused, without a checkpoint.
     """
 
     copy: str
@@ -77,6 +92,7 @@ class Hello:
     index: int = 0
     term: int = 0
     version: int = FEED_VERSION
+    is_paused: bool = False
 
     def encode(self) -> bytes:
         return json.dumps(asdict(self)).encode()
@@ -155,6 +171,7 @@ _MAX_READS: Final = 1024
 _HELLO_TIMEOUT_S: Final = 5.0
 _MEMBERSHIP_POLL_S: Final = 0.05
 _LOG_REPEAT_INTERVAL_S: Final = 60.0
+_MAX_CHANGED_BUCKETS: Final = 16_384
 
 _RESPONSE_TYPES: Final = {FrameType.READ: FrameType.READ_INDEX, FrameType.ASK: FrameType.ROWS}
 
@@ -163,6 +180,11 @@ _log = structlog.get_logger()
 
 class FollowedPeer(Protocol):
     """The interface through which the change feed reads from its peer."""
+
+    @property
+    def machine(self) -> TaskMachine | None:
+        """The peer's state machine, or None if it has no replica."""
+        ...
 
     def identity(self) -> tuple[str, int]:
         """Return the cluster ID and the replica ID."""
@@ -182,7 +204,7 @@ class FollowedPeer(Protocol):
         """
         ...
 
-    async def checkpoint(self, path: Path) -> Index: ...
+    async def checkpoint(self, path: Path, *, verify: bool) -> Index: ...
 
     async def barrier(self, timeout_s: float) -> Index: ...
 
@@ -240,7 +262,7 @@ class ChangeFeed:
 
     def applied(self, entries: Sequence[Entry]) -> None:
         """Send newly applied entries to the subscribers. Entries must be passed in log order."""
-        if not self._subscribers or not entries:
+        if not entries or all(subscriber.is_paused for subscriber in self._subscribers):
             return
         first, last = entries[0].index, entries[-1].index
         data = _entries_frame(last, entries)
@@ -286,6 +308,12 @@ class ChangeFeed:
             subscriber.start()
             while True:
                 kind, body = await read_frame(reader)
+                if kind is FrameType.PAUSE:
+                    subscriber.pause()
+                    continue
+                if kind is FrameType.RESUME and subscriber.is_paused:
+                    await self._resume(subscriber, Hello.decode(body), writer)
+                    continue
                 if kind is FrameType.READ:
                     (number,) = decode_numbers(READ, body)
                     rejection, handler = READ_INDEX.pack(number, 0), self._handle_read(writer, number)
@@ -340,20 +368,39 @@ class ChangeFeed:
         await self._checkpoints.remove_abandoned(hello)
         header: dict[str, str | int] = {"cluster": cluster, "replica": replica}
         is_outdated = self._checkpoints.are_outdated(hello)
+        if hello.is_paused:
+            subscriber = _Subscriber(self._source, identity, writer, 0, self._max_buffer_bytes)
+            subscriber.pause()
+            return subscriber
         if (hello.cluster, hello.replica) == identity and not is_outdated and self._can_resume(hello):
             index = hello.index
             header |= {"index": self._source.applied()}
             _send(writer, frame(FrameType.TAIL, json.dumps(header).encode()))
         else:
-            try:
-                path, index = await self._checkpoints.create(self._source, hello)
-            except StateDamaged as error:
-                _send(writer, frame(FrameType.ABSENT, str(error).encode()))
-                raise
+            path, index = await self._create_checkpoint(hello, writer, verify=True)
             header |= {"path": str(path), "index": index}
             _send(writer, frame(FrameType.CHECKPOINT, json.dumps(header).encode()))
-            _log.info("checkpoint_created", index=index)
         return _Subscriber(self._source, identity, writer, index + 1, self._max_buffer_bytes)
+
+    async def _resume(self, subscriber: _Subscriber, hello: Hello, writer: asyncio.StreamWriter) -> None:
+        """Send a new checkpoint to a paused subscriber, followed by the entries after it."""
+        await self._checkpoints.remove_abandoned(hello)
+        # A query is waiting, and verification would read the whole state. Each block is still verified when
+        # it is read. A subscriber that finds damage reconnects, and then receives a verified checkpoint.
+        path, index = await self._create_checkpoint(hello, writer, verify=False)
+        subscriber.resume(path, index)
+
+    async def _create_checkpoint(
+        self, hello: Hello, writer: asyncio.StreamWriter, *, verify: bool
+    ) -> tuple[Path, int]:
+        """Create a checkpoint and return its path and log index, or report damage to the subscriber."""
+        try:
+            path, index = await self._checkpoints.create(self._source, hello, verify=verify)
+        except StateDamaged as error:
+            _send(writer, frame(FrameType.ABSENT, str(error).encode()))
+            raise
+        _log.info("checkpoint_created", index=index)
+        return path, index
 
     def _can_resume(self, hello: Hello) -> bool:
         """Return True if the subscriber's last applied entry is in this peer's log with the same term."""
@@ -411,14 +458,14 @@ class _Checkpoints:
             elif path.is_socket():
                 path.unlink()
 
-    async def create(self, source: FollowedPeer, hello: Hello) -> tuple[Path, int]:
+    async def create(self, source: FollowedPeer, hello: Hello, *, verify: bool) -> tuple[Path, int]:
         """Create a checkpoint for the subscriber that sent `hello`, and return its path and log index."""
         paths = (self._directory / str(number) for number in self._numbers)
         path = next(path for path in paths if not path.exists())
         try:
             while True:
                 renewals = self._renewals
-                index = await source.checkpoint(path)
+                index = await source.checkpoint(path, verify=verify)
                 if renewals == self._renewals:
                     break
                 # The state was replaced or rewritten while the checkpoint was being verified.
@@ -476,6 +523,39 @@ def _is_alive(process: int) -> bool:
     return True
 
 
+class _ChangedBuckets:
+    """A `z4sql.tasks.machine.ChangeObserver` that records the buckets in which tasks are written.
+
+    It stops observing the machine when there are too many buckets or the cluster clock is adjusted.
+    """
+
+    def __init__(self, machine: TaskMachine) -> None:
+        self._machine = machine
+        self._store = machine.open_store
+        self._buckets: set[bytes] = set()
+        machine.observer = self
+
+    def changing(self, task_keys: Collection[bytes]) -> AbstractContextManager[None]:
+        self._buckets |= buckets_of(task_keys)
+        return nullcontext()
+
+    def changed(self, records: Mapping[bytes, bytes | None]) -> None:
+        if len(self._buckets) > _MAX_CHANGED_BUCKETS:
+            self.stop()
+
+    def clock_set(self) -> None:
+        self.stop()
+
+    def stop(self) -> list[bytes] | None:
+        """Stop recording. Return the changed buckets, or None if some may be missing."""
+        buckets, self._buckets = self._buckets, set()
+        if self._machine.observer is not self:
+            return None
+        self._machine.observer = None
+        # Installing a snapshot replaces the store without notifying the observer.
+        return list(buckets) if self._machine.open_store is self._store else None
+
+
 class _Subscriber:
     """One connected subscriber.
 
@@ -497,10 +577,43 @@ class _Subscriber:
         self._next = next_index
         self._max_buffer_bytes = max_buffer_bytes
         self._catching_up: asyncio.Task[None] | None = None
+        self._changes: _ChangedBuckets | None = None
+        self.is_paused = False
 
     def start(self) -> None:
-        if self._next <= self._source.applied():
+        if not self.is_paused and self._next <= self._source.applied():
             self._start_catch_up()
+
+    def pause(self) -> None:
+        """Stop sending entries, and record which buckets change from now on."""
+        self._stop_background_work()
+        self.is_paused = True
+        machine = self._source.machine
+        # If the subscriber is behind, the changes of the entries that it lacks cannot be recorded any more.
+        if machine is not None and machine.applied_index == self._next - 1:
+            self._changes = _ChangedBuckets(machine)
+        _send(self._writer, frame(FrameType.PAUSED))
+
+    def resume(self, path: Path, index: int) -> None:
+        """Send the checkpoint at `path`, which includes the entry `index`, and then all later entries.
+
+        Raises:
+            FeedProtocolError: If the peer's replica was replaced during the pause.
+        """
+        if self._source.identity() != self._identity:
+            raise FeedProtocolError("the replica was replaced")
+        changed = None if self._changes is None else self._changes.stop()
+        header = {
+            "cluster": self._identity[0],
+            "replica": self._identity[1],
+            "path": str(path),
+            "index": index,
+            "applied": self._source.applied(),
+            "changed": None if changed is None else [bucket.hex() for bucket in changed],
+        }
+        _send(self._writer, frame(FrameType.CHECKPOINT, json.dumps(header).encode()))
+        self.is_paused, self._next = False, index + 1
+        self.start()
 
     def offer(self, identity: tuple[str, int], first: int, after: int, data: bytes) -> None:
         """Send the frame `data` with the entries ``[first, after)`` of replica `identity`.
@@ -510,7 +623,7 @@ class _Subscriber:
         if identity != self._identity:
             # The peer's replica was replaced, so new entries may belong to a different history.
             self._writer.close()
-        elif self._catching_up is not None or self._writer.is_closing():
+        elif self.is_paused or self._catching_up is not None or self._writer.is_closing():
             return
         elif first != self._next or self._writer.transport.get_write_buffer_size() > self._max_buffer_bytes:
             self._start_catch_up()
@@ -521,12 +634,18 @@ class _Subscriber:
     def send_heartbeat(self, silence_ms: int) -> None:
         """Send the time since the peer's last cluster contact, unless the subscriber's buffer is full."""
         if self._writer.transport.get_write_buffer_size() <= self._max_buffer_bytes:
-            _send(self._writer, frame(FrameType.CONTACT, CONTACT.pack(silence_ms)))
+            _send(self._writer, frame(FrameType.CONTACT, CONTACT.pack(silence_ms, self._source.applied())))
 
     def close(self) -> None:
+        self._stop_background_work()
+        self._writer.close()
+
+    def _stop_background_work(self) -> None:
         if self._catching_up is not None:
             self._catching_up.cancel()
-        self._writer.close()
+        if self._changes is not None:
+            self._changes.stop()
+        self._catching_up = self._changes = None
 
     def _start_catch_up(self) -> None:
         self._catching_up = asyncio.create_task(self._catch_up())

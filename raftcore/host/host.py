@@ -363,12 +363,14 @@ class Host:
         runner = self._context.runner(shard)
         return self._context.store.entries(shard, runner.node, lo, Index(runner.applied + 1), max_bytes)
 
-    async def checkpoint(self, path: Path, shard: ShardId = FIRST_SHARD) -> Index:
+    async def checkpoint(self, path: Path, shard: ShardId = FIRST_SHARD, *, verify: bool = True) -> Index:
         """Copy the state of a shard to a new directory, and verify the copy.
 
         Args:
             path: The directory to create. The copy uses hard links, so it must be on the state's file system.
             shard: The shard whose state is copied.
+            verify: Whether to read the whole copy and verify its checksums, which takes time in proportion to
+                its size. Otherwise, a damaged block is detected when it is read.
 
         Returns:
             The index of the last entry that the copy includes.
@@ -384,7 +386,8 @@ class Host:
             index = await runner.link_state(path)
         finally:
             self._loop.wake_applier()
-        await runner.verify(path)
+        if verify:
+            await runner.verify(path)
         return index
 
     def set_space_saving(self, *, saving: bool) -> None:

@@ -36,6 +36,7 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.scan import record_columns
+from z4sql.sql.scan.builder import QueryActivity
 from z4sql.sql.scan.column_cache import CopyView, SegmentCache
 from z4sql.sql.scan.record_columns import Rows, SmallRowBatch
 from z4sql.sql.scan.store_scan import TaskSource
@@ -176,6 +177,10 @@ class _Copy:
 
     def __init__(self, store: Store) -> None:
         self._view = CopyView(store, SegmentCache())
+        self.activity = QueryActivity()
+
+    async def wake(self, timeout_s: float) -> None:
+        return
 
     @contextmanager
     def acquire(self) -> Iterator[CopyView]:

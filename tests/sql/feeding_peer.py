@@ -37,7 +37,7 @@ class FeedingPeer:
     def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
         return self.log[lo - 1 :]
 
-    async def checkpoint(self, path: Path) -> Index:
+    async def checkpoint(self, path: Path, *, verify: bool) -> Index:
         return self.machine.checkpoint(path)
 
     def silence_ms(self) -> int:

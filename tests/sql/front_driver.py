@@ -19,6 +19,7 @@ from z4sql.sql.errors import CopyUnavailable, SqlError, mysql_error
 from z4sql.sql.executor.executor import QueryService, SystemRows
 from z4sql.sql.executor.result import Ok, Result, ResultSet, SmallResult
 from z4sql.sql.executor.statement_cache import CachedShape
+from z4sql.sql.scan.builder import QueryActivity
 from z4sql.sql.scan.column_cache import CopyView, Dependencies
 from z4sql.sql.statements.prepared import Parameter
 from z4sql.sql.statements.process_list import ConnectionInfo
@@ -37,6 +38,11 @@ async def _batches() -> AsyncIterator[pa.RecordBatch]:
 
 class NoCopy:
     """A copy of the tasks that is always unavailable, as it is while a peer starts."""
+
+    activity = QueryActivity()
+
+    async def wake(self, timeout_s: float) -> None:
+        return
 
     @contextmanager
     def acquire(self) -> Iterator[CopyView]:

@@ -15,6 +15,7 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.parser.grammar import parse
+from z4sql.sql.scan.builder import QueryActivity
 from z4sql.sql.scan.column_cache import CopyView, SegmentCache
 from z4sql.tasks.machine import TaskMachine
 
@@ -28,6 +29,10 @@ class DirectCopy:
     read_indexes: int = 0
     waited_for: int = 0
     told: dict[str, list[dict[str, object]]] = field(default_factory=dict)
+    activity: QueryActivity = field(default_factory=QueryActivity)
+
+    async def wake(self, timeout_s: float) -> None:
+        return
 
     @contextmanager
     def acquire(self) -> Iterator[CopyView]:

@@ -181,6 +181,7 @@ class Metrics:
         self._sql_rows = FastCounter(["z4_sql_rows_total"], "rows returned to SQL clients", [])
         self._sql_scanned = FastCounter(["z4_sql_scanned_rows_total"], "rows read by SQL queries", [])
         self._sql_connections = Gauge("z4_sql_connections", "open connections of SQL clients")
+        self._sql_idle = Gauge("z4_sql_replica_idle", "1 if the SQL replica is idle until the next query")
         self._state_bytes = Gauge("z4_state_bytes", "size of the state on disk, including the data for SQL")
         self._background_errors = Gauge(
             "z4_state_background_errors",
@@ -279,6 +280,7 @@ class Metrics:
     def record_sql_activity(self, counts: Mapping[str, Any]) -> None:
         """Record a report of SQL activity from `z4sql.sql.statements.metering.Meter.take`."""
         self._sql_connections.set(counts["connections"])
+        self._sql_idle.set(counts.get("idle", 0))
         for verb, outcome, count in counts.get("statements", ()):
             self._sql_statements.add(count, verb, outcome)
         for duration_ms, count in counts.get("took_ms", ()):

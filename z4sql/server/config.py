@@ -112,6 +112,12 @@ def _parse_port(text: object) -> int:
     return int(str(text))
 
 
+def _parse_seconds(text: object) -> int:
+    if not str(text).isdecimal():
+        raise ValueError("must be a whole number of seconds, 0 or greater")
+    return int(str(text))
+
+
 def _parse_address(text: object) -> str:
     split_address(str(text))
     return str(text)
@@ -295,6 +301,13 @@ class Settings:
         "serve SQL queries",
         details="Disabling SQL saves the memory of its process, about 170 MB. The console and `/v1/sql` "
         "must then be used on another peer.",
+    )
+    sql_idle_seconds: int = _setting(
+        _parse_seconds,
+        "600",
+        "seconds without queries after which the SQL replica stops following the peer, or 0 for never",
+        details="An idle replica applies no writes and releases its disk space. The next query waits for a "
+        "new checkpoint, and is as fresh as any other.",
     )
     debug_logging_enabled: bool = _setting(
         _parse_boolean,

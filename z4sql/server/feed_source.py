@@ -8,6 +8,7 @@ from pathlib import Path
 from raftcore import Entry, Host, Index
 from z4sql.cluster.peer_state import PeerState
 from z4sql.services.live_tables import LiveTables
+from z4sql.tasks.machine import TaskMachine
 
 
 class FeedSource:
@@ -18,6 +19,10 @@ class FeedSource:
         self._state = state
         self._live = live
         self._last_contact_s = 0.0
+
+    @property
+    def machine(self) -> TaskMachine | None:
+        return self._state.machine
 
     def absence(self) -> str:
         if self._host.is_halted():
@@ -33,8 +38,8 @@ class FeedSource:
     def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
         return self._host.entries(lo, bytes_max)
 
-    async def checkpoint(self, path: Path) -> Index:
-        return await self._host.checkpoint(path)
+    async def checkpoint(self, path: Path, *, verify: bool) -> Index:
+        return await self._host.checkpoint(path, verify=verify)
 
     async def barrier(self, timeout_s: float) -> Index:
         return await self._host.barrier(timeout_s)

@@ -145,6 +145,7 @@ def build_cluster(
         settings.db_data_dir / "sql" / "socket",  # Not in /tmp, where old files are deleted periodically.
         settings.bind_host,
         settings.sql_port,
+        idle_s=settings.sql_idle_seconds,
         debug=settings.debug_logging_enabled,
         security=security.sql_flags(),
         on_counts=metrics.record_sql_activity,

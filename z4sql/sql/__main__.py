@@ -54,6 +54,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         default=8,
         help="maximum number of concurrent queries (default: %(default)s)",
     )
+    parser.add_argument(
+        "--idle-seconds",
+        type=int,
+        default=0,
+        help="time without queries after which the replica becomes idle, or 0 for never (default: 0)",
+    )
     parser.add_argument("--debug", action="store_true", help="log at debug level")
     parser.add_argument(
         "--access-file",

@@ -69,6 +69,7 @@ class ProcessOptions:
         json_socket: The Unix socket on which to accept the queries that the peer forwards for its HTTP
             clients, or None to disable it.
         memory_limit_mb: The engine's memory limit, shared by all running queries.
+        idle_seconds: The time without queries after which the copy stops following the peer, or 0 for never.
     """
 
     feed: Path
@@ -77,6 +78,7 @@ class ProcessOptions:
     port: int = 3306
     memory_limit_mb: int = 512
     max_queries: int = 8
+    idle_seconds: int = 0
     debug: bool = False
     access_file: Path | None = None
     tls: TlsFiles | None = None
@@ -110,7 +112,7 @@ async def _serve(options: ProcessOptions) -> int:
     # SIGHUP may be sent to the peer's whole process group. This process does not need to reload, because
     # every login checks the files for changes.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    copy = FollowerCopy(options.feed, options.feed.with_name("copy"))
+    copy = FollowerCopy(options.feed, options.feed.with_name("copy"), idle_after_s=options.idle_seconds)
     engine = Engine(options.memory_limit_mb)
     catalog = Z4Catalog()
     queries = QueryService(copy, engine, catalog, QuerySettings(max_concurrency=options.max_queries))
@@ -149,7 +151,9 @@ async def _serve(options: ProcessOptions) -> int:
     following.add_done_callback(lambda _: stopping.set())
     parent = asyncio.create_task(_watch_parent(stopping), name="parent watch")
     _notify_parent({"event": "sql_ready", "port": port})
-    reporting = asyncio.create_task(_report(front.meter, connections, port)) if options.reporting else None
+    reporting = (
+        asyncio.create_task(_report(front.meter, connections, copy, port)) if options.reporting else None
+    )
     _log.info("sql_started", port=port)
     await stopping.wait()
     await json_queries.stop()
@@ -171,19 +175,19 @@ def _notify_parent(event: Mapping[str, object]) -> None:
         os.write(sys.stdout.fileno(), json.dumps(event).encode() + b"\n")
 
 
-async def _report(meter: Meter, connections: ConnectionRegistry, port: int) -> None:
-    """Report query and connection counts to the parent once per second, unless nothing changed."""
-    reported_connections = 0
+async def _report(meter: Meter, connections: ConnectionRegistry, copy: FollowerCopy, port: int) -> None:
+    """Report query counts and gauges to the parent once per second, unless nothing changed."""
+    reported = {"connections": 0, "idle": 0}
     while True:
         await asyncio.sleep(_REPORT_INTERVAL_S)
-        counts, open_connections = (
-            meter.take(),
-            sum(connection.user is not None for connection in connections),
-        )
-        if counts is not None or open_connections != reported_connections:
-            reported_connections = open_connections
-            report = {"event": "sql_counts", "port": port, "connections": open_connections, **(counts or {})}
-            _notify_parent(report)
+        counts = meter.take()
+        gauges = {
+            "connections": sum(connection.user is not None for connection in connections),
+            "idle": int(copy.is_idle),
+        }
+        if counts is not None or gauges != reported:
+            reported = gauges
+            _notify_parent({"event": "sql_counts", "port": port, **gauges, **(counts or {})})
 
 
 async def _watch_parent(stopping: asyncio.Event) -> None:

@@ -36,6 +36,7 @@ class SqlSupervisor:
         host: str,
         port: int,
         *,
+        idle_s: int = 0,
         debug: bool = False,
         security: Sequence[str] = (),
         command: Sequence[str] | None = None,
@@ -47,6 +48,7 @@ class SqlSupervisor:
             socket_path: The Unix socket of the peer's change feed.
             host: The address on which to listen for MySQL clients.
             port: The port for MySQL clients, or 0 to pick a free port.
+            idle_s: The time without queries after which the replica becomes idle, or 0 for never.
             debug: Whether the process logs at debug level.
             security: Additional command-line flags for authentication and TLS.
             command: A command to run instead of ``python -m z4sql.sql``.
@@ -62,6 +64,7 @@ class SqlSupervisor:
             *(command or (sys.executable, "-P", "-m", "z4sql.sql")),
             *("--feed", str(socket_path), "--json", str(self.json_socket)),
             *("--host", host, "--port", str(port)),
+            *(("--idle-seconds", str(idle_s)) if idle_s else ()),
             *(("--debug",) if debug else ()),
             *(("--report",) if on_counts else ()),
             *security,

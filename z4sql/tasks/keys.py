@@ -42,6 +42,7 @@ written as 26 characters of Crockford's base 32. IDs sort in the same order as t
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
 
@@ -75,6 +76,8 @@ COLUMNS = b"\xff"
 BIAS = 1 << 63
 SUFFIX_BYTES = 16
 TIME_BYTES = 8
+BUCKET_BYTES = 4
+"""The number of leading timestamp bytes that identify a *bucket* of tasks, which spans 71 minutes."""
 _SUFFIX = struct.Struct(">QQ")
 _TIME = struct.Struct(">Q")
 
@@ -131,6 +134,12 @@ def split_index_key(key: bytes) -> tuple[bytes, int]:
     """Split a key of the due or finish index into the task key and the time."""
     (biased,) = _TIME.unpack_from(key, len(key) - SUFFIX_BYTES - TIME_BYTES)
     return key[1 : -SUFFIX_BYTES - TIME_BYTES] + key[-SUFFIX_BYTES:], biased - BIAS
+
+
+def buckets_of(task_keys: Iterable[bytes]) -> set[bytes]:
+    """Return the buckets of these tasks. A bucket is the prefix that the keys of its tasks share."""
+    end = BUCKET_BYTES - SUFFIX_BYTES
+    return {task_key[:end] for task_key in task_keys}
 
 
 def key_range(ns_prefix: bytes, from_us: int, to_us: int) -> tuple[bytes, bytes]:

@@ -459,14 +459,15 @@ class _ApplyBatch:
         self._quotas.write(self._batch)
         self._lanes.write(self._batch)
         self._batch.put(APPLIED_KEY, POSITION.pack(self._index, self._term, self._clock_us))
-        if machine.observer is None:
+        observer = machine.observer
+        if observer is None:
             machine.store.write(self._batch)
         else:
-            with machine.observer.changing([*self._created, *self._tasks.changed]):
+            with observer.changing([*self._created, *self._tasks.changed]):
                 machine.store.write(self._batch)
-                machine.observer.changed(self._tasks.changed)
+                observer.changed(self._tasks.changed)
                 if machine.clock is not self._clock:
-                    machine.observer.clock_set()
+                    observer.clock_set()
         machine.applied_index = self._index
         machine.applied_term = self._term
         machine.clock_us = self._clock_us

@@ -70,7 +70,7 @@ class Peer:
     def entries(self, lo: Index, max_bytes: int) -> list[Entry] | None:
         return self.log[lo - 1 : lo + 3]
 
-    async def checkpoint(self, path: Path) -> Index:
+    async def checkpoint(self, path: Path, *, verify: bool) -> Index:
         return self.machine.checkpoint(path)
 
     async def rows(self, table: str) -> str:

@@ -32,7 +32,7 @@ from z4sql.sql.lowering.statement import Lowered, lower
 from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded
 from z4sql.sql.planner.plan import KeyAggregate, Plan, Shortcut, explain_plan
 from z4sql.sql.planner.requests import ScanRequest, TableSource
-from z4sql.sql.scan.builder import CopySource, SegmentBuilder
+from z4sql.sql.scan.builder import CopySource, QueryActivity, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import CopyView, Dependencies
 from z4sql.sql.scan.limits import QueryLimits
@@ -67,6 +67,10 @@ SystemRows = Callable[[TableDefinition], pa.Table]
 
 class Copy(CopySource, Protocol):
     """The data that queries read: a `FollowerCopy`, or a substitute that reads a store directly."""
+
+    activity: QueryActivity
+
+    async def wake(self, timeout_s: float) -> None: ...
 
     async def wait_for(self, index: int, timeout_s: float) -> None: ...
 
@@ -190,7 +194,7 @@ class QueryService:
         if not grant.everything and not all(grant.allows(one.namespace) for one in plan.ranges):
             return None
         try:
-            with self._copy.acquire() as view:
+            with self._copy.activity.query(), self._copy.acquire() as view:
                 if plan.sorted_by_id and _has_rescheduled_tasks(TaskSource(view.store), plan):
                     return None
                 cells = query.picked.cells(view.store, plan.ranges)
@@ -226,7 +230,8 @@ class QueryService:
             SqlError: If the user lacks permission to read it, or its freshness cannot be determined.
         """
         require_granted(dependencies.ranges, context)
-        await self._catch_up(context, QueryLimits(context.limits))
+        with self._copy.activity.query():
+            await self._catch_up(context, QueryLimits(context.limits))
         return dependencies.unchanged
 
     async def _begin(
@@ -260,6 +265,7 @@ class QueryService:
             held.callback(self._admission.release, context.user)
             view = None
             if request.planned.plan.stored:
+                held.enter_context(self._copy.activity.query())
                 await self._catch_up(context, limits)
                 view = held.enter_context(self._copy.acquire())
             run = self._create_run(request, view, held)
@@ -345,12 +351,12 @@ class QueryService:
         return {table: await self._copy.ask(table, _LIVE_TABLE_TIMEOUT_S) for table in sorted(planned.live)}
 
     async def _catch_up(self, context: StatementContext, limits: QueryLimits) -> None:
-        """Wait for the local copy to catch up with the leader if the session requires linearizable reads."""
-        if context.consistency is not Consistency.LINEARIZABLE:
-            return
+        """Wake the copy if it is idle. For a linearizable read, also wait until it reaches the leader."""
         remaining_s = limits.remaining_s
         timeout_s = _STALE_TIMEOUT_S if remaining_s is None else min(remaining_s, _STALE_TIMEOUT_S)
-        await self._copy.wait_for(await self._copy.read_index(timeout_s), timeout_s)
+        await self._copy.wake(timeout_s)
+        if context.consistency is Consistency.LINEARIZABLE:
+            await self._copy.wait_for(await self._copy.read_index(timeout_s), timeout_s)
 
     def _create_run(self, request: _Request, view: CopyView | None, held: ExitStack) -> QueryRun | None:
         """Create the `QueryRun` for a request, or return None if the query must be recompiled.

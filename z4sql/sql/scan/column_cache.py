@@ -36,7 +36,7 @@ from z4sql.sql.scan.first_rows import MinMax
 from z4sql.sql.scan.record_columns import instants, stored_column
 from z4sql.sql.scan.saved_columns import SavedColumns, SavedSegment
 from z4sql.sql.scan.state_index import Gap, StateIndex
-from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES, namespace_prefix
+from z4sql.tasks.keys import BIAS, BUCKET_BYTES, SUFFIX_BYTES, TIME_BYTES, buckets_of, namespace_prefix
 
 _MAX_ACCESS_RECORDS: Final = 512
 _MAX_COLUMNS: Final = 8
@@ -93,8 +93,6 @@ _PREFETCH_SHARE: Final = 2
 """Rows are prefetched only while less than 1/N of the cache is in use."""
 _SEGMENT_BYTES: Final = 1_000
 """The approximate memory overhead of a segment, in bytes, excluding its rows."""
-_BUCKET_BYTES: Final = 4
-"""The number of leading timestamp bytes that identify a bucket, which spans 2**32 us (71 minutes)."""
 _MAX_TALLIES: Final = 4
 """The maximum number of grouped row counts cached per segment. Each is smaller than a column."""
 _MAX_CHANGED_BUCKETS: Final = 4_096
@@ -214,6 +212,13 @@ class _Change(NamedTuple):
     number: int
 
 
+class CacheContents(NamedTuple):
+    """The cached data that outlives its store while the SQL replica is idle."""
+
+    segments: list[Segment]
+    states: StateIndex
+
+
 class SegmentCache:
     """A thread-safe LRU cache of decoded column segments for one store.
 
@@ -294,7 +299,7 @@ class SegmentCache:
             self.states.changing(places)
             self.changes += len(places)
             change = _Change(time.monotonic(), self.changes)
-            for bucket in {task_key[: _BUCKET_BYTES - SUFFIX_BYTES] for task_key in places}:
+            for bucket in buckets_of(places):
                 self._changed.pop(bucket, None)
                 self._changed[bucket] = change
             if len(self._changed) > _MAX_CHANGED_BUCKETS:
@@ -343,7 +348,7 @@ class SegmentCache:
             found = [
                 (bucket, change.at_s)
                 for bucket, change in self._changed.items()
-                if change.at_s >= since_s and bucket[:-_BUCKET_BYTES] == space
+                if change.at_s >= since_s and bucket[:-BUCKET_BYTES] == space
             ]
         return {_bucket_times(bucket): changed_s for bucket, changed_s in sorted(found)}
 
@@ -365,7 +370,7 @@ class SegmentCache:
                 if checked == _MAX_CHECKED_BUCKETS:
                     return False
                 from_us, to_us = _bucket_times(bucket)
-                space = bucket[:-_BUCKET_BYTES]
+                space = bucket[:-BUCKET_BYTES]
                 if any(space == entry and lo < to_us and from_us < hi for entry, lo, hi in ranges):
                     return False
             return True
@@ -384,7 +389,7 @@ class SegmentCache:
             if since < self._history_start:
                 return
             recent = takewhile(lambda change: change[1].number > since, reversed(self._changed.items()))
-            changed = {bucket[:-_BUCKET_BYTES] for bucket, _ in recent}
+            changed = {bucket[:-BUCKET_BYTES] for bucket, _ in recent}
             self.states.gaps.update((space, gap) for space, gap in found.items() if space not in changed)
 
     def find(self, space: bytes, lo: bytes, hi: bytes, *, used: bool = True) -> list[Segment]:
@@ -464,6 +469,30 @@ class SegmentCache:
                     Segment(*saved_segment[:4], dict(saved_segment.columns), saved=key, unsaved_since_s=None)
                 )
             self._evict()
+
+    def detach(self) -> CacheContents:
+        """Return the segments and the state index for `adopt`. No query may use this cache afterward."""
+        with self._lock:
+            contents = CacheContents(list(self._used), self.states)
+            self.states = StateIndex()
+        return contents
+
+    def adopt(self, contents: CacheContents, changed: Collection[bytes]) -> None:
+        """Fill this new cache with the parts of an earlier cache that are still valid.
+
+        Args:
+            contents: The contents of a cache that matched an earlier state of the tasks.
+            changed: The buckets of all tasks that were written since that state.
+        """
+        with self._lock:
+            self.states = contents.states
+            self.states.reload(changed)
+            for segment in contents.segments:
+                self._add(Segment(segment.space, segment.lo, segment.hi, segment.places, segment.columns))
+            for bucket in changed:
+                space, lo = bucket[:-BUCKET_BYTES], bucket[-BUCKET_BYTES:]
+                for segment in self.find(space, lo, lo + b"\xff" * SUFFIX_BYTES, used=False):
+                    self._drop(segment)
 
     def save(self, save_after_s: float, max_rows: int) -> int:
         """Save the segments that have been unchanged for `save_after_s` seconds to the store.
@@ -624,8 +653,8 @@ class _NamespaceSegments:
 
 def _bucket_times(bucket: bytes) -> tuple[int, int]:
     """Return the `deliver_at` range ``[from, to)`` of a bucket, in microseconds."""
-    shift = 8 * (TIME_BYTES - _BUCKET_BYTES)
-    number = int.from_bytes(bucket[-_BUCKET_BYTES:], "big")
+    shift = 8 * (TIME_BYTES - BUCKET_BYTES)
+    number = int.from_bytes(bucket[-BUCKET_BYTES:], "big")
     return (number << shift) - BIAS, (number + 1 << shift) - BIAS
 
 

@@ -7,12 +7,17 @@ If the copy cannot continue, it restarts from a new checkpoint. This happens if 
 replaced, the log was compacted, the copy no longer matches the peer after a reconnect, or the store failed.
 Queries that hold the old copy finish reading it. After a restart, the next SQL process reuses the copy and
 the columns saved in it (see `z4sql.sql.scan.saved_columns`).
+
+If no query reads the copy for a while, the follower becomes *idle*. It pauses the change feed and deletes the
+copy, but retains the column cache. The next query wakes it. The follower then starts from a new checkpoint,
+and evicts the cached data of the buckets of tasks that have changed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import secrets
 import shutil
@@ -43,7 +48,8 @@ from z4sql.changefeed import (
     read_frame,
 )
 from z4sql.sql.errors import CopyUnavailable
-from z4sql.sql.scan.column_cache import AccessStatistics, CopyView, SegmentCache
+from z4sql.sql.scan.builder import QueryActivity
+from z4sql.sql.scan.column_cache import AccessStatistics, CacheContents, CopyView, SegmentCache
 from z4sql.tasks.errors import TaskError
 from z4sql.tasks.machine import TaskMachine
 from z4sql.versions import RELEASE
@@ -77,9 +83,9 @@ class _Generation:
     ready_from: int = 0
     """The applied index that the copy must reach before queries may read it.
 
-    Clients of the previous SQL process may already have seen the state at this index.
+    Clients may already have seen this index, for example through the previous SQL process.
     """
-    ready_by_s: float = 0.0
+    ready_by_s: float = math.inf
     is_handover_written: bool = False
     """Whether the copy has been recorded in the handover file for the next SQL process."""
     keep_files: bool = False
@@ -122,14 +128,26 @@ class FollowerCopy:
     It runs on a single event loop, but `acquire` may be called from any thread.
     """
 
-    def __init__(self, socket_path: Path, handover_file: Path | None = None) -> None:
+    def __init__(
+        self, socket_path: Path, handover_file: Path | None = None, *, idle_after_s: float = 0
+    ) -> None:
         """Create a follower. It has no copy until `run` is called.
 
         Args:
             socket_path: The Unix socket of the peer's change feed.
             handover_file: The handover file, which lets the next SQL process reuse the copy. If it is None,
                 the copy is deleted when `run` exits.
+            idle_after_s: The time without queries after which the follower becomes idle, or 0 for never.
         """
+        self.activity = QueryActivity()
+        """The queries that read the copy. Each must be registered here before it calls `wake`."""
+        self.is_idle = False
+        """Whether the follower has paused the change feed because no query reads the copy."""
+        self._idle_after_s = idle_after_s or math.inf
+        self._started_s = time.monotonic()
+        self._is_waking = False
+        self._idle_cache: CacheContents | None = None
+        """The contents of the column cache when the feed was paused on the current connection."""
         self._socket_path = socket_path
         self._handover_file = handover_file
         self._name = secrets.token_hex(8)
@@ -153,9 +171,14 @@ class FollowerCopy:
 
     @property
     def applied_index(self) -> int:
-        """The index of the last log entry applied to the copy, or 0 if there is no copy."""
+        """The index of the last log entry applied to the copy, or 0 if there is no copy.
+
+        An idle follower returns the peer's last reported index, which its next copy will include.
+        """
         generation = self._generation
-        return generation.machine.applied_index if generation else 0
+        if generation is not None:
+            return generation.machine.applied_index
+        return self._peer_applied if self.is_idle or self._is_waking else 0
 
     @property
     def lag(self) -> int:
@@ -169,6 +192,8 @@ class FollowerCopy:
         This is the time since the copy was last caught up with its peer, or the time since the peer last had
         contact with the cluster, whichever is longer. Contact means contact with the leader or, for the
         leader, with a quorum. The value is 0 while the copy is caught up and the peer is in contact.
+
+        An idle follower counts as caught up, because the next query will read a new checkpoint.
         """
         since_s, now_s = self._behind_since_s, time.monotonic()
         behind_s = 0.0 if since_s is None else now_s - since_s
@@ -237,9 +262,66 @@ class FollowerCopy:
 
     async def wait_ready(self) -> None:
         """Wait until a copy exists and is ready for queries."""
-        while self._generation is None or not self._generation.is_ready:
+        while not self._is_ready:
             self._progress.clear()
             await self._progress.wait()
+
+    @property
+    def _is_ready(self) -> bool:
+        return self._generation is not None and self._generation.is_ready
+
+    async def wake(self, timeout_s: float) -> None:
+        """Resume the change feed if the follower is idle, and wait for the new copy.
+
+        Concurrent callers share one checkpoint.
+
+        Raises:
+            CopyUnavailable: If the peer has no state, or the copy is not ready within `timeout_s` seconds.
+        """
+        if self.is_idle:
+            self.is_idle, self._is_waking = False, True
+            self._request_resume()
+        if not self._is_waking:
+            return
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not self._is_ready:
+                    if self._unavailable_reason:
+                        raise CopyUnavailable(self._unavailable_reason)
+                    self._progress.clear()
+                    await self._progress.wait()
+        except TimeoutError:
+            raise CopyUnavailable(
+                f"the SQL replica was idle and did not receive a checkpoint within {timeout_s:.1f} s; "
+                "retry the query or use another peer"
+            ) from None
+        self._is_waking = False
+
+    def _request_resume(self) -> None:
+        """Request a checkpoint. Without a connection, the next handshake requests it instead."""
+        if self._writer is not None and not self._writer.is_closing():
+            self._writer.write(frame(FrameType.RESUME, self._hello().encode()))
+
+    def _pause_if_unused(self, writer: asyncio.StreamWriter) -> None:
+        """Become idle if no query has read the copy for the configured time."""
+        generation = self._generation
+        unused_s = min(self.activity.idle_s, time.monotonic() - self._started_s)
+        if generation is None or not generation.is_ready or unused_s < self._idle_after_s:
+            return
+        # Entries in flight are still applied, so that the cache is current when the pause is confirmed.
+        generation.ready_from, generation.ready_by_s = _NEVER, math.inf
+        self.is_idle = True
+        writer.write(frame(FrameType.PAUSE))
+
+    def _on_paused(self) -> None:
+        """Handle a PAUSED frame by deleting the copy and retaining its cached columns."""
+        if self._generation is not None:
+            self._idle_cache = self._generation.segments.detach()
+            if self._handover_file is not None:
+                self._handover_file.unlink(missing_ok=True)
+            _log.info("sql_replica_idle", index=self.applied_index)
+            self._dispose_later(self._replace(None))
+        self._behind_since_s = None
 
     async def wait_for(self, index: int, timeout_s: float) -> None:
         """Wait until the log entry `index` has been applied to the copy.
@@ -332,46 +414,62 @@ class FollowerCopy:
         try:
             writer.write(frame(FrameType.HELLO, self._hello().encode()))
             while (reply := await read_frame(reader))[0] is FrameType.ABSENT:
-                self._unavailable_reason = reply[1].decode()
-                # The peer has no state, so its copy is outdated.
-                self._dispose_later(self._replace(None))
+                self._on_absent(reply[1])
             kind, body = reply
             self._unavailable_reason = ""
             if kind is FrameType.CHECKPOINT:
                 self._on_checkpoint(body)
             elif kind is FrameType.TAIL:
                 self._on_tail(body)
+            elif kind is FrameType.PAUSED:
+                self._on_paused()
+                self._pause_s = _INITIAL_BACKOFF_S
             else:
                 raise FeedProtocolError(f"unexpected {kind.name} frame")
             self._writer = writer
             self._connected.set()
+            if kind is FrameType.PAUSED and not self.is_idle:
+                # A query arrived during the handshake.
+                self._request_resume()
             if self.lag == 0:
                 self._behind_since_s = None
             while True:
-                kind, body = await read_frame(reader)
-                if kind is FrameType.ENTRIES:
-                    await self._apply(body)
-                elif kind is FrameType.CONTACT:
-                    (no_contact_ms,) = decode_numbers(CONTACT, body)
-                    self._contact_report = _ContactReport(no_contact_ms / 1000, time.monotonic())
-                    if self._fail_if_corrupt():
-                        raise FeedProtocolError("the SQL replica is corrupt")
-                elif kind in (FrameType.READ_INDEX, FrameType.ROWS):
-                    (number,) = decode_numbers(READ, body[: READ.size])
-                    future = self._pending_requests.get(number)
-                    if future is not None and not future.done():
-                        future.set_result(body[READ.size :])
-                else:
-                    raise FeedProtocolError(f"unexpected {kind.name} frame")
+                await self._handle_frame(*await read_frame(reader), writer)
         finally:
             writer.close()
+
+    async def _handle_frame(self, kind: FrameType, body: bytes, writer: asyncio.StreamWriter) -> None:
+        """Handle a frame that arrives after the handshake."""
+        if kind is FrameType.ENTRIES:
+            await self._apply(body)
+        elif kind is FrameType.CONTACT:
+            no_contact_ms, peer_applied = decode_numbers(CONTACT, body)
+            self._contact_report = _ContactReport(no_contact_ms / 1000, time.monotonic())
+            if self._generation is None:
+                self._peer_applied = peer_applied
+            if self._fail_if_corrupt():
+                raise FeedProtocolError("the SQL replica is corrupt")
+            self._pause_if_unused(writer)
+        elif kind in (FrameType.READ_INDEX, FrameType.ROWS):
+            (number,) = decode_numbers(READ, body[: READ.size])
+            future = self._pending_requests.get(number)
+            if future is not None and not future.done():
+                future.set_result(body[READ.size :])
+        elif kind is FrameType.PAUSED:
+            self._on_paused()
+        elif kind is FrameType.CHECKPOINT:
+            self._on_checkpoint(body)
+        elif kind is FrameType.ABSENT:
+            self._on_absent(body)
+        else:
+            raise FeedProtocolError(f"unexpected {kind.name} frame")
 
     def _hello(self) -> Hello:
         generation = self._generation
         with self._lock:
             holds = [str(held.path) for held in self._open_generations]
-        if generation is None or generation.failed:
-            return Hello(self._name, os.getpid(), holds)
+        if generation is None or generation.failed or self.is_idle:
+            return Hello(self._name, os.getpid(), holds, is_paused=self.is_idle)
         machine = generation.machine
         return Hello(
             self._name,
@@ -383,16 +481,31 @@ class FollowerCopy:
             machine.applied_term,
         )
 
+    def _on_absent(self, reason: bytes) -> None:
+        """Handle an ABSENT frame. The peer has no state, so the copy is outdated."""
+        self._unavailable_reason = reason.decode()
+        self._dispose_later(self._replace(None))
+
     def _on_checkpoint(self, body: bytes) -> None:
+        """Handle a CHECKPOINT frame by replacing the copy, and reuse the cached columns that are valid."""
         reply = decode_object(body)
         try:
             path, cluster, replica = Path(reply["path"]), str(reply["cluster"]), int(reply["replica"])
+            index, peer_applied = int(reply["index"]), int(reply.get("applied", 0))
+            changed = None if reply.get("changed") is None else list(map(bytes.fromhex, reply["changed"]))
         except (KeyError, TypeError, ValueError) as error:
             raise FeedProtocolError(f"invalid CHECKPOINT frame: {error}") from None
         generation = self._open_generation(path, cluster, replica)
+        if generation.machine.applied_index < index:
+            # RocksDB ignores a damaged last record of the MANIFEST, and then presents an older state.
+            self._dispose_later(generation)
+            raise FeedProtocolError(f"the checkpoint {path} does not include the entry {index}")
+        if changed is not None and self._idle_cache is not None:
+            generation.segments.adopt(self._idle_cache, changed)
+        self._idle_cache, generation.ready_from = None, peer_applied
         self._dispose_later(self._replace(generation))
         self._write_handover_file(generation)
-        _log.info("sql_replica_started", index=generation.machine.applied_index)
+        _log.info("sql_replica_started", index=index, cached_segments=len(generation.segments))
 
     def _open_generation(self, path: Path, cluster: str, replica: int) -> _Generation:
         """Open the copy at `path`, and restore its saved column cache if handover is enabled.
@@ -574,6 +687,8 @@ class FollowerCopy:
 
     def _on_disconnect(self) -> None:
         self._writer = None
+        # The peer records changes only for as long as the connection lasts.
+        self._idle_cache = None
         if self._behind_since_s is None:
             self._behind_since_s = time.monotonic()
         for future in self._pending_requests.values():

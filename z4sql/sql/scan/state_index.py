@@ -13,7 +13,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from heapq import heappush, heappushpop
+from contextlib import closing
+from heapq import heapify, heappush, heappushpop
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
@@ -24,7 +25,7 @@ from raftcore import Item, Store
 from z4sql.sql.catalog.z4_tables import MAX_VIEW_ROWS, View
 from z4sql.sql.scan.record_columns import instants
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
-from z4sql.tasks.keys import SUFFIX_BYTES, TASK, decode_suffix
+from z4sql.tasks.keys import BUCKET_BYTES, SUFFIX_BYTES, TASK, buckets_of, decode_suffix
 from z4sql.tasks.record import FLAG_BY_CLOCK, HEADER_BYTES, NONE, STATE_AT, Header, State, read_header
 
 NEVER: Final = np.iinfo(np.int64).max
@@ -33,6 +34,8 @@ _HEADER: Final = np.dtype(Header)
 _END: Final = bytes([TASK[0] + 1])
 _READ_CHUNK_ROWS: Final = 4_096
 """The number of tasks to load per chunk. No log entries are applied while a chunk is loaded."""
+_SEEK_ROWS: Final = 16
+"""The number of tasks that take as long to load as it takes to open a range."""
 _MAX_DONE_TASKS: Final = 16_384
 """The number of most recently completed tasks to index. The limit exists as most tasks end up done."""
 _MAX_HEADERS: Final = 200_000
@@ -71,8 +74,8 @@ class StateIndex:
         """The tasks that were completed since the index was created, in order of completion."""
         self._done_before: list[tuple[int, bytes]] = []
         """A heap of (finish time, task) for the completed tasks that were loaded from the store."""
-        self._next: bytes | None = TASK
-        """The store key at which loading continues, or None if all tasks have been loaded."""
+        self._unread = deque([(TASK, _END)])
+        """The disjoint ranges ``[lo, hi)`` of store keys that have not been loaded yet."""
         self.gaps: dict[bytes, Gap] = {}
         """For each key-encoded namespace, a `deliver_at` range in which no task awaits its first attempt."""
         self.due_within_us = NEVER
@@ -118,18 +121,40 @@ class StateIndex:
 
     def read(self, store: Store) -> bool:
         """Load the next chunk of existing tasks from `store`. Return False if all were already loaded."""
-        if self._next is None:
+        if not self._unread:
             return False
-        scan = store.scan(self._next, _END)
-        try:
-            items = list(islice(scan, _READ_CHUNK_ROWS))
-        finally:
-            scan.close()
         self._reach_us = read_clock(store).reach_us
-        if items:
-            self._add(items)
-        self._next = items[-1][0] + b"\0" if len(items) == _READ_CHUNK_ROWS else None
+        max_rows = _READ_CHUNK_ROWS
+        while self._unread and max_rows > 0:
+            lo, hi = self._unread[0]
+            with closing(store.scan(lo, hi)) as scan:
+                items = list(islice(scan, max_rows))
+            if items:
+                self._add(items)
+            if len(items) == max_rows:
+                self._unread[0] = items[-1][0] + b"\0", hi
+            else:
+                self._unread.popleft()
+            max_rows -= len(items) + _SEEK_ROWS
         return True
+
+    def reload(self, changed: Collection[bytes]) -> None:
+        """Discard the tasks of the buckets that were `changed` without notice, so that `read` loads them."""
+        # `_done` has no finish times by which to merge it with later completions, so it is loaded again too.
+        buckets, end = buckets_of(self._done).union(changed), BUCKET_BYTES - SUFFIX_BYTES
+        self._headers = {key: header for key, header in self._headers.items() if key[:end] not in buckets}
+        self._done_before = [entry for entry in self._done_before if entry[1][:end] not in buckets]
+        heapify(self._done_before)
+        self._done.clear()
+        self.gaps.clear()
+        ranges = [(TASK + bucket, TASK + bucket + b"\xff" * SUFFIX_BYTES) for bucket in buckets]
+        merged: deque[tuple[bytes, bytes]] = deque()
+        for lo, hi in sorted((*self._unread, *ranges)):
+            if merged and lo <= merged[-1][1]:
+                merged[-1] = merged[-1][0], max(merged[-1][1], hi)
+            else:
+                merged.append((lo, hi))
+        self._unread = merged
 
     def nearest(
         self, view: View, now_us: int, clock: ClockSteps, spaces: Collection[bytes]

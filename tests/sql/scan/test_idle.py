@@ -1,0 +1,297 @@
+"""Tests that an idle SQL replica costs nothing, and that the query that wakes it is fresh and correct."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from raftcore import Entry, Index, StateDamaged
+from tests.sql.feeding_peer import FeedingPeer
+from tests.sql.front_driver import engine
+from tests.sql.planner_tables import NOW_US
+from tests.sql.scan.test_cache import begin, finish, random_request
+from tests.sql.scan.test_copy_follows import WAIT_S, until
+from tests.sql.service import create_service, run_query
+from tests.tasks.life_history import NAMESPACES, SECOND_US, History
+from tests.tasks.task_log import opened
+from z4sql import changefeed
+from z4sql.changefeed import ChangeFeed
+from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.z4_tables import VIEWS
+from z4sql.sql.context import Consistency, StatementContext
+from z4sql.sql.errors import CopyUnavailable
+from z4sql.sql.executor.executor import QueryService
+from z4sql.sql.parser.grammar import parse
+from z4sql.sql.scan import column_cache, follower, state_index
+from z4sql.sql.scan.cached_scan import CachedSource
+from z4sql.sql.scan.column_cache import CopyView, SegmentCache, SegmentSettings
+from z4sql.sql.scan.follower import FollowerCopy
+from z4sql.sql.scan.store_scan import TaskSource
+from z4sql.tasks import keys
+from z4sql.tasks.clock_steps import read_clock
+from z4sql.tasks.model import NewTask
+
+DAY_US = 86_400 * SECOND_US
+TASKS = "tasks WHERE namespace = 'n' AND deliver_at BETWEEN '2000-01-01' AND '2100-01-01'"
+COUNT = f"SELECT COUNT(*) FROM {TASKS}"
+ATTEMPTS = f"SELECT COUNT(*), MAX(attempts) FROM {TASKS}"
+
+
+@dataclass
+class Peer(FeedingPeer):
+    """A peer that records its checkpoints, and that a test can partition or damage."""
+
+    verified: list[bool] = field(default_factory=list)
+    no_contact_ms: int = 0
+    is_damaged: bool = False
+
+    async def checkpoint(self, path: Path, *, verify: bool) -> Index:
+        if self.is_damaged:
+            raise StateDamaged("the state is damaged")
+        self.verified.append(verify)
+        return self.machine.checkpoint(path)
+
+    def silence_ms(self) -> int:
+        return self.no_contact_ms
+
+    def publish(self, entries: list[Entry]) -> None:
+        assert self.feed is not None
+        self.log += entries
+        self.feed.applied(entries)
+
+
+@dataclass
+class World:
+    """A peer, its SQL replica and a query service. The replica becomes idle at any heartbeat when unused."""
+
+    peer: Peer
+    copy: FollowerCopy
+    service: QueryService
+    directory: Path
+
+    def add(self, count: int, day: int = 0) -> None:
+        self.peer.add([NewTask("n", {}, b"", NOW_US + day * DAY_US + n) for n in range(count)])
+
+    async def query(self, sql: str, consistency: Consistency = Consistency.LOCAL) -> list[tuple[object, ...]]:
+        context = StatementContext(NOW_US, consistency=consistency, position=self.copy)
+        return await run_query(self.service, sql, context)
+
+    async def wait_idle(self) -> None:
+        """Wait until the replica is idle and has released its disk space."""
+        await until(lambda: self.copy.is_idle and not any((self.directory / "sql").iterdir()))
+
+
+@asynccontextmanager
+async def running(directory: Path, idle_after_s: float = 1e-9) -> AsyncIterator[World]:
+    peer = Peer(opened(directory / "state"))
+    peer.feed = ChangeFeed(peer, directory / "feed", directory / "sql")
+    await peer.feed.start()
+    copy = FollowerCopy(directory / "feed", directory / "copy", idle_after_s=idle_after_s)
+    following = asyncio.create_task(copy.run())
+    service = QueryService(copy, engine(), Z4Catalog())
+    try:
+        await until(lambda: copy.connected)
+        yield World(peer, copy, service, directory)
+        assert not following.done()
+    finally:
+        service.close()
+        following.cancel()
+        await asyncio.gather(following, return_exceptions=True)
+        await peer.feed.stop()
+        peer.machine.close()
+
+
+@pytest.fixture(autouse=True)
+def frequent_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changefeed, "CONTACT_INTERVAL_S", 0.005)
+
+
+@pytest.fixture
+async def world(tmp_path: Path) -> AsyncIterator[World]:
+    async with running(tmp_path) as world:
+        await world.wait_idle()
+        yield world
+
+
+@pytest.mark.parametrize("consistency", Consistency)
+async def test_concurrent_first_queries_are_fresh_and_share_one_unverified_checkpoint(
+    world: World, consistency: Consistency
+) -> None:
+    world.add(3)
+    assert not (world.directory / "copy").exists()
+    with world.copy.activity.query():
+        sql = f"SELECT COUNT(*), z4_applied_index() FROM {TASKS}"
+        assert await asyncio.gather(*(world.query(sql, consistency) for _ in range(5))) == [[(3, 1)]] * 5
+        world.add(2)
+        assert await world.query(COUNT, Consistency.LINEARIZABLE) == [(5,)]
+    assert world.peer.verified == [True, False]
+    await world.wait_idle()
+
+
+async def test_health_checks_report_the_state_of_the_peer_without_waking_the_replica(world: World) -> None:
+    world.add(1)
+    await until(lambda: world.copy.applied_index == 1 and world.copy.lag_ms == 0)
+    assert await world.query("SELECT 1, z4_applied_index()") == [(1, 1)]
+    world.peer.no_contact_ms = 8_000
+    await until(lambda: world.copy.lag_ms >= 8_000)
+    assert await world.query("SELECT z4_lag_ms() >= 8000") == [(1,)]
+    assert world.copy.is_idle and world.peer.verified == [True]
+    assert await world.query(f"SELECT COUNT(*), z4_lag_ms() >= 8000 FROM {TASKS}") == [(1, 1)]
+
+
+async def test_query_is_fresh_when_it_arrives_before_the_pause_is_confirmed(world: World) -> None:
+    for count in range(1, 6):
+        world.add(1)
+        assert await world.query(COUNT, Consistency.LINEARIZABLE) == [(count,)]
+        while not world.copy.is_idle:
+            await asyncio.sleep(0)
+
+
+@pytest.mark.long
+async def test_unfinished_query_keeps_the_replica_awake(world: World) -> None:
+    for day in range(20):
+        world.add(5_000, day)
+    sql = f"SELECT id FROM {TASKS}"
+    result = await world.service.run(parse(sql), sql, StatementContext(NOW_US))
+    world.peer.no_contact_ms = 8_000
+    await until(lambda: world.copy.lag_ms >= 8_000)
+    assert not world.copy.is_idle
+    assert sum([batch.num_rows async for batch in result.batches]) == 100_000
+    await world.wait_idle()
+
+
+async def test_replica_keeps_following_when_the_idle_time_is_zero(tmp_path: Path) -> None:
+    async with running(tmp_path, idle_after_s=0) as world:
+        world.peer.no_contact_ms = 8_000
+        await until(lambda: world.copy.lag_ms >= 8_000)
+        assert not world.copy.is_idle
+
+
+async def test_cached_statements_and_results_are_not_stale_after_waking(world: World) -> None:
+    world.add(1)
+    sql, context = f"SELECT id FROM {TASKS} LIMIT 5", StatementContext(NOW_US, sql_mode=frozenset())
+    result = await world.service.run(parse(sql), sql, context, keep=True)
+    assert sum([batch.num_rows async for batch in result.batches]) == 1
+    known = world.service.known(sql, context.sql_mode)
+    assert known is not None and result.dependencies is not None
+    await world.wait_idle()
+    world.add(1)
+    assert world.service.try_run_sync(known, context) is None
+    assert not await world.service.is_current(result.dependencies, context)
+
+
+@pytest.mark.parametrize("event", ["write", "reconnect", "snapshot", "clock", "many buckets"])
+async def test_cached_columns_are_reused_only_if_all_changes_are_known(
+    world: World, event: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer, machine = world.peer, world.peer.machine
+    assert peer.feed is not None
+    world.add(2_000)
+    machine.checkpoint(world.directory / "snapshot")
+    await world.query(ATTEMPTS.replace("2100-01-01", "2035-01-01"))
+    await world.wait_idle()
+    if event == "reconnect":
+        peer.feed.renew()
+        await until(lambda: not world.copy.connected)
+        await until(lambda: world.copy.connected)
+        assert peer.verified == [True, False]
+    elif event == "snapshot":
+        machine.install(world.directory / "snapshot")
+    elif event == "clock":
+        log = History(0, machine).log
+        entry = log.add(log.builder.set_clock(7 * SECOND_US))
+        machine.apply([Entry(entry.term, Index(machine.applied_index + 1), entry.kind, entry.data)])
+    elif event == "many buckets":
+        monkeypatch.setattr(changefeed, "_MAX_CHANGED_BUCKETS", 0)
+    world.add(1, day=20_000)
+    with world.copy.activity.query():
+        await world.copy.wake(WAIT_S)
+        assert machine.observer is None
+        with world.copy.acquire() as view:
+            assert sum(segment.rows for segment in view.segments.segments) == (
+                2_000 if event == "write" else 0
+            )
+        assert await world.query(ATTEMPTS) == [(2_001, 0)]
+
+
+async def test_first_query_reports_a_damaged_peer_and_works_after_its_repair(world: World) -> None:
+    world.add(1)
+    world.peer.is_damaged = True
+    with pytest.raises(CopyUnavailable, match="damaged"):
+        await world.query(COUNT)
+    world.peer.is_damaged = False
+    await until(lambda: len(world.peer.verified) == 2 and world.copy.connected)
+    assert await world.query(COUNT) == [(1,)]
+    assert world.peer.verified[:2] == [True, True]
+
+
+@pytest.mark.parametrize("seed", range(1, 13))
+@pytest.mark.long_after(1)
+async def test_scans_and_views_match_the_peer_after_random_changes_while_idle(
+    tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Tasks are created, leased, settled, changed, moved and deleted before, during and after each pause."""
+    monkeypatch.setattr(follower, "SegmentCache", partial(SegmentCache, SegmentSettings(1 << 20, 4, 1, 1, 8)))
+    # Even seeds use the real buckets. Smaller ones leave more parts of a namespace unchanged during a pause.
+    for module in (keys, column_cache, state_index):
+        monkeypatch.setattr(module, "BUCKET_BYTES", 4 + seed % 2 * 2)
+    choose, reused = random.Random(seed), 0
+    async with running(tmp_path) as world:
+        peer, copy = world.peer, world.copy
+        history = History(seed, peer.machine, max_commands=2)
+
+        def grow(entries: int) -> None:
+            history.grow(entries)
+            peer.publish(history.log.entries[len(peer.log) :])
+
+        grow(30)
+        for _ in range(10):
+            with copy.activity.query():
+                await copy.wake(WAIT_S)
+                grow(choose.choice((0, 0, 1)))
+                await copy.wait_for(peer.applied(), WAIT_S)
+                with copy.acquire() as view:
+                    reused += len(view.segments)
+                    cached = CachedSource(view.store, None, view.segments, engine())
+                    for _ in range(12):
+                        request, needles = random_request(choose, history.log.now_us)
+                        finish(begin(TaskSource(peer.machine.store), cached, request, needles))
+                    if choose.random() < 0.8:
+                        assert_same_state_index(view, history.log.now_us)
+                await assert_same_view(world, choose.choice(sorted(VIEWS)), history.log.now_us)
+                grow(choose.choice((0, 1)))
+            while not copy.is_idle:
+                await asyncio.sleep(0)
+            grow(choose.choice((0, 1)))
+            if choose.random() < 0.8:
+                await world.wait_idle()
+            grow(choose.choice((0, 1, 3)))
+    assert reused, "the history must reuse some cached columns"
+
+
+def assert_same_state_index(copy: CopyView, now_us: int) -> None:
+    """Assert that the reused index finds the same tasks as one that is loaded from scratch."""
+    fresh, reused = state_index.StateIndex(), copy.segments.states
+    while fresh.read(copy.store) | reused.read(copy.store):
+        continue
+    spaces = [keys.namespace_prefix(name.encode()) for name in NAMESPACES]
+    for view in VIEWS.values():
+        (found, done), (expected, expected_done) = (
+            index.nearest(view, now_us, read_clock(copy.store), spaces) for index in (reused, fresh)
+        )
+        assert set(found) == set(expected)
+        assert set(done) >= set(expected_done)
+
+
+async def assert_same_view(world: World, view: str, now_us: int) -> None:
+    direct, _ = create_service(world.peer.machine)
+    sql, context = f"SELECT namespace, id, state FROM {view} ORDER BY 1, 2", StatementContext(now_us)
+    assert await run_query(world.service, sql, context) == await run_query(direct, sql, context)
+    direct.close()

@@ -1,0 +1,79 @@
+"""Tests of idle SQL replicas with real peers and real clients."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+import pymysql
+import pytest
+
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.client import Client
+
+TASKS = "tasks WHERE namespace = 'n' AND deliver_at BETWEEN '2000-01-01' AND '2100-01-01'"
+COUNT = f"SELECT COUNT(*) FROM {TASKS}"
+
+
+def wait_until(holds: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+def is_idle(peer: PeerProcess) -> bool:
+    with urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics") as response:
+        is_reported = b"z4_sql_replica_idle 1" in response.read()
+    return is_reported and not any(path.is_dir() for path in (peer.directory / "db" / "sql").iterdir())
+
+
+def query_json(peer: PeerProcess, query: str, **fields: object) -> list[list[object]]:
+    body = json.dumps({"query": query, **fields}).encode()
+    request = Request(f"http://{peer.service_address}/v1/sql", body, {"Content-Type": "application/json"})
+    with urlopen(request) as response:
+        return json.load(response)["rows"]
+
+
+@pytest.mark.long
+def test_only_queries_on_z4_tables_wake_a_replica_and_they_see_every_write(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, free_ports(1)) as cluster:
+        (peer,) = cluster.peers
+        peer.environment["Z4_SQL_IDLE_SECONDS"] = "1"
+        cluster.form()
+        address = {"host": "127.0.0.1", "port": peer.ports.sql, "user": "root", "database": "z4"}
+        with Client(peer.service_address) as client, pymysql.connect(**address) as connection:
+
+            def query(sql: str) -> object:
+                with connection.cursor() as cursor:
+                    cursor.execute(sql)
+                    return cursor.fetchone()
+
+            def is_idle_despite_probes() -> bool:
+                connection.ping(reconnect=False)
+                pymysql.connect(**address).close()
+                for sql in ("SELECT 1", "SELECT z4_lag_ms(), @@version", "SHOW TABLES", "SHOW STATUS"):
+                    query(sql)
+                query("SELECT * FROM information_schema.columns")
+                query_json(peer, "SELECT 1")
+                urlopen(f"http://127.0.0.1:{peer.ports.metrics}/readyz").close()
+                return is_idle(peer)
+
+            query(f'PREPARE counting FROM "{COUNT}"')
+            first_queries = [
+                lambda: query(COUNT)[0],
+                lambda: query("EXECUTE counting")[0],
+                lambda: query_json(peer, COUNT)[0][0],
+                lambda: query_json(peer, COUNT, consistency="linearizable")[0][0],
+            ]
+            for count, first_query in enumerate(first_queries, 1):
+                wait_until(is_idle_despite_probes)
+                client.create("n")
+                # The repetitions put the result into the result cache for the next round.
+                assert [int(first_query()) for _ in range(3)] == [count] * 3
+                wait_until(lambda: not is_idle(peer))
+            wait_until(is_idle_despite_probes)
+            wait_until(lambda: query("SELECT z4_lag_ms()") == (0,))

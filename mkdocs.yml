@@ -84,6 +84,8 @@ nav:
           - how-to/handle-client-errors.md
       - Handle tasks:
           - how-to/run-a-worker.md
+          - how-to/report-progress-and-results.md
+          - how-to/autoscale-workers.md
           - how-to/consume-tasks.md
           - how-to/handle-a-lost-lease.md
           - how-to/write-workers-in-any-language.md

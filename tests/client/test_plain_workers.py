@@ -92,6 +92,9 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
     try:
         assert {name: wait_for_outcome(client, "typescript", ids[name]) for name in expected} == expected
         assert client.get("typescript", ids["long"]).attempts == 1
+        resumed, huge = (client.create("typescript", payload=name) for name in (b"progress", b"huge"))
+        assert wait_for_outcome(client, "typescript", resumed) == r'{"resumedAt":"{\"page\":99}"}'
+        assert "65537" in wait_for_outcome(client, "typescript", huge)
         more = client.create_many([NewTask("typescript", payload=b"x")] * 100)
         assert {wait_for_outcome(client, "typescript", str(task_id)) for task_id in more} == {"undefined 1 1"}
         assert "from node" in {event.detail for event in client.get("typescript", str(more[0])).events}

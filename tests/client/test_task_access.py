@@ -1,17 +1,34 @@
-"""Tests progress, large results, unique key lookups, dead retention and due counts against a real peer."""
+"""Tests progress, results, key lookups, dead retention, due counts and large calls against a real peer."""
 
 from __future__ import annotations
 
 import asyncio
+import json
+import subprocess
+import sys
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from pathlib import Path
 
+import grpc
 import pymysql
 import pytest
 
-from z4sql.client import InvalidArgument, NewTask, NotFound, PreconditionFailed, WaitTimeout
+from z4sql.client import (
+    InvalidArgument,
+    NewTask,
+    NotFound,
+    OutcomeUnknown,
+    PreconditionFailed,
+    TaskFailed,
+    Unavailable,
+    WaitTimeout,
+)
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
 HOUR = timedelta(hours=1)
@@ -111,6 +128,8 @@ def test_unique_key_selects_latest_task_that_took_it(cluster: TestCluster, name:
     with client.consume(name) as deliveries:
         next(iter(deliveries)).ack("answer")
     assert client.wait(name, unique_key="k") == b"answer"
+    command = [Path(sys.executable).with_name("z4t"), "-t", cluster.address, "task", "wait", name]
+    assert subprocess.check_output([*command, "--unique-key", "k"]) == b"answer\n"
     client.delete(name, unique_key="k")
     with pytest.raises(NotFound):
         client.get(name, second)
@@ -151,3 +170,117 @@ def test_due_count_covers_every_kind_of_waiting_task(cluster: TestCluster, name:
     wait_for_rows(cluster, f"SELECT * FROM backlog WHERE namespace = '{name}'", [(name, 4_204, 0)])
     client.change_tasks(name, "cancel")
     assert client.namespaces.get(name).due_tasks == 0
+
+
+WORKER = """
+import sys
+from z4sql.client import Retry, Worker, current_attempt
+
+def handle(task):
+    if task.payload:
+        return eval(task.payload)
+    if task.progress:
+        return task.progress
+    for page in range(1000):
+        current_attempt().report_progress(page)
+    raise Retry("once more", after_s=0)
+
+async def handle_async(task):
+    return handle(task)
+
+worker = Worker(sys.argv[1])
+worker.handler("thread")(handle)
+worker.handler("async")(handle_async)
+worker.handler("process", process=True)(handle)
+worker.run()
+"""
+
+
+def test_every_kind_of_handler_reports_progress_and_never_loses_a_result(cluster: TestCluster) -> None:
+    client = cluster.client
+    stored = {b"None": b"", b"0": b"0", b"[False]": b"[false]", b"bytearray(2)": b"\0\0", b"": b"999"}
+    with subprocess.Popen([sys.executable, "-c", WORKER, cluster.address]) as worker:
+        try:
+            for kind in ("thread", "async", "process"):
+                for source, result in stored.items():
+                    assert client.wait(kind, client.create(kind, payload=source), timeout_s=60) == result
+                for source in (b"object()", b"bytes(65537)", b"float('nan')"):
+                    with pytest.raises(TaskFailed) as failure:
+                        client.wait(kind, client.create(kind, payload=source), timeout_s=60)
+                    assert failure.value.state == "dead"
+        finally:
+            worker.terminate()
+
+
+def test_bulk_change_continues_or_reports_how_far_it_got(cluster: TestCluster, name: str) -> None:
+    client = cluster.client
+    ids = client.create_many([NewTask(name, delay=HOUR)] * 6_000)
+    with grpc.insecure_channel(cluster.address) as channel:
+        change = channel.unary_unary(
+            Rpc.CHANGE_TASKS, response_deserializer=pb.ChangeTasksResponse.FromString
+        )
+        token, counts = ids[1_999], []
+        request = pb.ChangeTasksRequest(
+            namespace=name, change="run_now", allow_partial=True, page_token=token
+        )
+        while request.page_token:
+            response = change(request.SerializeToString(), timeout=60)
+            request.page_token = response.next_page_token
+            counts.append(response.changed)
+        assert sum(counts) == 4_001
+    assert client.change_tasks(name, "cancel", dry_run=True) == 6_000
+    assert client.change_tasks(name, "cancel", task_ids=ids[:600]) == 600
+    # If the machine is so busy that the request is never sent, the error is Unavailable.
+    with pytest.raises((OutcomeUnknown, Unavailable)) as interrupted:
+        client.change_tasks(name, "purge", timeout_s=0.02)
+    changed = getattr(interrupted.value, "changed", 0)
+    assert changed <= 6_000 - sum(client.namespaces.get(name).tasks.values())
+    assert client.namespaces.delete(name) <= 6_000 - changed
+
+
+@pytest.mark.long
+def test_responses_fit_the_default_limit_of_a_grpc_client(cluster: TestCluster, name: str) -> None:
+    """Each collection holds more than 4 MiB, in the field that its page limit is most likely to overlook."""
+    client, metadata, megabyte = cluster.client, {"text": "\U0001f600" * 4_000}, bytes(1 << 20)
+    client.create_many([NewTask(name, metadata=metadata)] * 400 + [NewTask(name, payload=megabyte)] * 5)
+    for number in range(5):
+        client.keys.set(f"{name}{number}", megabyte)
+        client.schedule(name, name=str(number), every=HOUR, payload=megabyte, metadata=metadata)
+    with grpc.insecure_channel(cluster.address) as channel:
+
+        def call(rpc: str, request: object) -> bytes:
+            return channel.unary_unary(rpc)(request.SerializeToString(), timeout=60)
+
+        for with_payload in (False, True):
+            request = pb.ListTasksRequest(namespace=name, page_size=1_000, with_payload=with_payload)
+            while page_token := pb.ListTasksResponse.FromString(
+                call(Rpc.LIST_TASKS, request)
+            ).next_page_token:
+                request.page_token = page_token
+        assert call(Rpc.LEASE, pb.LeaseRequest(namespaces=[name], max_tasks=1_000, wait_ms=30_000))
+        client.change_tasks(name, "cancel")
+        client.create(name)
+        assert call(Rpc.READ_FINISHED, pb.ReadFinishedRequest(namespace=name, page_size=1_000))
+        assert call(Rpc.LIST_KEYS, pb.ListKeysRequest(prefix=name))
+        assert call(Rpc.LIST_SCHEDULES, pb.ListSchedulesRequest(namespace=name))
+        watch = channel.unary_stream(Rpc.WATCH_KEYS)(pb.WatchKeysRequest(prefix=name).SerializeToString())
+        assert any(
+            item.kind == "ready" for data in watch for item in pb.WatchKeysResponse.FromString(data).changes
+        )
+        assert sum(map(len, channel.unary_stream(Rpc.BACKUP)(b"", timeout=120)))
+        start = pb.ConsumeStart(
+            namespaces=[f"{number}{'é' * 120}" for number in range(100)], consumer="é" * 120
+        )
+        idle = threading.Event()
+
+        def consume() -> Iterator[bytes]:
+            yield pb.ConsumeRequest(start=start).SerializeToString()
+            idle.wait()
+
+        try:
+            streams = [channel.stream_stream(Rpc.CONSUME)(consume()) for _ in range(30)]
+            assert all(map(next, streams))
+            rows = pb.GetRowsResponse.FromString(call(Rpc.GET_ROWS, pb.GetRowsRequest(table="consumers")))
+            assert rows.is_truncated and json.loads(rows.rows)
+        finally:
+            idle.set()

@@ -120,7 +120,7 @@ def test_wait_returns_the_handler_result(cluster: TestCluster) -> None:
             case b"dead":
                 raise Dead("no such address")
             case b"long":
-                return "x" * 4097
+                return "x" * 65536
             case b"other":
                 return {"neither": "text"}
         return f"made of {task.payload.decode()}"
@@ -133,7 +133,7 @@ def test_wait_returns_the_handler_result(cluster: TestCluster) -> None:
         results = [client.wait("results", ids[content]) for content in contents[:-1]]
         with pytest.raises(TaskFailed, match="no such address") as ended:
             client.wait("results", ids[b"dead"])
-    assert results == [b"made of text", b"made of later", b"", b""]
+    assert results == [b"made of text", b"made of later", b"x" * 65536, b'{"neither": "text"}']
     assert ended.value.state == "dead"
     assert [task.attempts for task in snoozed] == [1] * 3
     assert client.get("results", ids[b"later"]).attempts == 1

@@ -17,6 +17,12 @@ worker.handler(
       case "snooze":
         if (times < 4) throw new Snooze(10, "busy");
         break;
+      case "progress":
+        if (task.progress) return { resumedAt: task.progress };
+        for (let page = 0; page < 100; page++) task.reportProgress({ page });
+        throw new Retry("once more", 10);
+      case "huge":
+        return "x".repeat(65537);
       case "dead":
         throw new Dead("no such address");
       case "broken":

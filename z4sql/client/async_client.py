@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from z4sql.client.batcher import Batcher, BatchSender, Created
-from z4sql.client.connection import Access, ClusterConnection, Tls, TokenFile
+from z4sql.client.connection import Access, BulkCall, ClusterConnection, Tls, TokenFile
 from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.credit import Credit
 from z4sql.client.errors import (
@@ -576,14 +576,15 @@ class AsyncClient:
             task_ids: At most 10,000 tasks to change, instead of a range (default: all tasks in the range).
             states: The states to select (default: all states that allow the change).
             dry_run: Whether to count the tasks without changing them (default: False).
-            timeout_s: The timeout of this call in seconds (default: the client's timeout).
+            timeout_s: The total timeout in seconds. By default, the call continues while it makes progress.
 
         Returns:
             The number of tasks that were changed, or that would be changed in a dry run.
 
         Raises:
             InvalidArgument: An argument is invalid, or `task_ids` or `states` is empty.
-            OutcomeUnknown: The call was interrupted. Repeat it to change the remaining tasks.
+            OutcomeUnknown: The call was interrupted or timed out. Its `changed` attribute is the number of
+                confirmed changes. Repeat the call to change the remaining tasks.
         """
         request = build_message(
             pb.ChangeTasksRequest,
@@ -592,16 +593,19 @@ class AsyncClient:
             task_ids=_encode_selection("task_ids", task_ids),
             states=_encode_selection("states", states),
             dry_run=dry_run,
+            allow_partial=True,
         )
         _set_range(request, deliver_from, deliver_to)
-        response = await self._connection.call(
-            Rpc.CHANGE_TASKS,
-            request,
-            pb.ChangeTasksResponse,
-            timeout_s or self._timeout_s,
-            is_long_running=True,
-        )
-        return response.changed
+        bulk = BulkCall(self._timeout_s, timeout_s)
+        while True:
+            with bulk.next_part() as part_timeout_s:
+                response = await self._connection.call(
+                    Rpc.CHANGE_TASKS, request, pb.ChangeTasksResponse, part_timeout_s, is_long_running=True
+                )
+            bulk.count += response.changed
+            if not response.next_page_token:
+                return bulk.count
+            request.page_token = response.next_page_token
 
     def consume(
         self,

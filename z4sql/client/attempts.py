@@ -18,7 +18,8 @@ from contextlib import (
 from contextvars import Context, ContextVar, copy_context
 from datetime import timedelta
 
-from z4sql.client.consumer.leases import Delivery
+from z4sql.client.consumer.leases import Delivery, encode_progress
+from z4sql.client.consumer.progress import ProgressSink
 from z4sql.client.errors import HandlerVerdict
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
@@ -35,12 +36,17 @@ class Attempt:
     """
 
     def __init__(
-        self, task: Task, timeout: timedelta | None = None, delivery: Delivery | None = None
+        self,
+        task: Task,
+        timeout: timedelta | None = None,
+        delivery: Delivery | None = None,
+        progress_sink: ProgressSink | None = None,
     ) -> None:
         """Create an attempt that is not canceled."""
         self.task = task
         self.timeout = timeout
         self.delivery = delivery
+        self._progress_sink = progress_sink
         self.cancel_reason = ""
         self.has_seen_cancellation = False
         """Whether the handler knows that it was canceled, so that a normal return does not prove success."""
@@ -66,6 +72,23 @@ class Attempt:
         """
         self.has_seen_cancellation |= self._canceled.wait(timeout_s)
         return self.has_seen_cancellation
+
+    def report_progress(self, progress: object) -> None:
+        """Store progress with the task, where readers and later attempts see it as `Task.progress`.
+
+        The call does not block, so it suits every kind of handler. The worker sends the newest value up to
+        five times per second, and once more when the handler ends. A crash can lose the latest reports.
+
+        Args:
+            progress: A string, or a value to encode as JSON, of at most 1,024 bytes.
+
+        Raises:
+            InvalidArgument: `progress` is too long.
+            TypeError: `progress` cannot be encoded as JSON.
+        """
+        text = encode_progress(progress)
+        if self._progress_sink is not None:
+            self._progress_sink.report(text)
 
     def cancel(self, reason: str) -> None:
         """Set the cancellation flag. The worker calls this method, and the first `reason` is retained."""

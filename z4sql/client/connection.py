@@ -11,8 +11,8 @@ import os
 import select
 import ssl
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from inspect import isbuiltin
 from pathlib import Path
@@ -33,6 +33,7 @@ from z4sql.client.errors import (
     ClusterMismatch,
     OutcomeUnknown,
     Overloaded,
+    QuotaExceeded,
     Unavailable,
     Z4Error,
     error_from_status,
@@ -201,6 +202,45 @@ class Retries:
                 _OUTCOME_UNKNOWN + (f" ({cause})" if cause else ""), reason="OUTCOME_UNKNOWN"
             )
         return cause or self._error or self._discovery.timeout_error(self._timeout_s)
+
+
+class BulkCall:
+    """The deadline of a bulk change, and the number of tasks that its parts have changed so far."""
+
+    def __init__(self, part_timeout_s: float, total_timeout_s: float | None) -> None:
+        """Give each part `part_timeout_s`, unless there is a `total_timeout_s` for all parts together."""
+        self.count = 0
+        self._part_timeout_s = total_timeout_s or part_timeout_s
+        self._deadline_s = time.monotonic() + (total_timeout_s or math.inf)
+
+    @contextmanager
+    def next_part(self) -> Iterator[float]:
+        """Yield the timeout for the call of the next part, in seconds.
+
+        Raises:
+            OutcomeUnknown: Time ran out or the cluster became unavailable, and tasks may have been changed.
+        """
+        deadline_s = min(time.monotonic() + self._part_timeout_s, self._deadline_s)
+        if (left_s := deadline_s - time.monotonic()) <= 0:
+            raise self._build_error("ran out of time")
+        try:
+            yield left_s
+        except QuotaExceeded as error:
+            error.add_note(f"Earlier parts of the call had already changed {self.count} tasks.")
+            raise
+        except (OutcomeUnknown, Overloaded, Unavailable) as error:
+            if not self.count and not isinstance(error, OutcomeUnknown):
+                raise
+            has_timed_out = time.monotonic() >= deadline_s - left_s / 10
+            raise self._build_error("ran out of time" if has_timed_out else "was interrupted") from error
+
+    def _build_error(self, cause: str) -> OutcomeUnknown:
+        error = OutcomeUnknown(
+            f"the bulk call {cause} after at least {self.count} tasks. Repeat it to continue",
+            reason="OUTCOME_UNKNOWN",
+        )
+        error.changed = self.count
+        return error
 
 
 def check_threads() -> None:

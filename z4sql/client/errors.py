@@ -148,6 +148,9 @@ class Closed(Z4Error):
 class OutcomeUnknown(Z4Error):
     """A write may or may not have been applied. Check its effect, or retry with the same request ID."""
 
+    changed = 0
+    """The number of tasks that a bulk call is known to have changed before it was interrupted."""
+
 
 class HandlerVerdict(_PicklableError):
     """The base class of the exceptions that a handler raises to decide what happens to its task."""

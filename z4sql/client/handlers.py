@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 import os
 import signal
 import threading
@@ -23,7 +24,7 @@ from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
 from z4sql.client.attempts import Attempt, running_attempt
 from z4sql.client.consumer.leases import encode_result, format_timeout
-from z4sql.client.errors import InvalidArgument, Retry, Snooze, validate_delay_s
+from z4sql.client.errors import Dead, Retry, Snooze, validate_delay_s
 from z4sql.client.model import Task
 from z4sql.client.tracing import HandlerSpan
 from z4sql.client.worker_log import log
@@ -322,16 +323,22 @@ if hasattr(os, "register_at_fork"):
 def to_task_result(task: Task, returned: object) -> bytes:
     """Return the result to store with `task`, given the return value of its handler.
 
-    Only strings and bytes are stored. A result that is too long is dropped with a warning, so that the task
-    still succeeds.
+    Strings and bytes are stored unchanged, None is an empty result, and other values are encoded as JSON.
+
+    Raises:
+        Dead: The value is too long or cannot be encoded. A retry would repeat the work and fail again.
     """
-    if not isinstance(returned, str | bytes):
-        return b""
     try:
+        if returned is None:
+            return b""
+        if isinstance(returned, bytearray | memoryview):
+            returned = bytes(returned)
+        elif not isinstance(returned, str | bytes):
+            returned = json.dumps(returned, ensure_ascii=False, allow_nan=False)
         return encode_result(returned)
-    except InvalidArgument as error:
-        log.warning("result_discarded task=%s: %s", task.id, error)
-        return b""
+    except Exception as error:  # Encoding a container can run the handler's code.
+        log.error("result_rejected task=%s: %s", task.id, error)
+        raise Dead(f"the handler finished, but its result cannot be stored: {error}") from None
 
 
 def get_verdict_delay(verdict: Retry | Snooze) -> timedelta | None:

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from types import EllipsisType
 from typing import Any, Final
 
-from z4sql.client.connection import ClusterConnection
+from z4sql.client.connection import BulkCall, ClusterConnection
 from z4sql.client.errors import (
     InvalidArgument,
 )
@@ -72,7 +72,9 @@ class AsyncNamespaces:
         """
         response = await self._connection.call(
             Rpc.GET_ROWS,
-            build_message(pb.GetRowsRequest, _ARGUMENT_NAMES, table="consumers", namespace=name),
+            build_message(
+                pb.GetRowsRequest, _ARGUMENT_NAMES, table="consumers", namespace=name, allow_large=True
+            ),
             pb.GetRowsResponse,
             self._timeout_s,
         )
@@ -231,7 +233,7 @@ class AsyncNamespaces:
 
         Args:
             name: The namespace.
-            timeout_s: The timeout of this call in seconds (default: the client's timeout).
+            timeout_s: The total timeout in seconds. By default, the call continues while it makes progress.
 
         Returns:
             The number of deleted tasks.
@@ -240,14 +242,22 @@ class AsyncNamespaces:
             NotFound: The namespace does not exist.
             OutcomeUnknown: The call was interrupted. Repeat it to delete the rest.
         """
-        response = await self._connection.call(
-            Rpc.DELETE_NAMESPACE,
-            build_message(pb.DeleteNamespaceRequest, _ARGUMENT_NAMES, namespace=name),
-            pb.DeleteNamespaceResponse,
-            timeout_s or self._timeout_s,
-            is_long_running=True,
+        request = build_message(
+            pb.DeleteNamespaceRequest, _ARGUMENT_NAMES, namespace=name, allow_partial=True
         )
-        return response.tasks
+        bulk = BulkCall(self._timeout_s, timeout_s)
+        while True:
+            with bulk.next_part() as part_timeout_s:
+                response = await self._connection.call(
+                    Rpc.DELETE_NAMESPACE,
+                    request,
+                    pb.DeleteNamespaceResponse,
+                    part_timeout_s,
+                    is_long_running=True,
+                )
+            bulk.count += response.tasks
+            if not response.is_partial:
+                return bulk.count
 
     async def pause(self, name: str, *, until: datetime | None = None) -> Namespace:
         """Stop delivering the tasks of a namespace.

@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Self
 from weakref import WeakSet
 
+from z4sql.client.attempts import Attempt, current_attempt, running_attempt
 from z4sql.client.errors import Dead, Retry, Snooze, format_error
 from z4sql.client.handlers import (
     capture_outcome,
@@ -208,7 +209,9 @@ class ProcessCall:
         returned: bytes = b""
         error: BaseException | None
         try:
-            returned, error = process.connection.recv()
+            while isinstance(message := process.connection.recv(), str):
+                current_attempt().report_progress(message)
+            returned, error = message
         except Exception:
             # The template was killed first, or the handler wrote to the connection's file descriptor.
             error = ProcessExited("lost the connection to the handler's process")
@@ -392,6 +395,24 @@ def _build_exit_error(code: int) -> ProcessExited:
     return ProcessExited(f"the handler's process was killed by {names.get(-code, f'signal {-code}')}")
 
 
+class _ProgressPipe:
+    """Sends the progress of one attempt from a handler's process to the worker."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection: Connection | None = connection
+        self._lock = threading.Lock()
+
+    def report(self, progress: str) -> None:
+        with self._lock, suppress(OSError):  # The worker has exited.
+            if self._connection is not None:
+                self._connection.send(progress)
+
+    def close(self) -> None:
+        """Ignore reports from threads that outlive the attempt. They would reach the next task."""
+        with self._lock:
+            self._connection = None
+
+
 def _handle_tasks(connection: Connection, functions: Mapping[int, Callable[[Task], Any]]) -> None:
     """Handle tasks one at a time until the worker disconnects. Async handlers share one event loop."""
     process, loop = os.getpid(), asyncio.new_event_loop()
@@ -402,13 +423,17 @@ def _handle_tasks(connection: Connection, functions: Mapping[int, Callable[[Task
             flush_spans()
             log.flush()
             return
-        report = copy_context().run(_handle, functions[function], task, trace, loop)
+        context, progress = copy_context(), _ProgressPipe(connection)
+        timeout = getattr(functions[function], "timeout", None)
+        context.run(running_attempt.set, Attempt(task, timeout, progress_sink=progress))
+        report = context.run(_handle, functions[function], task, trace, loop)
         if os.getpid() != process:
             # The handler forked, and the child returned from it.
             os._exit(1)
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
                 stream.flush()
+        progress.close()
         connection.send(report)
 
 

@@ -1,6 +1,6 @@
 """The worker, which runs handler functions for due tasks.
 
-If a handler returns, its task is acknowledged, and a returned string or bytes value is stored as the result.
+If a handler returns, its task is acknowledged, and the returned value is stored as the result.
 If it raises, the attempt fails with the exception's text. A handler can raise `Retry`, `Snooze` or `Dead` to
 choose what happens next. Leases are extended while a handler runs. On SIGTERM, the worker stops accepting
 tasks, finishes the running ones within its grace period, and returns the rest to the cluster.
@@ -28,6 +28,7 @@ from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.credit import MAX_PREFETCH
 from z4sql.client.consumer.leases import Delivery, LeaseRenewer
 from z4sql.client.consumer.outbox import Outcome
+from z4sql.client.consumer.progress import ProgressReporter
 from z4sql.client.errors import Dead, NotFound, Retry, Snooze, Z4Error, format_error
 from z4sql.client.handlers import (
     DaemonThreads,
@@ -472,9 +473,10 @@ class _HandlerRunner:
             await delivery.release()
             return
         process = None if self._processes is None else ProcessCall(self._processes, self._function)
+        progress = ProgressReporter(delivery)
         run = HandlerRun(
             process or self._function,
-            Attempt(delivery.task, self._function.timeout, delivery),
+            Attempt(delivery.task, self._function.timeout, delivery, progress),
             loop=self._handlers,
             threads=self._threads,
             context=self._context.copy(),
@@ -484,6 +486,7 @@ class _HandlerRunner:
         try:
             await asyncio.wait([run.ended])
             renewer.stop()
+            await progress.flush()
             await _settle(delivery, run)
         except Z4Error as error:
             log.error("settlement_failed task=%s", delivery.task.id, exc_info=error)
@@ -496,6 +499,7 @@ class _HandlerRunner:
                 return
             if not run.ended.done():
                 log.warning("handler_abandoned task=%s: it did not exit after cancellation", delivery.task.id)
+            await progress.flush()
             await _settle(delivery, run)
 
 
@@ -523,7 +527,10 @@ async def _settle(delivery: Delivery, run: HandlerRun) -> None:
         return
     error = run.ended.result()
     if error is None:
-        outcome = await delivery.ack(to_task_result(delivery.task, run.returned))
+        try:
+            outcome = await delivery.ack(to_task_result(delivery.task, run.returned))
+        except Dead as unstorable:
+            outcome = await delivery.dead(format_error(unstorable))
         if outcome is not Outcome.DONE:
             log.warning("ack_%s task=%s", outcome.value, delivery.task.id)
         return

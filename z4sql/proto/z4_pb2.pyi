@@ -369,18 +369,22 @@ class MemberAddresses(_message.Message):
     def __init__(self, member_id: _Optional[str] = ..., peer_address: _Optional[str] = ..., service_address: _Optional[str] = ..., sql_address: _Optional[str] = ..., metrics_address: _Optional[str] = ..., version: _Optional[str] = ...) -> None: ...
 
 class GetRowsRequest(_message.Message):
-    __slots__ = ("table", "namespace")
+    __slots__ = ("table", "namespace", "allow_large")
     TABLE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_LARGE_FIELD_NUMBER: _ClassVar[int]
     table: str
     namespace: str
-    def __init__(self, table: _Optional[str] = ..., namespace: _Optional[str] = ...) -> None: ...
+    allow_large: bool
+    def __init__(self, table: _Optional[str] = ..., namespace: _Optional[str] = ..., allow_large: _Optional[bool] = ...) -> None: ...
 
 class GetRowsResponse(_message.Message):
-    __slots__ = ("rows",)
+    __slots__ = ("rows", "is_truncated")
     ROWS_FIELD_NUMBER: _ClassVar[int]
+    IS_TRUNCATED_FIELD_NUMBER: _ClassVar[int]
     rows: str
-    def __init__(self, rows: _Optional[str] = ...) -> None: ...
+    is_truncated: bool
+    def __init__(self, rows: _Optional[str] = ..., is_truncated: _Optional[bool] = ...) -> None: ...
 
 class CreateTaskRequest(_message.Message):
     __slots__ = ("request_id", "namespace", "metadata", "payload", "deliver_at", "tts_seconds", "expire_at", "tts_ms", "priority", "group", "limit_key", "unique_key", "unique_for_ms", "on_existing", "batch", "after_batch")
@@ -707,7 +711,7 @@ class ChangeTaskResponse(_message.Message):
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., forwarded_to: _Optional[str] = ...) -> None: ...
 
 class ChangeTasksRequest(_message.Message):
-    __slots__ = ("namespace", "to", "states", "change", "dry_run", "task_ids")
+    __slots__ = ("namespace", "to", "states", "change", "dry_run", "task_ids", "allow_partial", "page_token")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -715,21 +719,27 @@ class ChangeTasksRequest(_message.Message):
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     TASK_IDS_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_PARTIAL_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     to: _timestamp_pb2.Timestamp
     states: _containers.RepeatedScalarFieldContainer[str]
     change: str
     dry_run: bool
     task_ids: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., dry_run: _Optional[bool] = ..., task_ids: _Optional[_Iterable[str]] = ..., **kwargs) -> None: ...
+    allow_partial: bool
+    page_token: str
+    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., dry_run: _Optional[bool] = ..., task_ids: _Optional[_Iterable[str]] = ..., allow_partial: _Optional[bool] = ..., page_token: _Optional[str] = ..., **kwargs) -> None: ...
 
 class ChangeTasksResponse(_message.Message):
-    __slots__ = ("changed", "forwarded_to")
+    __slots__ = ("changed", "forwarded_to", "next_page_token")
     CHANGED_FIELD_NUMBER: _ClassVar[int]
     FORWARDED_TO_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     changed: int
     forwarded_to: str
-    def __init__(self, changed: _Optional[int] = ..., forwarded_to: _Optional[str] = ...) -> None: ...
+    next_page_token: str
+    def __init__(self, changed: _Optional[int] = ..., forwarded_to: _Optional[str] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class GetNamespaceRequest(_message.Message):
     __slots__ = ("request_id", "namespace")
@@ -740,16 +750,20 @@ class GetNamespaceRequest(_message.Message):
     def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ...) -> None: ...
 
 class DeleteNamespaceRequest(_message.Message):
-    __slots__ = ("namespace",)
+    __slots__ = ("namespace", "allow_partial")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     namespace: str
-    def __init__(self, namespace: _Optional[str] = ...) -> None: ...
+    allow_partial: bool
+    def __init__(self, namespace: _Optional[str] = ..., allow_partial: _Optional[bool] = ...) -> None: ...
 
 class DeleteNamespaceResponse(_message.Message):
-    __slots__ = ("tasks",)
+    __slots__ = ("tasks", "is_partial")
     TASKS_FIELD_NUMBER: _ClassVar[int]
+    IS_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     tasks: int
-    def __init__(self, tasks: _Optional[int] = ...) -> None: ...
+    is_partial: bool
+    def __init__(self, tasks: _Optional[int] = ..., is_partial: _Optional[bool] = ...) -> None: ...
 
 class ListNamespacesRequest(_message.Message):
     __slots__ = ("page_size", "page_token")

@@ -147,6 +147,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         "namespace": _NAMESPACE,
         "states": _STATES,
         "change": _TOKEN,
+        "page_token": _TOKEN,
         "task_ids": Limit(64, 10_000),
     },
     # Delivery

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
-from typing import Final, assert_never
+from typing import Final, NamedTuple, assert_never
 
 from grpc import StatusCode
 
@@ -24,10 +25,10 @@ from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import instant_us, parse, task_message
 from z4sql.rpc.methods import Context, Methods, reject_pattern, require_open
 from z4sql.services.context import ServiceContext
-from z4sql.services.read_tasks import lookup_task, parse_states, task_not_found, time_range
+from z4sql.services.read_tasks import RESPONSE_MARGIN_S, lookup_task, parse_states, task_not_found, time_range
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
-from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id
+from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id, parse_id
 from z4sql.tasks.lifecycle import (
     ALLOWED_STATES,
     CHANGE_OF_RANGE,
@@ -53,10 +54,66 @@ from z4sql.tasks.record import STATE_NAMES, State
 _IDS_PER_STEP: Final = 250
 _NO_TASK_ID: Final = format_id(0, 0)
 """A valid ID that no task has. The state machine resolves a unique key, so that a retry is idempotent."""
+_PART_S: Final = 1.0
+"""The time after which a bulk change responds if the caller accepts a partial result."""
+_FROM_START: Final = "start"
+"""The page token of a deletion, which continues with the first remaining task."""
 RANGE_TIMEOUT_S: Final = 600.0
 """The timeout of a bulk change if the caller sets no deadline."""
 _RANGE_KINDS: Final = {kind.name.lower(): kind for kind in RangeKind}
 _KINDS: Final = {kind.name.lower(): kind for kind in ChangeKind}
+
+
+class _Step(NamedTuple):
+    """The result of one step of a bulk change."""
+
+    changed: int
+    page_token: str
+    """The position from which another call can continue. It is empty if the call must not stop here."""
+
+
+class _BulkRun:
+    """Runs the steps of a bulk change, and stops in time to report the number of tasks in `count`."""
+
+    def __init__(self, context: Context, *, allow_partial: bool, dry_run: bool = False) -> None:
+        self.count = 0
+        self._context = context
+        self._allow_partial = allow_partial
+        self._verb = "counted" if dry_run else "changed"
+
+    async def take_steps(self, steps: AsyncIterator[_Step]) -> str:
+        """Run `steps`, and return the token from which to continue, or an empty string at the end.
+
+        Raises:
+            CallError: If a step fails, or if time runs out and the caller accepts no partial result.
+        """
+        started_s, longest_s = time.monotonic(), 0.0
+        stepped_s = started_s
+        try:
+            async for step in steps:
+                self.count += step.changed
+                now_s, left_s = time.monotonic(), self._context.time_remaining()
+                longest_s, stepped_s = max(longest_s, now_s - stepped_s), now_s
+                is_late = left_s is not None and left_s < 2 * longest_s + RESPONSE_MARGIN_S
+                if step.page_token and self._allow_partial and (is_late or now_s - started_s >= _PART_S):
+                    return step.page_token
+                if step.page_token and is_late:
+                    break
+                await asyncio.sleep(0)
+            else:
+                return ""
+        except CallError as error:
+            raise self._build_error(f"was interrupted ({error.reason})") if self.count else error from None
+        except QuotaExceeded as violation:
+            raise quota_exceeded(violation, f"redrive stopped after {self.count} tasks: ") from None
+        raise self._build_error("ran out of time")
+
+    def _build_error(self, cause: str) -> CallError:
+        return CallError(
+            StatusCode.DEADLINE_EXCEEDED,
+            f"bulk change {cause} after {self.count} tasks were {self._verb}. Repeat the call to continue",
+            reason=OUTCOME_UNKNOWN,
+        )
 
 
 class TaskChanges:
@@ -134,36 +191,33 @@ class TaskChanges:
         except InvalidTask as problem:
             field = "task_ids" if problem.field == "task_id" else problem.field
             raise invalid(field, problem.problem) from None
+        try:
+            parse_id(request.page_token or _NO_TASK_ID)
+        except InvalidTask:
+            raise invalid("page_token", "must be the next_page_token of the previous response") from None
         forwarded_response = await self._forwarding.unary(Rpc.CHANGE_TASKS, data, context, RANGE_TIMEOUT_S)
         if forwarded_response is not None:
             answer, address = forwarded_response
             return answer + pb.ChangeTasksResponse(forwarded_to=address).SerializeToString()
         reject_pattern(self._open_reader(), request.namespace)
-        if request.dry_run:
-            if request.task_ids:
-                count = sum([len(tasks) async for tasks in self._find_by_ids(request, states_to_change)])
-            else:
-                count = await self._count(request.namespace, from_us, to_us, states_to_change)
-            return pb.ChangeTasksResponse(changed=count).SerializeToString()
-        count = 0
         if not states_to_change:
             return pb.ChangeTasksResponse().SerializeToString()
         if request.task_ids:
             steps = self._change_by_ids(request, kind, states_to_change, context)
+        elif request.dry_run:
+            steps = self._count(request, from_us, to_us, states_to_change)
         else:
+            if request.page_token:
+                lo = max(lo, id_key(request.namespace, request.page_token))
             # Tasks that enter the range meanwhile are changed too, so only the deadline bounds the work.
             steps = self._change_range(lo, hi, kind, states_to_change, context)
+        run = _BulkRun(context, allow_partial=request.allow_partial, dry_run=request.dry_run)
         try:
-            async for changed in steps:
-                count += changed
-        except CallError as error:
-            raise _interrupted_error(error, count) if count else error from None
-        except QuotaExceeded as violation:
-            raise quota_exceeded(violation, f"redrive stopped after {count} tasks: ") from None
+            next_page_token = await run.take_steps(steps)
         finally:
-            if kind is RangeKind.PURGE:
-                self._metrics.record_removed("ChangeTasks", request.namespace, count)
-        return pb.ChangeTasksResponse(changed=count).SerializeToString()
+            if kind is RangeKind.PURGE and not request.dry_run:
+                self._metrics.record_removed("ChangeTasks", request.namespace, run.count)
+        return pb.ChangeTasksResponse(changed=run.count, next_page_token=next_page_token).SerializeToString()
 
     async def delete_namespace(self, data: bytes, context: Context) -> bytes:
         """Purge all tasks of a namespace, and then delete the namespace."""
@@ -184,24 +238,26 @@ class TaskChanges:
             raise invalid(problem.field, problem.problem) from None
         if self._open_reader().settings(request.namespace) is None:
             raise namespace_not_found(request.namespace)
-        count = 0
-        try:
+
+        async def delete_in_steps() -> AsyncIterator[_Step]:
             # The command deletes schedules first. Otherwise a backlog could add tasks faster than the purge.
             while (result := await self._forwarding.execute(make, time_left_s(context))) != b"\1":
-                if result == b"\2":
-                    continue
-                async for changed in self._change_range(lo, hi, RangeKind.PURGE, frozenset(State), context):
-                    count += changed
-        except CallError as error:
-            raise _interrupted_error(error, count) if count else error from None
+                if result != b"\2":
+                    async for step in self._change_range(lo, hi, RangeKind.PURGE, frozenset(State), context):
+                        yield _Step(step.changed, _FROM_START)
+                yield _Step(0, _FROM_START)
+
+        run = _BulkRun(context, allow_partial=request.allow_partial)
+        try:
+            is_partial = bool(await run.take_steps(delete_in_steps()))
         finally:
-            self._metrics.record_removed("DeleteNamespace", request.namespace, count)
-        return pb.DeleteNamespaceResponse(tasks=count).SerializeToString()
+            self._metrics.record_removed("DeleteNamespace", request.namespace, run.count)
+        return pb.DeleteNamespaceResponse(tasks=run.count, is_partial=is_partial).SerializeToString()
 
     async def _change_range(
         self, lo: bytes, hi: bytes, kind: RangeKind, states: frozenset[State], context: Context
-    ) -> AsyncIterator[int]:
-        """Change the tasks in a key range with bounded commands, and yield the count of each command."""
+    ) -> AsyncIterator[_Step]:
+        """Change the tasks in a key range, with one bounded command per step."""
         task_key: bytes | None = lo
         while task_key is not None:
             step = RangeChange(task_key, hi, kind, states, MAX_RANGE_LIMIT)
@@ -210,59 +266,53 @@ class TaskChanges:
                 time_left_s(context),
             )
             outcome = range_outcome(result)
-            yield outcome.changed
             task_key = outcome.next_key
+            yield _Step(
+                outcome.changed, format_id(*decode_suffix(task_key[-SUFFIX_BYTES:])) if task_key else ""
+            )
 
     async def _change_by_ids(
         self, request: pb.ChangeTasksRequest, kind: RangeKind, states: frozenset[State], context: Context
-    ) -> AsyncIterator[int]:
-        """Change the tasks in ``task_ids`` in chunks, and yield the number changed in each chunk.
+    ) -> AsyncIterator[_Step]:
+        """Change the tasks in ``task_ids`` that are in one of `states`, or only count them in a dry run.
 
         Each change is conditional on the etag that was read, so a concurrently modified task is skipped.
         """
 
         async def changed(task: Task) -> bool:
+            if request.dry_run:
+                return True
             change = TaskChange(id_key(task.namespace, task.id), CHANGE_OF_RANGE[kind], task.etag)
             result = await self._forwarding.execute(
                 lambda: self._commands.change_task(change), time_left_s(context)
             )
             return change_outcome(result).problem is None
 
-        async for tasks in self._find_by_ids(request, states):
-            outcomes = await asyncio.gather(*map(changed, tasks), return_exceptions=True)
-            yield outcomes.count(True)
-            for outcome in outcomes:
-                if isinstance(outcome, BaseException):
-                    raise outcome
-
-    async def _find_by_ids(
-        self, request: pb.ChangeTasksRequest, states: frozenset[State]
-    ) -> AsyncIterator[list[Task]]:
-        """Yield the tasks in ``task_ids`` that are in one of `states`, in chunks and without payloads."""
-        ids = list(dict.fromkeys(request.task_ids))
+        ids = sorted(
+            task_id for task_id in set(map(str.upper, request.task_ids)) if task_id > request.page_token
+        )
         for at in range(0, len(ids), _IDS_PER_STEP):
-            reader = self._open_reader()
-            found = [
-                reader.get(request.namespace, task_id, with_payload=False)
-                for task_id in ids[at : at + _IDS_PER_STEP]
-            ]
-            yield [task for task in found if task is not None and task.state in states]
-            await asyncio.sleep(0)
+            reader, chunk = self._open_reader(), ids[at : at + _IDS_PER_STEP]
+            found = [reader.get(request.namespace, task_id, with_payload=False) for task_id in chunk]
+            tasks = [task for task in found if task is not None and task.state in states]
+            outcomes = await asyncio.gather(*map(changed, tasks), return_exceptions=True)
+            error = next((item for item in outcomes if isinstance(item, BaseException)), None)
+            yield _Step(outcomes.count(True), "" if error or chunk[-1] == ids[-1] else chunk[-1])
+            if error is not None:
+                raise error
 
     async def _count(
-        self, namespace: str, from_us: int, to_us: int, states_to_change: frozenset[State]
-    ) -> int:
-        """Count the tasks in the range that are in one of the `states_to_change` states."""
-        count, after = 0, None
+        self, request: pb.ChangeTasksRequest, from_us: int, to_us: int, states: frozenset[State]
+    ) -> AsyncIterator[_Step]:
+        """Count the tasks in the range that are in one of `states`, with one page per step."""
+        after = request.page_token or None
         while True:
             page = self._open_reader().page(
-                namespace, from_us, to_us, limit=500, after=after, states=states_to_change, with_payload=False
+                request.namespace, from_us, to_us, limit=500, after=after, states=states, with_payload=False
             )
-            count += len(page.tasks)
-            after = page.after
-            if after is None:
-                return count
-            await asyncio.sleep(0)
+            yield _Step(len(page.tasks), page.after or "")
+            if (after := page.after) is None:
+                return
 
     def _open_reader(self) -> TaskReader:
         return require_open(self._state.reader())
@@ -311,16 +361,6 @@ def _check_task_ids(request: pb.ChangeTasksRequest) -> None:
         )
     for task_id in request.task_ids:
         id_key(request.namespace, task_id)
-
-
-def _interrupted_error(error: CallError, count: int) -> CallError:
-    """Return the error for a bulk change that failed after it had changed `count` tasks."""
-    return CallError(
-        StatusCode.DEADLINE_EXCEEDED,
-        f"bulk change interrupted ({error.reason}) after {count} tasks were changed. Retry to change the "
-        "remaining tasks",
-        reason=OUTCOME_UNKNOWN,
-    )
 
 
 def _change(request: pb.ChangeTaskRequest) -> TaskChange:

@@ -40,6 +40,8 @@ table.
 _TABLES: Final = ("members", "consumers", "leases")
 _MAX_CONSUMER_ROWS: Final = 20_000
 _NAMES_PER_STEP: Final = 25
+_MAX_RESPONSE_BYTES: Final = 4_000_000
+"""The size of rows that fits into the 4 MiB that gRPC clients accept by default."""
 _MAX_LEASES: Final = 5_000
 _LEASES_PER_STEP: Final = 250
 """Number of leases read before yielding to the event loop, so that the leader keeps delivering tasks."""
@@ -75,7 +77,10 @@ class LiveTables:
         rows = await self._own_rows(request.table, request.namespace)
         if request.namespace:
             rows = [row for row in rows if row.get("namespace") == request.namespace]
-        return pb.GetRowsResponse(rows=json.dumps(rows)).SerializeToString()
+        count = len(rows)
+        while len(text := json.dumps(rows[:count])) > _MAX_RESPONSE_BYTES and not request.allow_large:
+            count //= 2
+        return pb.GetRowsResponse(rows=text, is_truncated=count < len(rows)).SerializeToString()
 
     async def rows(self, table: str) -> str:
         """Return the rows of `table` as a JSON array.
@@ -88,7 +93,7 @@ class LiveTables:
             return json.dumps(list(self._metrics()))
         if table == "backlog":
             return json.dumps(await self._backlog_rows())
-        request = pb.GetRowsRequest(table=table).SerializeToString()
+        request = pb.GetRowsRequest(table=table, allow_large=True).SerializeToString()
         try:
             rows = pb.GetRowsResponse.FromString(await self.get_rows(request, LocalCall((), _TIMEOUT_S))).rows
         except CallError:

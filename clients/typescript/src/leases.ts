@@ -4,12 +4,16 @@ import type { Cluster } from "./cluster.js";
 
 const SETTLE_TIMEOUT_MS = 10_000,
   /** How long a call is retried. If it still fails, the lease expires and the task is redelivered. */
-  RETRY_TIMEOUT_MS = 60_000;
+  RETRY_TIMEOUT_MS = 60_000,
+  MAX_CHANGES_PER_CALL = 1_000,
+  /** The total length of results at which a call ends. */
+  RESULT_CHARACTERS_PER_CALL = 1 << 20;
 
 export interface LeaseChange {
   kind: "acks" | "nacks" | "extensions";
   leaseToken: string;
   result?: string;
+  progress?: string;
   error?: string;
   delayMs?: string;
   dead?: boolean;
@@ -48,11 +52,24 @@ export class Leases {
     });
   }
 
+  /** Remove and return the changes for one call. A lease occurs only once, so that its changes apply in order. */
+  private takeBatch(): PendingChange[] {
+    const tokens = new Set<string>();
+    let size = 0;
+    for (const { change } of this.pending) {
+      if (tokens.has(change.leaseToken) || tokens.size >= MAX_CHANGES_PER_CALL || size >= RESULT_CHARACTERS_PER_CALL)
+        break;
+      tokens.add(change.leaseToken);
+      size += change.result?.length ?? 0;
+    }
+    return this.pending.splice(0, tokens.size);
+  }
+
   private async settle(): Promise<void> {
     this.isSending = true;
     await null; // Yield, so that requests from the same tick share one call.
     while (this.pending.length) {
-      const batch = this.pending.splice(0, 1000);
+      const batch = this.takeBatch();
       let sent = batch;
       const request = () => {
         const message: Record<string, unknown> = { namespaces: [this.namespace] };

@@ -13,10 +13,18 @@ export interface Task {
   lastError: string;
   deliverAt: Date;
   createdAt: Date;
+  /** The progress that an earlier attempt reported last, or an empty string. */
+  progress: string;
+  /**
+   * Store progress with the task: a string, or a value to encode as JSON. The call does not wait for the cluster.
+   *
+   * @throws {RangeError} If the progress is longer than 1,024 bytes.
+   */
+  reportProgress(progress: unknown): void;
 }
 
-/** The return value of a handler. It is stored as the task's result if it is at most 4 KiB. */
-export type Result = string | Uint8Array | void;
+/** The return value of a handler, at most 64 KiB. A value other than a string or bytes is stored as JSON. */
+export type Result = string | Uint8Array | object | number | boolean | null | void;
 
 export interface TaskMessage {
   id: string;
@@ -30,11 +38,12 @@ export interface TaskMessage {
   createdAt: string;
   lastRetry: string;
   leaseUntil: string;
+  progress?: string;
 }
 
-export const MAX_RESULT_BYTES = 4096;
+export const MAX_RESULT_BYTES = 65_536;
 
-export function decodeTask(message: TaskMessage): Task {
+export function decodeTask(message: TaskMessage, reportProgress: Task["reportProgress"]): Task {
   const { id, namespace, metadata, attempts, lastError } = message;
   return {
     id,
@@ -46,6 +55,8 @@ export function decodeTask(message: TaskMessage): Task {
     lastError,
     deliverAt: new Date(message.deliverAt),
     createdAt: new Date(message.createdAt),
+    progress: message.progress ?? "",
+    reportProgress,
   };
 }
 

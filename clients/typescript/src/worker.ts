@@ -5,6 +5,7 @@ import { Dead, Rejected, Retry, Snooze } from "./errors.js";
 import { LeaseDeadline } from "./lease-deadline.js";
 import { Leases } from "./leases.js";
 import type { LeaseChange } from "./leases.js";
+import { ProgressReporter } from "./progress.js";
 import { MAX_RESULT_BYTES, toBase64, decodeTask } from "./task.js";
 import type { Result, Task, TaskMessage } from "./task.js";
 
@@ -212,7 +213,7 @@ class HandlerRunner {
       interruption.abort();
     });
     void this.renew(delivery, deadline, interruption, renewal.signal);
-    const settled = this.handle(task, interruption.signal)
+    const settled = this.handle(delivery, interruption.signal)
       .then((change) => {
         renewal.abort();
         this.running--;
@@ -230,16 +231,18 @@ class HandlerRunner {
   }
 
   /** Run the handler, and return the ack or nack to send. */
-  private async handle(task: TaskMessage, signal: AbortSignal): Promise<Omit<LeaseChange, "leaseToken">> {
+  private async handle(delivery: Delivery, signal: AbortSignal): Promise<Omit<LeaseChange, "leaseToken">> {
+    const { task } = delivery,
+      progress = new ProgressReporter(this.leases, delivery, this.options.log);
     try {
-      const result = encodeResult(await this.handler(decodeTask(task), signal));
-      if (result.length <= MAX_RESULT_BYTES) return { kind: "acks", result: toBase64(result) };
-      this.options.log(`result_discarded task=${task.id}: ${result.length} bytes exceed ${MAX_RESULT_BYTES}`);
-      return { kind: "acks" };
+      const decoded = decodeTask(task, (value) => progress.report(value));
+      return { kind: "acks", result: toBase64(encodeResult(await this.handler(decoded, signal))) };
     } catch (error) {
       if (!(error instanceof Retry || error instanceof Snooze || error instanceof Dead))
         this.options.log(`handler_failed task=${task.id}: ${formatError(error)}`);
       return { kind: "nacks", ...buildNack(error) };
+    } finally {
+      progress.close();
     }
   }
 
@@ -265,9 +268,19 @@ class HandlerRunner {
   }
 }
 
+/** Return the bytes to store. Throw `Dead` if there are none, because a retry would repeat the work and fail again. */
 function encodeResult(result: Result): Uint8Array {
-  if (typeof result === "string") return new TextEncoder().encode(result);
-  return result instanceof Uint8Array ? result : new Uint8Array();
+  try {
+    const value = result instanceof ArrayBuffer ? new Uint8Array(result) : (result ?? "");
+    const content =
+      value instanceof Uint8Array
+        ? value
+        : new TextEncoder().encode(typeof value === "string" ? value : JSON.stringify(value));
+    if (content.length <= MAX_RESULT_BYTES) return content;
+    throw new RangeError(`result: must be at most ${MAX_RESULT_BYTES} bytes, got ${content.length}`);
+  } catch (error) {
+    throw new Dead(`the handler finished, but its result cannot be stored: ${formatError(error)}`);
+  }
 }
 
 function buildNack(error: unknown): Omit<LeaseChange, "kind" | "leaseToken"> {

@@ -51,7 +51,16 @@ def task_json(task: Task, *, with_payload: bool = True, with_events: bool = Fals
             fields[name] = format_timestamp(at)
     if task.priority:
         fields["priority"] = task.priority
-    for name in ("group", "limit_key", "unique_key", "lease_owner", "last_error", "request_id", "etag"):
+    for name in (
+        "group",
+        "limit_key",
+        "unique_key",
+        "lease_owner",
+        "last_error",
+        "progress",
+        "request_id",
+        "etag",
+    ):
         text = getattr(task, name)
         if text:
             fields[name] = text
@@ -124,6 +133,7 @@ def task_pairs(task: Task, now: datetime) -> list[tuple[str, str]]:
         ("unique key", task.unique_key),
         ("metadata", ", ".join(f"{name}={value}" for name, value in sorted(task.metadata.items()))),
         ("payload", _format_content(task.payload)),
+        ("progress", task.progress),
         ("result", _format_content(task.result)),
     ]
 
@@ -153,11 +163,14 @@ def namespace_json(namespace: Namespace) -> dict[str, object]:
         "max_backoff_ms": namespace.max_backoff // timedelta(milliseconds=1),
         "backoff_multiplier": namespace.backoff_multiplier,
         "retention_seconds": namespace.retention // timedelta(seconds=1),
+        "dead_retention_seconds": namespace.dead_retention // timedelta(seconds=1),
         "created_at": format_timestamp(namespace.created_at),
     }
     fields["tasks"] = dict(namespace.tasks)
     if namespace.due_since is not None:
         fields["due_since"] = format_timestamp(namespace.due_since)
+    if namespace.due_tasks:
+        fields["due_tasks"] = namespace.due_tasks
     if namespace.paused_until is not None:
         fields["paused_until"] = format_timestamp(namespace.paused_until)
     if namespace.archive:
@@ -200,11 +213,13 @@ def namespace_pairs(namespace: Namespace, now: datetime) -> list[tuple[str, str]
         ("name", namespace.name),
         ("paused", format_pause_state(namespace, now)),
         ("tasks", ", ".join(f"{count} {state}" for state, count in namespace.tasks.items()) or "none"),
+        ("due tasks", str(namespace.due_tasks)),
         ("due since", "no tasks are due" if since is None else describe_time(since, now)),
         ("max attempts", str(namespace.max_attempts)),
         ("ack deadline", _format_seconds(namespace.ack_deadline)),
         ("backoff", _format_backoff(namespace)),
         ("retention", _format_seconds(namespace.retention)),
+        ("dead retention", _format_seconds(namespace.dead_retention)),
         ("archived until", _format_archive_state(namespace, now)),
         ("limits", format_limits(namespace.max_concurrency, namespace.rate_limit, namespace.burst)),
         (

@@ -125,6 +125,12 @@ def add(commands: Commands) -> None:
         metavar="DURATION",
         help="time for which finished tasks are retained (default: unchanged)",
     )
+    set_parser.add_argument(
+        "--dead-retention",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="time for which dead tasks are retained, instead of --retention (default: unchanged)",
+    )
     _add_limits(set_parser, "", "in the namespace")
     _add_limits(set_parser, "-per-key", "per limit key")
     pause = _add_namespace_command(
@@ -291,6 +297,7 @@ def _set(options: argparse.Namespace) -> None:
         "max_backoff": options.max_backoff,
         "backoff_multiplier": options.backoff_multiplier,
         "retention": options.retention,
+        "dead_retention": options.dead_retention,
     }
     limits = {
         "max_concurrency": options.max_concurrency,

@@ -220,9 +220,7 @@ def _add_dead_commands(commands: Commands) -> None:
         "retry dead, canceled or expired tasks",
         example="z4t dead redrive welcome_emails --all --from -1d",
     )
-    redrive.add_argument(
-        "references", nargs="*", metavar="[NAMESPACE] ID", help="namespace and task IDs, or NAMESPACE/ID"
-    )
+    _add_reference(redrive)
     redrive.add_argument("--all", action="store_true", help="redrive all matching tasks of the namespace")
     redrive.add_argument(
         "--dry-run", action="store_true", help="with --all, count the tasks without redriving them"
@@ -247,8 +245,22 @@ def _add_list_flags(parser: argparse.ArgumentParser) -> None:
 
 def _add_reference(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "references", nargs="+", metavar="[NAMESPACE] ID", help="namespace and task IDs, or NAMESPACE/ID"
+        "references", nargs="*", metavar="[NAMESPACE] ID", help="namespace and task IDs, or NAMESPACE/ID"
     )
+    parser.add_argument(
+        "--unique-key", metavar="KEY", help="unique key of the task, instead of its ID (default: none)"
+    )
+
+
+def _select_tasks(options: argparse.Namespace) -> tuple[str, list[str]]:
+    """Return the namespace and the IDs of the tasks that the command line selects by ID or by unique key."""
+    if not options.unique_key:
+        return read_task_references(options, options.references)
+    if len(options.references) > 1:
+        raise CommandError("--unique-key cannot be combined with task IDs", USAGE)
+    namespace = read_namespace(options, next(iter(options.references), None))
+    with connect(options, needs_leader=True) as client:
+        return namespace, [client.get(namespace, unique_key=options.unique_key).id]
 
 
 def _add_references(parser: argparse.ArgumentParser) -> None:
@@ -318,7 +330,7 @@ def read_payload_argument(options: argparse.Namespace) -> bytes:
 
 
 def _get(options: argparse.Namespace) -> None:
-    namespace, ids = read_task_references(options, options.references)
+    namespace, ids = _select_tasks(options)
     with connect(options, needs_leader=True) as client:
         for at, task_id in enumerate(ids):
             task = client.get(namespace, task_id, linearizable=True)
@@ -334,7 +346,7 @@ def _get(options: argparse.Namespace) -> None:
 
 
 def _wait(options: argparse.Namespace) -> None:
-    namespace, ids = read_task_references(options, options.references)
+    namespace, ids = _select_tasks(options)
     with connect(options) as client:
         for task_id in ids:
             result = client.wait(namespace, task_id, timeout_s=options.timeout_s)
@@ -346,7 +358,7 @@ def _wait(options: argparse.Namespace) -> None:
 
 
 def _explain(options: argparse.Namespace) -> None:
-    namespace, ids = read_task_references(options, options.references)
+    namespace, ids = _select_tasks(options)
     with connect(options, needs_leader=True) as client:
         settings = _fetch_settings(client, namespace)
         for at, task_id in enumerate(ids):
@@ -444,7 +456,7 @@ def _change(options: argparse.Namespace, change: Callable[[Client, str, str], Ta
 
     If a task is invalid, missing or in the wrong state, the remaining tasks are still changed.
     """
-    namespace, ids = read_task_references(options, options.references)
+    namespace, ids = _select_tasks(options)
     with connect(options, needs_leader=True) as client:
         return _change_each(client, options, change, namespace, ids)
 
@@ -491,11 +503,12 @@ def _format_state(task: Task) -> str:
 
 def _redrive(options: argparse.Namespace) -> int:
     if not options.all:
-        if len(options.references) + bool(options.namespace) < 2 and "/" not in "".join(options.references):
+        words = len(options.references) + bool(options.namespace) + bool(options.unique_key)
+        if words < 2 and "/" not in "".join(options.references):
             raise CommandError("missing task: specify NAMESPACE ID, or NAMESPACE --all", USAGE)
         return _change(options, lambda client, *one: client.redrive(*one))
-    if len(options.references) > 1:
-        raise CommandError("--all cannot be combined with task IDs", USAGE)
+    if len(options.references) > 1 or options.unique_key:
+        raise CommandError("--all cannot be combined with task IDs or --unique-key", USAGE)
     namespace = read_namespace(options, next(iter(options.references), None))
     states = options.states or ("dead",)
     with connect(options, needs_leader=not options.dry_run) as client:

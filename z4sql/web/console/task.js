@@ -562,6 +562,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
                     .join(", "),
                 ),
               ],
+              task.progress && [h("dt", {}, "Progress"), h("dd", { class: "mono" }, task.progress)],
               task.result && [
                 h("dt", {}, "Result"),
                 h("dd", { class: "mono" }, formatPayload({ payload: task.result }).payload),

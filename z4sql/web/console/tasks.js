@@ -30,7 +30,7 @@ const PAGE_SIZE = 50,
   MAX_SUGGESTIONS = 5000;
 const STEPS_S = [1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10_800, 21_600, 86_400, 604_800];
 const COLUMNS =
-  "namespace, id, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, finished_at, lateness_ms, group_name, limit_key, after_batch";
+  "namespace, id, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, finished_at, lateness_ms, group_name, limit_key, after_batch, progress";
 
 export const displayState = ({ state: name, attempts }) => (name === "scheduled" && attempts > 0 ? "failing" : name);
 
@@ -41,7 +41,7 @@ export function describeLastEvent(task) {
     case "failing":
       return `${task.last_error || "the consumer did not respond"}; next retry ${next > now ? formatRelative(next) : "now"}`;
     case "leased":
-      return `leased by ${task.lease_owner} until ${formatTime(parseTimestamp(task.lease_until))}`;
+      return `${task.progress ? `${task.progress}; ` : ""}leased by ${task.lease_owner} until ${formatTime(parseTimestamp(task.lease_until))}`;
     case "dead":
       return task.last_error || "no error message";
     case "expired":

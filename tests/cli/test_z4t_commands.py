@@ -252,6 +252,7 @@ def test_callback_is_explained_and_receives_the_result_of_its_batch(
     result = BatchResult(done=1, dead=0, canceled=1, expired=0)
     assert received == [("import", "", None), ("", "import", result)]
     assert client.get("batched", callback).batch_result == result
+    assert "1 done, 0 dead, 1 canceled, 0 expired" in run("task", "get", "batched", callback)[1]
 
 
 def test_schedule_is_created_shown_paused_and_deleted(run: Run, client: Client) -> None:

@@ -48,7 +48,7 @@ _NAMES_PER_STEP: Final = 2_000
 _MESSAGES_PER_STEP: Final = 50
 _SETTINGS: Final = tuple(name for name in SettingsChange.__slots__ if name != "paused_until_us")
 """The settings that have the same name in `SettingsChange` and in UpdateNamespaceRequest."""
-_RATE_FIELDS_OF_VERSION_4: Final = ("burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text")
+_LimitRequest = pb.UpdateNamespaceRequest | pb.SetLimitRequest
 
 
 class Namespaces:
@@ -98,8 +98,8 @@ class Namespaces:
     async def update(self, data: bytes, context: Context) -> bytes:
         """Change the settings of a namespace, or of a pattern and all namespaces that it matches."""
         request = parse(pb.UpdateNamespaceRequest, data)
-        name, change = request.namespace, _change(request)
-        self._check_version(request)
+        self._normalize_rate_limits(request, "", "_per_key")
+        name, change, data = request.namespace, _change(request), request.SerializeToString()
         is_pattern = name.endswith(ANY)
         timeout_s = RANGE_TIMEOUT_S if is_pattern else TIMEOUT_S
         forwarded_response = await self._forwarding.unary(Rpc.UPDATE_NAMESPACE, data, context, timeout_s)
@@ -118,11 +118,18 @@ class Namespaces:
             await self._set_in_steps(name, change, context)
         return self._message(name, settings).SerializeToString()
 
-    def _check_version(self, request: pb.UpdateNamespaceRequest | pb.SetLimitRequest) -> None:
-        """Raise `CallError` if a request has fields that the previous release would ignore."""
-        for field, _ in request.ListFields():
-            if field.name in _RATE_FIELDS_OF_VERSION_4 and self._builder.cluster_version() < 4:
-                raise upgrade_incomplete(f"{field.name} cannot be set")
+    def _normalize_rate_limits(self, request: _LimitRequest, *suffixes: str) -> None:
+        """Rewrite the rate limits with these field suffixes so that every leader understands them.
+
+        Raises:
+            CallError: If a rate is invalid, or if a burst is set before cluster version 4.
+        """
+        for suffix in suffixes:
+            _convert_rate_text(request, f"rate_limit{suffix}")
+            if self._builder.cluster_version() < 4:
+                if getattr(request, f"burst{suffix}"):
+                    raise upgrade_incomplete(f"burst{suffix} cannot be set")
+                request.ClearField(f"burst{suffix}")
 
     async def _set(
         self, name: str, change: SettingsChange, context: Context, request_id: str, targets: Sequence[str]
@@ -164,8 +171,8 @@ class Namespaces:
 
     async def set_limit(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.SetLimitRequest, data)
-        self._check_version(request)
-        _convert_rate_text(request, "rate_limit")
+        self._normalize_rate_limits(request, "")
+        data = request.SerializeToString()
 
         def make() -> bytes:
             try:
@@ -327,8 +334,8 @@ def _quota_message(quota: Quota) -> pb.Quota:
     )
 
 
-def _convert_rate_text(request: pb.UpdateNamespaceRequest | pb.SetLimitRequest, field: str) -> None:
-    """Set the rate `field` of `request` from its text form, if the request has one. An empty text means 0.
+def _convert_rate_text(request: _LimitRequest, field: str) -> None:
+    """Replace the text form of the rate `field` with the number, if `request` has one. Empty text means 0.
 
     Raises:
         CallError: INVALID_ARGUMENT if the text is not a rate, or if the request has both forms.
@@ -343,6 +350,7 @@ def _convert_rate_text(request: pb.UpdateNamespaceRequest | pb.SetLimitRequest, 
         setattr(request, field, parse_rate(text) if text else 0)
     except ValueError as error:
         raise invalid(text_field, str(error)) from None
+    request.ClearField(text_field)
 
 
 def _change(request: pb.UpdateNamespaceRequest) -> SettingsChange:
@@ -350,8 +358,6 @@ def _change(request: pb.UpdateNamespaceRequest) -> SettingsChange:
 
     A ``paused_until`` at or before the epoch means that a pause lasts until it is lifted explicitly.
     """
-    _convert_rate_text(request, "rate_limit")
-    _convert_rate_text(request, "rate_limit_per_key")
     specified = {name: getattr(request, name) for name in _SETTINGS if request.HasField(name)}
     if request.HasField("paused_until"):
         specified["paused_until_us"] = instant_us(request.paused_until)

@@ -772,6 +772,27 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
 
 
 @pytest.mark.long
+def test_batches_are_shown_and_rates_can_be_edited(env: ConsoleCluster, console: ConsoleBrowser) -> None:
+    first, _ = (env.client.create("staged", batch="import 7") for _ in range(2))
+    env.client.cancel("staged", first)
+    callback = env.client.create("staged", after_batch="import 7")
+    page = console.open(f"#/tasks/staged/{callback}")
+    expect(page.locator("main")).to_contain_text("After batch")
+
+    open_view(page, "#/namespaces/staged")
+    expect(rows(page).filter(has_text="1 of 2")).to_contain_text("import 7")
+    page.locator("header", has_text="Settings").get_by_role("button", name="Edit").click()
+    page.get_by_role("dialog").get_by_label("Rate limit").first.fill("100/min")
+    page.get_by_role("dialog").get_by_label("Burst").first.fill("20")
+    press(page, "Save")
+    expect(page.locator(".facts")).to_contain_text("100 per minute, burst 20")
+    press(page, "Undo")
+    expect(page.get_by_role("status")).to_contain_text("Undone")
+    settings = env.client.namespaces.get("staged")
+    assert (settings.rate_limit, settings.burst) == (None, None)
+
+
+@pytest.mark.long
 def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:

@@ -69,6 +69,9 @@ def task_json(task: Task, *, with_payload: bool = True, with_events: bool = Fals
         fields |= bytes_json("payload", task.payload)
     if task.result:
         fields |= bytes_json("result", task.result)
+    fields |= {name: text for name in ("batch", "after_batch") if (text := getattr(task, name))}
+    if task.batch_result:
+        fields["batch_result"] = asdict(task.batch_result)
     if with_events:
         fields["events"] = [
             {
@@ -131,6 +134,9 @@ def task_pairs(task: Task, now: datetime) -> list[tuple[str, str]]:
         ("group", task.group),
         ("limit key", task.limit_key),
         ("unique key", task.unique_key),
+        ("batch", task.batch),
+        ("after batch", task.after_batch),
+        ("batch result", _format_batch_result(task)),
         ("metadata", ", ".join(f"{name}={value}" for name, value in sorted(task.metadata.items()))),
         ("payload", _format_content(task.payload)),
         ("progress", task.progress),
@@ -230,6 +236,11 @@ def namespace_pairs(namespace: Namespace, now: datetime) -> list[tuple[str, str]
         ),
         ("created at", describe_time(namespace.created_at, now)),
     ]
+
+
+def _format_batch_result(task: Task) -> str:
+    counts = asdict(task.batch_result) if task.batch_result else {}
+    return ", ".join(f"{count} {state}" for state, count in counts.items())
 
 
 def _format_archive_state(namespace: Namespace, now: datetime) -> str:

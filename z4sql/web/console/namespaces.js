@@ -389,7 +389,7 @@ export async function namespaceView({ names: [name] }, context) {
     runAction(
       () => showSettingsDialog(name, settings),
       "Saved",
-      () => call("Admin/UpdateNamespace", { namespace: name, ...settingValues(settings) }),
+      () => call("Admin/UpdateNamespace", { namespace: name, ...settingValues(SETTINGS, settings) }),
     );
   const pause = (paused) =>
     runAction(

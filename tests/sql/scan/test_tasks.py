@@ -96,6 +96,9 @@ def test_scan_returns_every_column_of_a_new_task(machine: TaskMachine) -> None:
             "limit_key": None,
             "unique_key": None,
             "result": None,
+            "progress": None,
+            "batch": None,
+            "after_batch": None,
         }
     ]
 

@@ -49,7 +49,7 @@ LAYERS = {
     "urls": "",
     "proto": "",
     "access": "",
-    "tasks": "raftcore versions urls",
+    "tasks": "raftcore versions times urls",
     "changefeed": "h2rpc raftcore tasks",
     "runtime": "raftcore versions tasks",
     "client": "urls proto",

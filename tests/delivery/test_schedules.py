@@ -130,7 +130,7 @@ def test_schedules_resume_when_clock_that_was_years_ahead_is_corrected(tmp_path:
     run(history())
 
 
-def test_full_disk_is_an_outage_and_skipped_occurrences_are_not_counted(tmp_path: Path) -> None:
+def test_full_disk_is_an_outage_and_skipped_occurrences_are_counted(tmp_path: Path) -> None:
     async def history() -> None:
         world = World(tmp_path / "state", 3)
         for overlap in ("skip", "all"):
@@ -144,6 +144,7 @@ def test_full_disk_is_an_outage_and_skipped_occurrences_are_not_counted(tmp_path
         assert [len(created(world, name)) for name in ("skip", "all")] == [1, 2]
         found = [TaskReader(world.machine.store).schedule("n", name) for name in ("skip", "all")]
         assert [item and item.count for item in found] == [1, 2]
+        assert world.observed.skipped == {"missed": 4, "waiting": 1}
 
     run(history())
 

@@ -84,6 +84,7 @@ class RecordingObserver:
         self.settlements: Counter[tuple[str, int]] = Counter()
         self.lateness_s: list[float] = []
         self.schedule_lateness_s = 0.0
+        self.skipped: Counter[str] = Counter()
 
     def record_delivered(self, lateness_s: Sequence[float], again: int) -> None:
         assert min(lateness_s, default=0) >= 0, "early"
@@ -108,6 +109,9 @@ class RecordingObserver:
 
     def on_survey_complete(self) -> None:
         pass
+
+    def record_skipped(self, namespace: str, cause: str, count: int) -> None:
+        self.skipped[cause] += count
 
     def record_schedule_lateness(self, lateness_s: float) -> None:
         self.schedule_lateness_s = lateness_s

@@ -177,6 +177,7 @@ WELL = {
     'z4_task_lateness_seconds_bucket{job="z4",le="+Inf"}': "0+1000x60",
     'z4_oldest_due_age_seconds{job="z4",task_namespace="mail"}': "1x60",
     'z4_schedule_lateness_seconds{job="z4"}': "0x60",
+    'z4_schedule_skipped_total{job="z4",task_namespace="mail",cause="running"}': "3x60",
     'z4_tasks{job="z4",task_namespace="mail",state="dead"}': "100x60",
 }
 """The metric series of a healthy cluster, with one sample per minute."""
@@ -198,6 +199,7 @@ ILL = {
     "Z4TasksLate": {'z4_task_lateness_seconds_bucket{job="z4",le="0.1"}': "0+900x60"},
     "Z4TasksOverdue": {"z4_oldest_due": "0+60x60"},
     "Z4SchedulesLate": {"z4_schedule_lateness": "0+60x60"},
+    "Z4SchedulesSkipping": {"z4_schedule_skipped": "0+1x60"},
     "Z4DeadTasksIncreasing": {"z4_tasks": "0+1x60"},
 }
 """For each alert, the values that trigger it, keyed by the prefix of the series to override."""

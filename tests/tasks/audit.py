@@ -36,7 +36,7 @@ from z4sql.tasks.keys import (
 from z4sql.tasks.lanes import EXPIRING, Lane, all_lanes, batch_lane
 from z4sql.tasks.quotas import quotas_in, task_size
 from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Extra, Record, State, due_value
-from z4sql.tasks.schedules import scan_occurrences, schedules_in
+from z4sql.tasks.schedules import scan_histories, scan_occurrences, schedule_key, schedules_in
 from z4sql.tasks.table import decoded_counts, get_id_key, index_of
 
 MAX_DIFFERENCES: Final = 1_000
@@ -265,6 +265,9 @@ def _audit_schedules(store: Store) -> Iterator[str]:
     expected = Counter((item.key, item.next_us) for item in schedules_in(store) if item.next_us is not None)
     for key, _ in (waiting - expected) | (expected - waiting):
         yield f"schedule {key[1:]!r}: the occurrence index does not match its next time"
+    for namespace, name, _ in scan_histories(store):
+        if store.get(schedule_key(namespace, name)) is None:
+            yield f"schedule {name!r} in {namespace!r}: the schedule was deleted, but its history remains"
 
 
 def _audit_counters(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[str]:

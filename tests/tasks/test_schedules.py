@@ -14,10 +14,16 @@ from cronsim import CronSim
 
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
+from z4sql.services.schedule_checks import check_intent
 from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.due import Due
 from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.keys import TASK, encode_suffix, namespace_prefix, parse_id
+from z4sql.tasks.lifecycle import SettleKind, Settlement
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.record import Record, State
 from z4sql.tasks.schedules import (
     MAX_TASKS_PER_COMMAND,
     Calendar,
@@ -247,6 +253,93 @@ def test_invalid_schedule_reports_field_and_reason(plan: pb.Schedule, field: str
 )
 def test_default_overlap_does_not_skip_when_catch_up_is_all(plan: pb.Schedule, overlap: str) -> None:
     assert validate_plan(plan, None, us("2026-12-24T00:00")).overlap == overlap
+
+
+@pytest.mark.parametrize(
+    ("plan", "field", "suggestion"),
+    [
+        (pb.Schedule(cron="*/90 * * * *"), "cron", "--every 90m"),
+        (pb.Schedule(cron="*/45 * * * *"), "cron", "--every 45m"),
+        (pb.Schedule(cron="5,10-20/30 * * * *"), "cron", "--every 30m"),
+        (pb.Schedule(cron="0 */36 * * *"), "cron", "--every 36h"),
+        (pb.Schedule(cron="0 0 */45 * *"), "cron", "--every 45d"),
+        (pb.Schedule(cron="0 0 */30 * *"), "cron", "--every 30d"),
+        (pb.Schedule(cron="0 0 1 */18 *"), "cron", "list the months"),
+        (pb.Schedule(cron="0 0 * * mon/14"), "cron", "--every 14d"),
+        (pb.Schedule(cron="* */2 * * *"), "cron", "0 */2 * * *"),
+        (pb.Schedule(cron="0 0 31 mar,jun,sep,dec *"), "cron", "use L"),
+        (pb.Schedule(cron="0 0 15,30 2 *"), "cron", "use L"),
+        (pb.Schedule(cron="0 9 1-7 * MON"), "cron", "MON#1"),
+        (pb.Schedule(every_ms=60_000, jitter_ms=60_001), "jitter_ms", "1 min"),
+        (pb.Schedule(cron="0,5 9 * * *", jitter_ms=600_000), "jitter_ms", "5 min"),
+        (pb.Schedule(every_ms=60_000, catch_up="all", overlap="skip"), "overlap", "queue"),
+    ],
+)
+def test_misleading_schedule_is_rejected_unless_it_is_already_stored(
+    plan: pb.Schedule, field: str, suggestion: str
+) -> None:
+    now_us = us("2026-12-24T00:00")
+    stored = validate_plan(plan, None, now_us)
+    with pytest.raises(InvalidTask) as caught:
+        check_intent(stored, None, now_us)
+    assert caught.value.field == field and suggestion in caught.value.problem
+    plan.payload = b"of a new release"
+    check_intent(validate_plan(plan, stored, now_us), stored, now_us)
+
+
+@pytest.mark.parametrize(
+    "cron",
+    [
+        *("*/60 * * * *", "*/30 */12 * * *", "*/7 * * * *", "0 */24 * * *", "0 9-17/8 * * *", "* 9 * * *"),
+        *("0 0 29 2 *", "0 0 31 * *", "0 0 L 2 *", "0 0 LW */3 *", "0 0 */14 * *", "0 0 28-31 2 *", "@daily"),
+        *("0 0 1,15 * MON", "0 0 * * 5L", "0 0 * JAN-MAR MON#1", "* */1 * * *", "0 0 1 */12 *"),
+    ],
+)
+def test_ordinary_expression_is_accepted(cron: str) -> None:
+    check_intent(validate_plan(pb.Schedule(cron=cron, jitter_ms=60_000), None, DAY_US), None, DAY_US)
+
+
+@pytest.mark.parametrize("kind", [{"cron": "* * * * *"}, {"every_ms": 60_000}])
+def test_every_occurrence_is_either_created_or_counted_by_cause(
+    tmp_path: Path, kind: dict[str, str | int]
+) -> None:
+    machine, log = opened(tmp_path / "state"), TaskLog()
+    commands, reader = ScheduleCommands(log.builder), TaskReader(machine.store)
+    plan = validate_plan(pb.Schedule(expire_after_ms=3_600_000, **kind), None, log.now_us)
+    log.carry_out(machine, commands.set("n", "s", plan))
+
+    def advance(minutes: int = 1) -> Schedule:
+        log.now_us = reader.schedule("n", "s").next_us + (minutes - 1) * MINUTE_US + 5
+        log.carry_out(machine, commands.create_due_tasks(reader.schedule("n", "s")))
+        return reader.schedule("n", "s")
+
+    first = reader.get("n", advance().history.recent[0].task_id)
+    assert first.expire_at_us == first.deliver_at_us + HOUR_US
+    advance()
+    advance()
+    task_key = namespace_prefix(b"n") + encode_suffix(*parse_id(first.id))
+    lease = LifecycleCommands(log.builder).lease(
+        "worker", log.now_us + HOUR_US, [Due(task_key, first.deliver_at_us, 0, None)]
+    )
+    log.carry_out(machine, lease)
+    advance()
+    token = Record(machine.store.get(TASK + task_key)).lease_token
+    nack = Settlement(task_key, token, SettleKind.NACK, at_us=log.now_us + HOUR_US // 2)
+    log.carry_out(machine, LifecycleCommands(log.builder).settle([nack]))
+    advance()
+    assert reader.get("n", first.id).state is State.CANCELED
+    found = advance(1_000)
+    assert found.skipped == {"waiting": 2, "running": 1, "superseded": 1, "missed": 999}
+    assert [(item.kind, item.count, item.task_id == first.id) for item in found.history.recent] == [
+        *(("created", 1, False), ("missed", 999, False), ("created", 1, False), ("superseded", 1, True)),
+        *(("running", 1, True), ("waiting", 2, True), ("created", 1, True)),
+    ]
+    log.carry_out(machine, commands.pause(found))
+    assert reader.schedule("n", "s").history == found.history
+    assert audit(machine.store) == []
+    log.carry_out(machine, commands.set("n", "s", None))
+    assert list(reader.schedule_histories()) == []
+    machine.close()
 
 
 def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path) -> None:

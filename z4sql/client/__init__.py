@@ -48,7 +48,7 @@ from z4sql.client.errors import (
 from z4sql.client.keys import Key, KeyChange, KeyLease, Mirror
 from z4sql.client.model import BatchResult, ConnectedConsumer, Limit, Namespace, NewTask, Task, TaskEvent
 from z4sql.client.quotas import Quota
-from z4sql.client.schedules import Schedule
+from z4sql.client.schedules import Schedule, ScheduleOutcome
 from z4sql.client.tracing import current_traceparent
 from z4sql.client.worker import Worker
 
@@ -84,6 +84,7 @@ __all__ = [
     "QuotaExceeded",
     "Retry",
     "Schedule",
+    "ScheduleOutcome",
     "Snooze",
     "Task",
     "TaskEvent",

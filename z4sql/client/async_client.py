@@ -207,6 +207,7 @@ class AsyncClient:
         priority: int = 0,
         group: str = "",
         limit_key: str = "",
+        expire_after: timedelta | None = None,
     ) -> Schedule:
         """Create or update a recurring schedule. Pass either `cron` or `every`.
 
@@ -233,12 +234,14 @@ class AsyncClient:
             priority: The priority of each task, from 0 (the default) to 9.
             group: The group of each task (default: none).
             limit_key: The limit key of each task (default: none).
+            expire_after: The time after its due time at which a waiting task expires (default: never).
 
         Returns:
             The stored schedule, including its next run times.
 
         Raises:
-            InvalidArgument: An argument is invalid. The message names it.
+            InvalidArgument: An argument is invalid. The message names it. This includes a new setting that
+                cannot do what it appears to say, such as the cron expression ``*/90 * * * *``.
         """
         schedule = build_message(
             pb.Schedule,
@@ -260,6 +263,7 @@ class AsyncClient:
             priority=priority,
             group=group,
             limit_key=limit_key,
+            expire_after_ms=None if expire_after is None else to_ms(expire_after, "expire_after"),
         )
         request = pb.SetScheduleRequest(schedule=schedule)
         return Schedule.from_message(

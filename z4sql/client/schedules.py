@@ -4,13 +4,32 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import AsyncIterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.model import build_message, to_datetime
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
+
+
+@dataclass(slots=True, frozen=True)
+class ScheduleOutcome:
+    """The outcome of an occurrence, or of consecutive occurrences that were skipped for the same reason.
+
+    Attributes:
+        at: The due time of the created task, or the time at which the last occurrence was skipped.
+        kind: ``created``, or one of the causes in `Schedule.skipped`.
+        count: The number of occurrences.
+        task_id: The task that was created, was superseded or caused the skip. It is empty for ``missed``.
+        task_state: The current state of that task, or an empty string if it has been deleted.
+    """
+
+    at: datetime
+    kind: str
+    count: int
+    task_id: str
+    task_state: str
 
 
 @dataclass(slots=True, frozen=True)
@@ -41,6 +60,11 @@ class Schedule:
         tasks: The number of tasks created so far.
         error: The reason why the schedule cannot create tasks. It is empty if the schedule can.
         lateness: The age of the oldest occurrence that has no task yet.
+        expire_after: The time after its due time at which a waiting task expires, or None for never.
+        skipped: The number of skipped occurrences by cause. ``running`` and ``waiting`` are the state of an
+            earlier task, ``missed`` is an outage, and ``superseded`` counts the tasks that were canceled
+            because they were still waiting for a retry at the next occurrence.
+        recent: Up to ten recent outcomes, newest first.
     """
 
     namespace: str
@@ -66,6 +90,9 @@ class Schedule:
     tasks: int
     error: str = ""
     lateness: timedelta = timedelta(0)
+    expire_after: timedelta | None = None
+    skipped: Mapping[str, int] = field(default_factory=dict)
+    recent: tuple[ScheduleOutcome, ...] = ()
 
     @property
     def is_redacted(self) -> bool:
@@ -75,6 +102,7 @@ class Schedule:
     @classmethod
     def from_message(cls, message: pb.Schedule) -> Schedule:
         """Convert a protobuf message."""
+        causes = pb.SkippedOccurrences.DESCRIPTOR.fields_by_name
         return cls(
             namespace=message.namespace,
             name=message.name,
@@ -101,6 +129,12 @@ class Schedule:
             tasks=message.tasks,
             error=message.error,
             lateness=timedelta(milliseconds=message.lateness_ms),
+            expire_after=timedelta(milliseconds=message.expire_after_ms) or None,
+            skipped={cause: getattr(message.skipped, cause) for cause in causes},
+            recent=tuple(
+                ScheduleOutcome(to_datetime(item.at), item.kind, item.count, item.task_id, item.task_state)
+                for item in message.recent
+            ),
         )
 
 

@@ -79,6 +79,8 @@ class DeliveryObserver(Protocol):
 
     def record_schedule_lateness(self, lateness_s: float) -> None: ...
 
+    def record_skipped(self, namespace: str, cause: str, count: int) -> None: ...
+
 
 class DeliveryContext:
     """The objects that the delivery components share during one leadership.

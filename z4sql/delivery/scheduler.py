@@ -179,6 +179,9 @@ class Scheduler:
                 self._retry_later(due, result)
                 return
             advanced = schedule_of(context.store, due.key)
+            if advanced is not None:
+                for cause, count in (Counter(advanced.skipped) - Counter(schedule.skipped)).items():
+                    context.observer.record_skipped(due.namespace, cause, count)
             is_due = advanced is not None and advanced.is_due(self._commands.clock_us())
             if is_due or context.state.clock() is not steps:
                 due.attempts += 1

@@ -194,6 +194,19 @@ def create_late_schedule_alert(namespace: str, name: str, lateness: timedelta, e
     return Alert("late", namespace, text, 0, [namespace], error, search)
 
 
+def create_skipping_schedule_alert(namespace: str, name: str, cause: str, count: int, task_id: str) -> Alert:
+    """Return the alert for a schedule whose last `count` skipped occurrences had the same cause."""
+    skipped = f"skipped {count:,} {'run' if count == 1 else 'runs'}"
+    detail = {
+        "running": f"{skipped} while task {task_id} was still running",
+        "waiting": f"{skipped} while task {task_id} was waiting for a consumer",
+        "missed": f"{skipped} because of an outage",
+        "superseded": f"canceled task {task_id}, which was still waiting for a retry at the next run",
+    }[cause]
+    search = {"ns": _join_namespaces([namespace]), "from": "-1d", "to": "+0s"}
+    return Alert("late", namespace, f"has a schedule, {name!r}, that {detail}", 0, [namespace], search=search)
+
+
 def check_errors(groups: Iterable[ErrorGroup], recent_attempts: Mapping[str, int]) -> list[Alert]:
     """Return alerts for errors that have caused many tasks to be retried or to become dead.
 

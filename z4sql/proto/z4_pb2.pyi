@@ -987,7 +987,7 @@ class ListLimitsResponse(_message.Message):
     def __init__(self, limits: _Optional[_Iterable[_Union[Limit, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class Schedule(_message.Message):
-    __slots__ = ("namespace", "name", "cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up", "catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key", "paused", "created_at", "last_at", "next_times", "tasks", "error", "lateness_ms")
+    __slots__ = ("namespace", "name", "cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up", "catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key", "expire_after_ms", "paused", "created_at", "last_at", "next_times", "tasks", "error", "lateness_ms", "skipped", "recent")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1011,6 +1011,7 @@ class Schedule(_message.Message):
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     LIMIT_KEY_FIELD_NUMBER: _ClassVar[int]
+    EXPIRE_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     PAUSED_FIELD_NUMBER: _ClassVar[int]
     CREATED_AT_FIELD_NUMBER: _ClassVar[int]
     LAST_AT_FIELD_NUMBER: _ClassVar[int]
@@ -1018,6 +1019,8 @@ class Schedule(_message.Message):
     TASKS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     LATENESS_MS_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    RECENT_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     cron: str
@@ -1034,6 +1037,7 @@ class Schedule(_message.Message):
     priority: int
     group: str
     limit_key: str
+    expire_after_ms: int
     paused: bool
     created_at: _timestamp_pb2.Timestamp
     last_at: _timestamp_pb2.Timestamp
@@ -1041,7 +1045,35 @@ class Schedule(_message.Message):
     tasks: int
     error: str
     lateness_ms: int
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., cron: _Optional[str] = ..., time_zone: _Optional[str] = ..., every_ms: _Optional[int] = ..., first_day: _Optional[str] = ..., last_day: _Optional[str] = ..., jitter_ms: _Optional[int] = ..., overlap: _Optional[str] = ..., catch_up: _Optional[str] = ..., catch_up_within_ms: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., paused: _Optional[bool] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., next_times: _Optional[_Iterable[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]]] = ..., tasks: _Optional[int] = ..., error: _Optional[str] = ..., lateness_ms: _Optional[int] = ...) -> None: ...
+    skipped: SkippedOccurrences
+    recent: _containers.RepeatedCompositeFieldContainer[ScheduleOutcome]
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., cron: _Optional[str] = ..., time_zone: _Optional[str] = ..., every_ms: _Optional[int] = ..., first_day: _Optional[str] = ..., last_day: _Optional[str] = ..., jitter_ms: _Optional[int] = ..., overlap: _Optional[str] = ..., catch_up: _Optional[str] = ..., catch_up_within_ms: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., expire_after_ms: _Optional[int] = ..., paused: _Optional[bool] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., next_times: _Optional[_Iterable[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]]] = ..., tasks: _Optional[int] = ..., error: _Optional[str] = ..., lateness_ms: _Optional[int] = ..., skipped: _Optional[_Union[SkippedOccurrences, _Mapping]] = ..., recent: _Optional[_Iterable[_Union[ScheduleOutcome, _Mapping]]] = ...) -> None: ...
+
+class SkippedOccurrences(_message.Message):
+    __slots__ = ("running", "waiting", "missed", "superseded")
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    MISSED_FIELD_NUMBER: _ClassVar[int]
+    SUPERSEDED_FIELD_NUMBER: _ClassVar[int]
+    running: int
+    waiting: int
+    missed: int
+    superseded: int
+    def __init__(self, running: _Optional[int] = ..., waiting: _Optional[int] = ..., missed: _Optional[int] = ..., superseded: _Optional[int] = ...) -> None: ...
+
+class ScheduleOutcome(_message.Message):
+    __slots__ = ("at", "kind", "count", "task_id", "task_state")
+    AT_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    TASK_STATE_FIELD_NUMBER: _ClassVar[int]
+    at: _timestamp_pb2.Timestamp
+    kind: str
+    count: int
+    task_id: str
+    task_state: str
+    def __init__(self, at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., kind: _Optional[str] = ..., count: _Optional[int] = ..., task_id: _Optional[str] = ..., task_state: _Optional[str] = ...) -> None: ...
 
 class SetScheduleRequest(_message.Message):
     __slots__ = ("schedule",)

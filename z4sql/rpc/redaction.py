@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import get_response_type
 
-_SCHEDULE_OUTPUTS = ("created_at", "last_at", "next_times", "tasks")
+_SCHEDULE_OUTPUTS = ("created_at", "last_at", "next_times", "tasks", "skipped", "recent")
 
 
 def redact_response(path: str, request: bytes, response: bytes) -> bytes:

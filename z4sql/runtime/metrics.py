@@ -154,6 +154,11 @@ class Metrics:
             "z4_schedule_lateness_seconds",
             "age of the oldest occurrence of any schedule that has no task yet",
         )
+        self._skipped = FastCounter(
+            ["z4_schedule_skipped_total"],
+            "occurrences of schedules that this peer skipped as the leader",
+            ["cause", "task_namespace"],
+        )
         self._calls = FastCounter(
             ["grpc_server_handled_total"], "completed calls by status code", ["method", "code"]
         )
@@ -254,10 +259,15 @@ class Metrics:
         if freed := self._labels.release(missing):
             for counter in (self._created, self._pushed, self._streamed, self._pulled, self._removed):
                 counter.remove(freed)
+            self._skipped.remove(freed)
 
     def record_schedule_lateness(self, lateness_s: float) -> None:
         """Record how late the latest schedule is. Only the leader does this."""
         self._schedule_lateness.set(lateness_s)
+
+    def record_skipped(self, namespace: str, cause: str, count: int) -> None:
+        """Count occurrences that the schedules of a namespace skipped."""
+        self._skipped.add(count, cause, self._labels.assign(namespace))
 
     def record_call(self, method: str, code: str) -> None:
         """Count a completed call. `code` is the name of its gRPC status."""

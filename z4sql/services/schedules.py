@@ -16,12 +16,13 @@ from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import CallError, invalid
+from z4sql.rpc.errors import CallError, invalid, upgrade_incomplete
 from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import parse, set_timestamp
 from z4sql.rpc.methods import Context, Methods, can_access, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.services.creation.responses import rejection_error
+from z4sql.services.schedule_checks import check_intent
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands import UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
@@ -47,7 +48,7 @@ _MAX_CATCH_UP_COMMANDS: Final = 3
 _NEXT_TIMES: Final = 5
 _PLANNED: Final = (
     *("cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up"),
-    *("catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key"),
+    *("catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key", "expire_after_ms"),
 )
 """The schedule fields that clients set. They have the same names in the API and in the log command."""
 
@@ -116,6 +117,8 @@ class Schedules:
         if forwarded_response is not None:
             return forwarded_response.data
         self._reports.check_disk_space()
+        if specified.expire_after_ms and self._builder.cluster_version() < 4:
+            raise upgrade_incomplete("expire_after_ms cannot be set")
         plan = command_pb2.Schedule(**{name: getattr(specified, name) for name in _PLANNED})
         name = specified.name or specified.namespace
         async with self._lock_for(specified.namespace, name):
@@ -123,6 +126,7 @@ class Schedules:
             previous = self._read(specified.namespace, name)
             try:
                 checked = validate_plan(plan, None if previous is None else previous.plan, now_us)
+                check_intent(checked, None if previous is None else previous.plan, now_us)
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
             await self._store(specified.namespace, name, checked, now_us, context)
@@ -244,9 +248,8 @@ class Schedules:
 
     def _message(self, schedule: Schedule) -> pb.Schedule:
         plan, now_us = schedule.plan, self._commands.clock_us()
-        error = find_error(
-            schedule, require_open(self._state.reader()).quotas_covering(schedule.namespace), now_us
-        )
+        reader = require_open(self._state.reader())
+        error = find_error(schedule, reader.quotas_covering(schedule.namespace), now_us)
         message = pb.Schedule(
             namespace=schedule.namespace,
             name=schedule.name,
@@ -254,6 +257,7 @@ class Schedules:
             tasks=schedule.count,
             error=str(error or ""),
             lateness_ms=schedule.lateness_us(now_us) // 1_000,
+            skipped=pb.SkippedOccurrences(**schedule.skipped),
             **{name: getattr(plan, name) for name in _PLANNED},
         )
         # Release 0.2.0 stored expressions that are too large for a response.
@@ -263,4 +267,9 @@ class Schedules:
             set_timestamp(message.last_at, schedule.last_us)
         for at_us in next_times(schedule, _NEXT_TIMES):
             set_timestamp(message.next_times.add(), at_us)
+        for outcome in schedule.history.recent:
+            added = message.recent.add(kind=outcome.kind, count=outcome.count, task_id=outcome.task_id)
+            set_timestamp(added.at, outcome.at_us)
+            if added.task_id and (task := reader.get(schedule.namespace, added.task_id, with_payload=False)):
+                added.task_state = task.state.name.lower()
         return message

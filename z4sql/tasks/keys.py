@@ -17,6 +17,7 @@ A key consists of one byte for its kind, a length-prefixed name, and big-endian 
 ``u``  unique:     namespace | unique key -> the task that holds it (`z4sql.tasks.unique_keys`)
 ``s``  schedule:   namespace | name -> next time and plan (`z4sql.tasks.schedules`)
 ``o``  occurrence: next time | namespace | name -> empty (schedules)
+``y``  history:    namespace | name -> skip counts and recent outcomes (schedules)
 ``h``  archive:    namespace -> progress of its archive (`z4sql.tasks.archives`)
 ``q``  quota:      namespace or pattern, without its length -> limits and usage (`z4sql.tasks.quotas`)
 ``k``  kept:       like ``f`` -> finished record of a task that was redriven before it was archived
@@ -65,6 +66,7 @@ REQUEST = b"r"
 UNIQUE = b"u"
 SCHEDULE = b"s"
 OCCURRENCE = b"o"
+SCHEDULE_HISTORY = b"y"
 ARCHIVE = b"h"
 QUOTA = b"q"
 RETAINED = b"k"

@@ -14,9 +14,10 @@ from __future__ import annotations
 import struct
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Protocol, assert_never
 
@@ -63,6 +64,7 @@ from z4sql.tasks.keys import (
     TASK,
     UNIQUE,
     decode_suffix,
+    format_id,
     namespace_prefix,
     sequence_of,
 )
@@ -91,6 +93,7 @@ from z4sql.tasks.record import (
     FLAG_BY_CLOCK,
     FLAGS_AT,
     NEVER,
+    NONE,
     Extra,
     Record,
     State,
@@ -680,9 +683,51 @@ class _ApplyBatch:
         quotas = self._quotas.covering(namespace_prefix(occurrence.namespace.encode()))
         if quotas and find_violation(quotas, len(records), sum(map(task_size, records))):
             return CREATED.pack(CreateOutcome.OVER_QUOTA, 0, _delay_base_us(command))
+        superseded_id = self._supersede_retry(command.create_tasks) if self._cluster_version >= 4 else ""
         result = self._create(command, first)
         self._schedules.advance(occurrence, created_count(command.create_tasks, result))
+        if self._cluster_version >= 4:
+            self._schedules.record(occurrence, [*self._list_outcomes(command, result, superseded_id)])
         return result
+
+    def _supersede_retry(self, create: pb.CreateTasks) -> str:
+        """Cancel the schedule's earlier task if it only waits for a retry. Return its ID, or "" if not."""
+        if not create.unique_tasks:
+            return ""
+        name, now = Record(create.records[0]).extras[Extra.UNIQUE_KEY], self._lanes.now
+        holder = key_holder(self._tasks, create.task_keys[0][:-8], name, now)
+        if holder is None or holder.record is None or not holder.waits:
+            return ""
+        record = Record(holder.record)
+        now_us = now.clock_us if record.flags & FLAG_BY_CLOCK else now.monotonic_us
+        if record.last_attempt_at_us == NONE or record.next_attempt_at_us <= now_us:
+            return ""
+        cancel = pb.ChangeTask(id_key=holder.id_key, kind=pb.ChangeTask.CANCEL)
+        change_task(self._tasks, cancel, now, by_clock=True)
+        return format_id(*decode_suffix(holder.id_key[-SUFFIX_BYTES:]))
+
+    def _list_outcomes(
+        self, command: pb.Command, result: bytes, superseded_id: str
+    ) -> Iterator[pb.ScheduleHistory.Outcome]:
+        """Yield the outcomes of the occurrences of a command that was just applied, oldest first."""
+        create, now = command.create_tasks, self._lanes.now
+        outcome = partial(pb.ScheduleHistory.Outcome, at_us=now.clock_us, count=1)
+        if superseded_id:
+            yield outcome(kind="superseded", task_id=superseded_id)
+        if create.occurrence.missed:
+            yield outcome(kind="missed", count=create.occurrence.missed)
+        first, items = CREATED.unpack_from(result)[1], item_outcomes(create, result)
+        for position, task_key in enumerate(create.task_keys):
+            if not items or items[position] == ItemOutcome.CREATED:
+                at_us, sequence = decode_suffix(task_key[-8:] + _SEQUENCE.pack(first + position))
+                yield outcome(kind="created", at_us=at_us, task_id=format_id(at_us, sequence))
+            elif items[position] == ItemOutcome.KNOWN:
+                name = Record(create.records[position]).extras[Extra.UNIQUE_KEY]
+                if holder := self._tasks.unique_keys.holder(task_key[:-8], name, now.monotonic_us):
+                    task_id = format_id(*decode_suffix(holder.id_key[-SUFFIX_BYTES:]))
+                    cause = "waiting" if holder.waits else "running"
+                    is_replaced = create.unique_tasks[position].on_existing == pb.UniqueTask.REPLACE
+                    yield outcome(kind="created" if is_replaced else cause, task_id=task_id)
 
     def _change_once(self, command: pb.Command, now: ClusterMoment) -> bytes:
         """Change a task, or return the original result if the request ID is a retry."""

@@ -45,6 +45,7 @@ from z4sql.tasks.quotas import Quota, quotas_covering, quotas_in
 from z4sql.tasks.record import Record, State, inline_payload, order_of, read_header
 from z4sql.tasks.schedules import (
     Schedule,
+    scan_histories,
     scan_occurrences,
     schedule_key,
     schedule_names,
@@ -393,6 +394,10 @@ class TaskReader:
         """
         ns_prefix = namespace_prefix(validate_namespace(namespace)) if namespace else b""
         return schedules_in(self._store, ns_prefix, after)
+
+    def schedule_histories(self) -> Iterator[tuple[str, str, pb.ScheduleHistory]]:
+        """Yield the namespace, the name and the history of every schedule that has had an occurrence."""
+        return scan_histories(self._store)
 
     def late_schedules(self, until_us: int) -> Iterator[tuple[str, str]]:
         """Yield the namespace and name of each schedule that was due by ``until_us``, the oldest first."""

@@ -14,7 +14,7 @@ import struct
 from calendar import monthrange
 from collections.abc import Iterator, Sequence
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import MAXYEAR, UTC, date, datetime, timedelta, tzinfo
 from difflib import get_close_matches
 from functools import cache, lru_cache
@@ -28,10 +28,19 @@ from raftcore import Batch, Store, require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
-from z4sql.tasks.keys import BIAS, OCCURRENCE, SCHEDULE, TIME_BYTES, namespace_prefix, time_bytes
+from z4sql.tasks.keys import (
+    BIAS,
+    OCCURRENCE,
+    SCHEDULE,
+    SCHEDULE_HISTORY,
+    TIME_BYTES,
+    namespace_prefix,
+    time_bytes,
+)
 from z4sql.tasks.model import NewTask, validate_name, validate_new_namespace
 from z4sql.tasks.quotas import Quota, find_violation
 from z4sql.tasks.record import metadata_json
+from z4sql.times import format_duration
 
 MAX_NAME_BYTES: Final = 200
 MAX_CRON_LENGTH: Final = 1_024
@@ -39,8 +48,11 @@ MAX_CRON_LENGTH: Final = 1_024
 MIN_EVERY_MS: Final = 1_000
 MAX_EVERY_MS: Final = 366 * 86_400_000
 MAX_JITTER_MS: Final = 86_400_000
+MAX_EXPIRE_AFTER_MS: Final = 366 * 86_400_000
 OVERLAPS: Final = ("skip", "queue", "all")
 CATCH_UPS: Final = ("last", "none", "all")
+SKIP_CAUSES: Final = ("running", "waiting", "missed", "superseded")
+"""The reasons why an occurrence is skipped. Each is the name of a counter in `pb.ScheduleHistory`."""
 CATCH_UP_WITHIN_MS: Final = 7 * 86_400_000
 """The default for how far back missed occurrences are created if catch_up is "all", in milliseconds."""
 ON_TIME_US: Final = 60_000_000
@@ -60,6 +72,10 @@ MAX_BACKLOG_COMMAND_BYTES: Final = 512 << 10
 _MAX_CLEARED_SCHEDULES: Final = 1_000
 _MAX_CLEARED_BYTES: Final = 16 << 20
 """The limits for one step of deleting a namespace. They must be the same on all replicas."""
+_MAX_OUTCOMES: Final = 10
+"""The number of recent outcomes that are stored. It must be the same on all replicas."""
+_MAX_COUNTED: Final = 100
+"""The number of missed cron occurrences that are counted one by one. Any more are extrapolated."""
 _STATE: Final = struct.Struct("<qqQ")
 """The stored state of a schedule: its next time, its last time and the number of tasks created."""
 _NEVER: Final = 0
@@ -95,6 +111,13 @@ class Schedule:
     """The time of the last occurrence, even if it was skipped because of an unfinished earlier task."""
     count: int
     """The number of tasks that the schedule has created."""
+    history: pb.ScheduleHistory = field(default_factory=pb.ScheduleHistory)
+    """The skip counts and the recent outcomes. It is empty below cluster version 4."""
+
+    @property
+    def skipped(self) -> dict[str, int]:
+        """The number of skipped occurrences by cause."""
+        return {cause: getattr(self.history, cause) for cause in SKIP_CAUSES}
 
     @property
     def key(self) -> bytes:
@@ -112,13 +135,13 @@ def schedules_in(store: Store, ns_prefix: bytes = b"", after: bytes = b"") -> It
     """Yield the schedules after the key ``after``, in the namespace ``ns_prefix`` or in all."""
     lo, hi = SCHEDULE + ns_prefix, SCHEDULE + ns_prefix + b"\xff"
     for key, value in store.scan(max(lo, after + b"\0"), hi):
-        yield _decode(key, value)
+        yield _decode(store, key, value)
 
 
 def schedule_of(store: Store, key: bytes) -> Schedule | None:
     """Return the schedule stored under ``key``, or None."""
     value = store.get(key)
-    return None if value is None else _decode(key, value)
+    return None if value is None else _decode(store, key, value)
 
 
 def schedule_key(namespace: str, name: str) -> bytes:
@@ -138,10 +161,21 @@ def scan_occurrences(store: Store, after: tuple[int, bytes] | None = None) -> It
         yield int.from_bytes(key[1 : 1 + TIME_BYTES], "big") - BIAS, SCHEDULE + key[1 + TIME_BYTES :]
 
 
-def _decode(key: bytes, value: bytes) -> Schedule:
+def scan_histories(store: Store) -> Iterator[tuple[str, str, pb.ScheduleHistory]]:
+    """Yield the namespace, the name and the history of every schedule that has had an occurrence."""
+    for key, value in store.scan(SCHEDULE_HISTORY, bytes([SCHEDULE_HISTORY[0] + 1])):
+        yield *schedule_names(key), pb.ScheduleHistory.FromString(value)
+
+
+def _history_key(key: bytes) -> bytes:
+    return SCHEDULE_HISTORY + key[1:]
+
+
+def _decode(store: Store, key: bytes, value: bytes) -> Schedule:
     next_us, last_us, count = _STATE.unpack_from(value)
     plan = pb.Schedule.FromString(value[_STATE.size :])
-    return Schedule(*schedule_names(key), plan, next_us or None, last_us or None, count)
+    history = pb.ScheduleHistory.FromString(store.get(_history_key(key)) or b"")
+    return Schedule(*schedule_names(key), plan, next_us or None, last_us or None, count, history)
 
 
 class ScheduleTable:
@@ -189,6 +223,22 @@ class ScheduleTable:
         state = _STATE.pack(occurrence.next_us, occurrence.last_us or last_us, count + created)
         self._put(key, previous, state + previous[_STATE.size :])
 
+    def record(self, occurrence: pb.Occurrence, outcomes: Sequence[pb.ScheduleHistory.Outcome]) -> None:
+        """Add ``outcomes``, oldest first, to the history of the schedule of ``occurrence``."""
+        key = _history_key(schedule_key(occurrence.namespace, occurrence.name))
+        history = pb.ScheduleHistory.FromString(self._read(key) or b"")
+        for outcome in outcomes:
+            if outcome.kind in SKIP_CAUSES:
+                setattr(history, outcome.kind, getattr(history, outcome.kind) + outcome.count)
+            latest = history.recent[0] if history.recent else None
+            if latest is not None and (latest.kind, latest.task_id) == (outcome.kind, outcome.task_id):
+                latest.at_us, latest.count = outcome.at_us, latest.count + outcome.count
+            else:
+                history.recent.insert(0, outcome)
+        del history.recent[_MAX_OUTCOMES:]
+        self._unwritten[key] = value = history.SerializeToString()
+        self._batch.put(key, value)
+
     def clear(self, ns_prefix: bytes, *, is_bounded: bool) -> bool:
         """Delete the schedules of a length-prefixed namespace, and return True if none remain.
 
@@ -214,6 +264,8 @@ class ScheduleTable:
             self._batch.delete(OCCURRENCE + time_bytes(old_next_us) + key[1:])
         if value is None:
             self._batch.delete(key)
+            self._batch.delete(_history_key(key))
+            self._unwritten[_history_key(key)] = None
         else:
             self._batch.put(key, value)
             if (index_time_us := _STATE.unpack_from(value)[0]) != _NEVER:
@@ -275,6 +327,21 @@ class Calendar:
             else:
                 until_us = middle_us
         return last_us
+
+    def count(self, from_us: int, before_us: int) -> int:
+        """Count the occurrences from the known occurrence ``from_us`` to just before ``before_us``.
+
+        For a cron expression, a result above `_MAX_COUNTED` is an estimate.
+        """
+        before_us = min(before_us, self._end_us or before_us)
+        at_us: int | None = from_us
+        for count in range(_MAX_COUNTED):
+            if at_us is None or at_us >= before_us:
+                return count
+            at_us = self.after(at_us)
+        if at_us is None or at_us >= before_us:
+            return _MAX_COUNTED
+        return -((from_us - before_us) * _MAX_COUNTED // (at_us - from_us))
 
     def _next_interval(self, at_us: int) -> int:
         first_us = self._anchor_us if self._first_us is None else self._first_us
@@ -341,7 +408,10 @@ def _parse_cron(expression: str, zone: tzinfo) -> CronSim:
     try:
         return _Cron(expression, _EPOCH.astimezone(zone))
     except CronSimError as problem:
-        raise InvalidTask("cron", f"{problem}; the fields are {_FIELDS}, as in 0 9 * * MON") from None
+        hint = f"the fields are {_FIELDS}, as in 0 9 * * MON"
+        if "day-of-month" in str(problem):
+            hint = "the day must exist in one of the months. Use L for the last day of a month"
+        raise InvalidTask("cron", f"{problem}; {hint}") from None
 
 
 _MACHINE_SPECIFIC_ZONES: Final = frozenset({"localtime", "Factory"})
@@ -370,11 +440,11 @@ def _parse_zone(name: str) -> tzinfo:
         raise InvalidTask("time_zone", f"unknown time zone {name!r}; {hint}") from None
 
 
-def _day(field: str, text: str) -> date | None:
+def _day(name: str, text: str) -> date | None:
     try:
         return date.fromisoformat(text) if text else None
     except ValueError:
-        raise InvalidTask(field, f"invalid date {text!r}; use the format YYYY-MM-DD") from None
+        raise InvalidTask(name, f"invalid date {text!r}; use the format YYYY-MM-DD") from None
 
 
 _TIMES: Final = ("cron", "every_ms", "time_zone", "first_day", "last_day")
@@ -408,16 +478,18 @@ def validate_plan(given: pb.Schedule, previous: pb.Schedule | None, now_us: int)
             "every_ms",
             (f"must be between {MIN_EVERY_MS} (1 second) and {MAX_EVERY_MS} (366 days), got {plan.every_ms}"),
         )
-    if plan.jitter_ms > MAX_JITTER_MS:
-        raise InvalidTask("jitter_ms", f"must not exceed {MAX_JITTER_MS} (1 day), got {plan.jitter_ms}")
+    for name, max_ms in (("jitter_ms", MAX_JITTER_MS), ("expire_after_ms", MAX_EXPIRE_AFTER_MS)):
+        if (value_ms := getattr(plan, name)) > max_ms:
+            limit = format_duration(timedelta(milliseconds=max_ms))
+            raise InvalidTask(name, f"must not exceed {max_ms} ({limit}), got {value_ms}")
     plan.catch_up = plan.catch_up or CATCH_UPS[0]
     if not plan.overlap:
         # With catch_up = all, missed occurrences must not be skipped while the first one runs.
         backlog_overlap = "all" if plan.group or plan.limit_key else "queue"
         plan.overlap = backlog_overlap if plan.catch_up == "all" else OVERLAPS[0]
-    for field, value, known in (("overlap", plan.overlap, OVERLAPS), ("catch_up", plan.catch_up, CATCH_UPS)):
+    for name, value, known in (("overlap", plan.overlap, OVERLAPS), ("catch_up", plan.catch_up, CATCH_UPS)):
         if value not in known:
-            raise InvalidTask(field, f"must be one of {', '.join(known)}, got {value!r}")
+            raise InvalidTask(name, f"must be one of {', '.join(known)}, got {value!r}")
     if plan.catch_up_within_ms and plan.catch_up != "all":
         raise InvalidTask("catch_up_within_ms", "requires catch_up = all")
     if plan.overlap == "queue" and (plan.group or plan.limit_key):
@@ -434,7 +506,10 @@ def validate_plan(given: pb.Schedule, previous: pb.Schedule | None, now_us: int)
     plan.created_at_us = now_us if previous is None else previous.created_at_us
     is_unchanged = previous is not None and has_same_times(plan, previous)
     if Calendar(plan).after(now_us) is None and not is_unchanged:
-        raise InvalidTask("last_day" if plan.last_day else "cron", "the schedule has no future occurrences")
+        hint = "choose a later last_day" if plan.last_day else "choose a day that occurs in the given months"
+        raise InvalidTask(
+            "last_day" if plan.last_day else "cron", f"the schedule has no future occurrences; {hint}"
+        )
     return plan
 
 
@@ -547,7 +622,8 @@ class ScheduleCommands:
         max_tasks = max(1, min(MAX_TASKS_PER_COMMAND, MAX_BACKLOG_COMMAND_BYTES // size_bytes))
         while max_tasks > 1 and find_violation(quotas, max_tasks, max_tasks * size_bytes):
             max_tasks //= 2
-        times, next_us = find_due_occurrences(schedule, self.clock_us(), max_tasks)
+        now_us = self.clock_us()
+        times, next_us = find_due_occurrences(schedule, now_us, max_tasks)
         if times and (violation := find_violation(quotas, 1, size_bytes)):
             raise violation
         occurrence = pb.Occurrence(
@@ -557,6 +633,9 @@ class ScheduleCommands:
             next_us=next_us or _NEVER,
             last_us=times[-1] if times else _NEVER,
         )
+        if schedule.is_due(now_us) and self._builder.cluster_version() >= 4:
+            before_us = times[0] if times else now_us + 1
+            occurrence.missed = Calendar(schedule.plan).count(occurrence.due_us, before_us)
         tasks = [_task(schedule.namespace, schedule.name, schedule.plan, at_us) for at_us in times]
         if times and (schedule.last_us or 0) > times[0] and tasks[0].unique_key:
             # The previous task may be waiting for a future time that came from a wrong clock.
@@ -609,6 +688,7 @@ def _task(namespace: str, name: str, plan: pb.Schedule, at_us: int | None) -> Ne
         {**plan.metadata, "schedule": name},
         plan.payload,
         at_us,
+        expire_at_us=at_us + plan.expire_after_ms * 1_000 if at_us and plan.expire_after_ms else None,
         priority=plan.priority,
         group=schedule_label if plan.overlap == "queue" else plan.group,
         limit_key=plan.limit_key,

@@ -11,7 +11,7 @@ import asyncio
 import json
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import islice
@@ -35,6 +35,7 @@ from z4sql.diagnostics.alerts import (
     check_errors,
     check_overdue,
     create_late_schedule_alert,
+    create_skipping_schedule_alert,
 )
 from z4sql.rpc.auth import OVERVIEW, Guard
 from z4sql.rpc.errors import CallError
@@ -43,7 +44,7 @@ from z4sql.services.context import ServiceContext
 from z4sql.services.live_tables import LiveTables
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import State
-from z4sql.tasks.schedules import find_error
+from z4sql.tasks.schedules import SKIP_CAUSES, find_error
 from z4sql.times import format_timestamp
 from z4sql.web.cluster_history import ClusterHistory
 from z4sql.web.gateway import CONTENT_TYPE, error_response
@@ -82,6 +83,9 @@ _LATE: Final = timedelta(microseconds=_LATE_US)
 """How long a task must have been due to count as overdue. Until then it is about to be delivered."""
 _MAX_OVERDUE: Final = 100_000
 """Maximum number of overdue tasks that are counted, across all namespaces."""
+_RECENT_SKIP_US: Final = 86_400_000_000
+"""A skipped occurrence is reported for this long, or until two later occurrences have created tasks."""
+_MAX_CHECKED_SCHEDULES: Final = 10_000
 _LATE_SCHEDULE_US: Final = 10_000_000
 """A schedule is reported once it is this late, which is longer than an election takes."""
 
@@ -265,7 +269,7 @@ class Overview:
             + check_blocked_lanes(blocked)
             + check_errors(charts.errors, charts.attempted)
         )
-        list_alerts += await asyncio.to_thread(_find_late_schedules, reader, grant, self._clock.now_us())
+        list_alerts += await asyncio.to_thread(_check_schedules, reader, grant, self._clock.now_us())
         list_alerts = [*self._history.list_alerts(), *sorted(list_alerts, key=lambda alert: -alert.tasks)]
         alert_kinds = {name: alert.kind for alert in reversed(list_alerts) for name in alert.namespaces}
         # The sort is stable, and `namespaces` has the largest first.
@@ -512,8 +516,8 @@ def _find_overdue(
     return found
 
 
-def _find_late_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[Alert]:
-    """Return the latest schedules in the namespaces of ``grant``. This runs in a thread."""
+def _check_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[Alert]:
+    """Return alerts for late and skipping schedules in the namespaces of ``grant``. This runs in a thread."""
     found = []
     try:
         names = (
@@ -524,9 +528,20 @@ def _find_late_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[
                 error = find_error(schedule, reader.quotas_covering(namespace), now_us)
                 lateness = timedelta(microseconds=schedule.lateness_us(now_us))
                 found.append(create_late_schedule_alert(namespace, name, lateness, str(error or "")))
+        found += islice(_find_skipping_schedules(reader, grant, now_us), _MAX_LISTED)
     except StorageError:
         return []  # A snapshot is replacing the state.
     return found
+
+
+def _find_skipping_schedules(reader: TaskReader, grant: Grant, now_us: int) -> Iterator[Alert]:
+    """Yield an alert for each active schedule that has recently skipped an occurrence."""
+    for namespace, name, history in islice(reader.schedule_histories(), _MAX_CHECKED_SCHEDULES):
+        skip = next((outcome for outcome in history.recent[:2] if outcome.kind in SKIP_CAUSES), None)
+        if skip is None or skip.at_us < now_us - _RECENT_SKIP_US or not grant.allows(namespace):
+            continue
+        if (schedule := reader.schedule(namespace, name)) is not None and not schedule.plan.paused:
+            yield create_skipping_schedule_alert(namespace, name, skip.kind, skip.count, skip.task_id)
 
 
 def _filter_with_lanes(reader: TaskReader, names: Iterable[str]) -> list[str]:

@@ -135,6 +135,19 @@ groups:
           summary: "A schedule in {{ $labels.job }} is {{ $value | humanizeDuration }} late"
           action: "Find it in the console's overview or with `z4t schedule list`. `z4t schedule get` prints its error."
 
+      - alert: Z4SchedulesSkipping
+        # The second term covers the first skip on a leader, before which the series does not exist.
+        expr: >-
+          sum by (job, task_namespace, cause) (
+            increase(z4_schedule_skipped_total[30m]) > 0
+            or (z4_schedule_skipped_total unless z4_schedule_skipped_total offset 30m)
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A schedule in {{ $labels.task_namespace }} skipped occurrences (cause: {{ $labels.cause }})"
+          action: "Open the console's Schedules view, or run `z4t schedule get`, to find the task that caused it."
+
       - alert: Z4DeadTasksIncreasing
         expr: >-
           sum by (job, task_namespace) (z4_tasks{state="dead"})

@@ -253,7 +253,7 @@ def view_urls(env: ConsoleCluster, namespace: str) -> list[str]:
     (task, *_) = env.client.list(namespace)
     name = quote(namespace, safe="")
     return [
-        *("#/", "#/tasks", "#/namespaces", "#/cluster", "#/keys", "#/sql"),
+        *("#/", "#/tasks", "#/namespaces", "#/schedules", "#/cluster", "#/keys", "#/sql"),
         *(f"#/namespaces/{name}", f"#/tasks/{name}/{task.id}", f"#/tasks?ns={name}"),
     ]
 
@@ -1104,6 +1104,29 @@ def test_schedules_can_be_run_and_paused_from_namespace_view(
     press(page, "Undo")
     expect(row.get_by_role("button", name="Pause")).to_be_visible()
     wait_for(lambda: not env.client.schedules.get("weekly").paused, 10, "the schedule to resume")
+
+
+@pytest.mark.long
+def test_skipped_runs_appear_in_the_schedules_view_the_overview_and_sql(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    env.client.schedule("feeds", every=timedelta(seconds=1))
+    page = console.open("#/schedules")
+    row = page.get_by_role("row", name="feeds")
+    expect(row).to_contain_text("skipped (waiting)", timeout=30_000)
+    open_view(page, "#/")
+    expect(page.locator("main")).to_contain_text("has a schedule, 'feeds', that skipped", timeout=30_000)
+    query = {"query": "SELECT last_outcome, skipped_waiting > 0 FROM schedules WHERE name = 'feeds'"}
+    assert env.ask("/v1/sql", query).content["rows"] == [["waiting", 1]]
+    open_view(page, "#/schedules")
+    row.get_by_role("button", name="Pause").click()
+    expect(row).to_contain_text("paused")
+    (task,) = env.client.list("feeds")
+    env.client.cancel("feeds", task.id)
+    row.get_by_role("button", name="Run now").click()
+    expect(page.get_by_text("Task created")).to_be_visible()
+    row.get_by_role("link", name="canceled").click()
+    expect(page.get_by_role("heading", name="History")).to_be_visible()
 
 
 @pytest.mark.long

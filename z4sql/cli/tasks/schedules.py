@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
+from dataclasses import asdict
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -16,9 +17,9 @@ from z4sql.cli.tasks.tasks import add_content_flags, parse_metadata_arguments, r
 from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:
-    from z4sql.client import Schedule
+    from z4sql.client import Schedule, ScheduleOutcome
 
-_TITLES: Final = ("namespace", "name", "when", "next at", "tasks")
+_TITLES: Final = ("namespace", "name", "when", "next at", "tasks", "skipped")
 _add_schedule_command = partial(
     add_command,
     about={
@@ -92,6 +93,12 @@ def add(commands: Commands) -> None:
         type=parse_duration_argument,
         metavar="DURATION",
         help="maximum age of the missed runs for --catch-up all (default: 7d)",
+    )
+    create.add_argument(
+        "--expire-after",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="time after its due time at which a waiting task expires (default: never)",
     )
     add_content_flags(create)
     list_parser = add_command(
@@ -169,6 +176,7 @@ def _create(options: argparse.Namespace) -> None:
             priority=options.priority,
             group=options.group,
             limit_key=options.limit_key,
+            expire_after=options.expire_after,
         )
     _print(options, schedule)
 
@@ -231,7 +239,15 @@ def _format_row(schedule: Schedule) -> tuple[str, ...]:
         next_at = format_timestamp(schedule.next_times[0])
     if schedule.error:
         next_at += " (failing)"
-    return schedule.namespace, schedule.name, _format_recurrence(schedule), next_at, str(schedule.tasks)
+    counts = map(str, (schedule.tasks, sum(schedule.skipped.values())))
+    return schedule.namespace, schedule.name, _format_recurrence(schedule), next_at, *counts
+
+
+def _format_outcome(outcome: ScheduleOutcome) -> str:
+    """Describe an outcome on one line, with its task and the current state of that task."""
+    text = outcome.kind if outcome.kind == "created" else f"{outcome.count} skipped ({outcome.kind})"
+    task = f", task {outcome.task_id} is {outcome.task_state or 'deleted'}" if outcome.task_id else ""
+    return f"{format_timestamp(outcome.at)} {text}{task}"
 
 
 def _schedule_json(schedule: Schedule) -> dict[str, object]:
@@ -244,7 +260,11 @@ def _schedule_json(schedule: Schedule) -> dict[str, object]:
         "created_at": format_timestamp(schedule.created_at),
         "tasks": schedule.tasks,
         "next_times": list(map(format_timestamp, schedule.next_times)),
+        "skipped": schedule.skipped,
+        "recent": [asdict(outcome) | {"at": format_timestamp(outcome.at)} for outcome in schedule.recent],
     }
+    if schedule.expire_after:
+        fields["expire_after_seconds"] = schedule.expire_after.total_seconds()
     if schedule.every is None:
         fields |= {"cron": schedule.cron, "time_zone": schedule.time_zone}
     else:
@@ -286,6 +306,7 @@ def _print(options: argparse.Namespace, schedule: Schedule) -> None:
         ("first day", str(schedule.first_day or "")),
         ("last day", str(schedule.last_day or "")),
         ("jitter", f"up to {format_duration(schedule.jitter)}" if schedule.jitter else ""),
+        ("expire after", format_duration(schedule.expire_after) if schedule.expire_after else ""),
         ("overlap", schedule.overlap),
         ("catch up", schedule.catch_up + within),
         ("paused", "yes" if schedule.paused else ""),
@@ -297,5 +318,7 @@ def _print(options: argparse.Namespace, schedule: Schedule) -> None:
             for at, time in enumerate(schedule.next_times)
         ),
         ("tasks", str(schedule.tasks)),
+        ("skipped", ", ".join(f"{count} ({cause})" for cause, count in schedule.skipped.items() if count)),
+        *(("" if at else "recent", _format_outcome(outcome)) for at, outcome in enumerate(schedule.recent)),
     ]
     print_pairs(pairs)

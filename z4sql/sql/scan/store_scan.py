@@ -526,7 +526,7 @@ def build_schedules_table(definition: TableDefinition, store: Store) -> pa.Table
     reader = TaskReader(store)
     rows: list[Row] = []
     for schedule in reader.schedules():
-        plan = schedule.plan
+        plan, latest = schedule.plan, next(iter(schedule.history.recent), None)
         rows.append(
             {
                 "namespace": schedule.namespace,
@@ -542,6 +542,10 @@ def build_schedules_table(definition: TableDefinition, store: Store) -> pa.Table
                 "last_at": schedule.last_us,
                 "tasks": schedule.count,
                 "created_at": plan.created_at_us,
+                "expire_after_seconds": plan.expire_after_ms / 1000 or None,
+                **{f"skipped_{cause}": count for cause, count in schedule.skipped.items()},
+                "last_outcome": latest.kind if latest else None,
+                "last_task_id": (latest.task_id or None) if latest else None,
             }
         )
     return build_table(definition, rows)

@@ -288,18 +288,45 @@ class CreateTasks(_message.Message):
     def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., records: _Optional[_Iterable[bytes]] = ..., payloads: _Optional[_Mapping[int, bytes]] = ..., requests: _Optional[_Mapping[int, Request]] = ..., clock_us: _Optional[int] = ..., by_clock: _Optional[bool] = ..., orders: _Optional[_Iterable[bytes]] = ..., unique_tasks: _Optional[_Mapping[int, UniqueTask]] = ..., occurrence: _Optional[_Union[Occurrence, _Mapping]] = ...) -> None: ...
 
 class Occurrence(_message.Message):
-    __slots__ = ("namespace", "name", "due_us", "next_us", "last_us")
+    __slots__ = ("namespace", "name", "due_us", "next_us", "last_us", "missed")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     DUE_US_FIELD_NUMBER: _ClassVar[int]
     NEXT_US_FIELD_NUMBER: _ClassVar[int]
     LAST_US_FIELD_NUMBER: _ClassVar[int]
+    MISSED_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     due_us: int
     next_us: int
     last_us: int
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., due_us: _Optional[int] = ..., next_us: _Optional[int] = ..., last_us: _Optional[int] = ...) -> None: ...
+    missed: int
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., due_us: _Optional[int] = ..., next_us: _Optional[int] = ..., last_us: _Optional[int] = ..., missed: _Optional[int] = ...) -> None: ...
+
+class ScheduleHistory(_message.Message):
+    __slots__ = ("running", "waiting", "missed", "superseded", "recent")
+    class Outcome(_message.Message):
+        __slots__ = ("at_us", "kind", "count", "task_id")
+        AT_US_FIELD_NUMBER: _ClassVar[int]
+        KIND_FIELD_NUMBER: _ClassVar[int]
+        COUNT_FIELD_NUMBER: _ClassVar[int]
+        TASK_ID_FIELD_NUMBER: _ClassVar[int]
+        at_us: int
+        kind: str
+        count: int
+        task_id: str
+        def __init__(self, at_us: _Optional[int] = ..., kind: _Optional[str] = ..., count: _Optional[int] = ..., task_id: _Optional[str] = ...) -> None: ...
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    MISSED_FIELD_NUMBER: _ClassVar[int]
+    SUPERSEDED_FIELD_NUMBER: _ClassVar[int]
+    RECENT_FIELD_NUMBER: _ClassVar[int]
+    running: int
+    waiting: int
+    missed: int
+    superseded: int
+    recent: _containers.RepeatedCompositeFieldContainer[ScheduleHistory.Outcome]
+    def __init__(self, running: _Optional[int] = ..., waiting: _Optional[int] = ..., missed: _Optional[int] = ..., superseded: _Optional[int] = ..., recent: _Optional[_Iterable[_Union[ScheduleHistory.Outcome, _Mapping]]] = ...) -> None: ...
 
 class SetSchedule(_message.Message):
     __slots__ = ("namespace", "name", "plan", "next_us", "keep_next")
@@ -326,7 +353,7 @@ class SetQuota(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., max_tasks: _Optional[int] = ..., max_bytes: _Optional[int] = ...) -> None: ...
 
 class Schedule(_message.Message):
-    __slots__ = ("cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up", "catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key", "paused", "anchor_us", "created_at_us")
+    __slots__ = ("cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up", "catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key", "paused", "anchor_us", "created_at_us", "expire_after_ms")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -351,6 +378,7 @@ class Schedule(_message.Message):
     PAUSED_FIELD_NUMBER: _ClassVar[int]
     ANCHOR_US_FIELD_NUMBER: _ClassVar[int]
     CREATED_AT_US_FIELD_NUMBER: _ClassVar[int]
+    EXPIRE_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     cron: str
     time_zone: str
     every_ms: int
@@ -368,7 +396,8 @@ class Schedule(_message.Message):
     paused: bool
     anchor_us: int
     created_at_us: int
-    def __init__(self, cron: _Optional[str] = ..., time_zone: _Optional[str] = ..., every_ms: _Optional[int] = ..., first_day: _Optional[str] = ..., last_day: _Optional[str] = ..., jitter_ms: _Optional[int] = ..., overlap: _Optional[str] = ..., catch_up: _Optional[str] = ..., catch_up_within_ms: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., paused: _Optional[bool] = ..., anchor_us: _Optional[int] = ..., created_at_us: _Optional[int] = ...) -> None: ...
+    expire_after_ms: int
+    def __init__(self, cron: _Optional[str] = ..., time_zone: _Optional[str] = ..., every_ms: _Optional[int] = ..., first_day: _Optional[str] = ..., last_day: _Optional[str] = ..., jitter_ms: _Optional[int] = ..., overlap: _Optional[str] = ..., catch_up: _Optional[str] = ..., catch_up_within_ms: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., paused: _Optional[bool] = ..., anchor_us: _Optional[int] = ..., created_at_us: _Optional[int] = ..., expire_after_ms: _Optional[int] = ...) -> None: ...
 
 class UniqueTask(_message.Message):
     __slots__ = ("on_existing", "period_us")

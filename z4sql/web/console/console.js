@@ -4,7 +4,7 @@ import { clusterView, fetchClusterStatus } from "./cluster.js";
 import { h, disableActions, icon, logo, stateIcon } from "./dom.js";
 import { installShortcuts } from "./keyboard.js";
 import { keysView } from "./keys.js";
-import { parseRoute, toCluster, toKeys, toNamespaces, toSql, toTask, toTasks } from "./links.js";
+import { parseRoute, toCluster, toKeys, toNamespaces, toSchedules, toSql, toTask, toTasks } from "./links.js";
 import { namespaceView, namespaceListView } from "./namespaces.js";
 import { overviewView } from "./overview.js";
 import {
@@ -19,6 +19,7 @@ import {
   abortViewRequests,
 } from "./api.js";
 import { isPinned, pin, pinList, unpin } from "./pins.js";
+import { schedulesView } from "./schedules.js";
 import { isId, findTaskById } from "./search.js";
 import { sqlView } from "./sql.js";
 import { taskView } from "./task.js";
@@ -48,6 +49,13 @@ const VIEWS = {
     href: toNamespaces(),
     key: "n",
     iconPath: "M8 2l6 3-6 3-6-3zM2 8l6 3 6-3M2 11l6 3 6-3",
+  },
+  schedules: {
+    load: schedulesView,
+    title: "Schedules",
+    href: toSchedules(),
+    key: "r",
+    iconPath: "M2.5 3.5h11v10h-11zM2.5 6.5h11M5.5 2v3M10.5 2v3",
   },
   cluster: {
     load: clusterView,

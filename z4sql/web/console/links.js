@@ -28,6 +28,7 @@ export const toTasksBetween = (from, to, query) => {
 export const toCluster = () => buildHash(["cluster"]);
 export const toNamespaces = (query) => buildHash(["namespaces"], query);
 export const toNamespace = (name) => buildHash(["namespaces", name]);
+export const toSchedules = (query) => buildHash(["schedules"], query);
 export const toKeys = (query) => buildHash(["keys"], query);
 export const toSql = (q) => buildHash(["sql"], { q });
 

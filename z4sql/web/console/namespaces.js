@@ -5,6 +5,7 @@ import { consumersUnavailable } from "./cluster.js";
 import { showDialog, actionButton, emptyState, h, stateIcon, panel, table, alertBadge } from "./dom.js";
 import { encodeListItem, toNamespace, toNamespaces, toTasks, toTasksBetween } from "./links.js";
 import { QUERY_TIMEOUT, call, fetchOverview, placeholders, queryRows } from "./api.js";
+import { schedulesPanel } from "./schedules.js";
 import { escapeLike, exactTerm } from "./search.js";
 import { taskTable } from "./tasks.js";
 import {
@@ -296,46 +297,6 @@ function batchesPanel(namespace, batches) {
         countCell(dead),
         countCell(canceled + expired),
         countCell(callbacks),
-      ]),
-    ),
-  );
-  section.classList.add("spaced");
-  return section;
-}
-
-// Render a namespace's schedules and their action buttons.
-function schedulesPanel({ schedules, nextPageToken }, { hasRole, runAction }) {
-  const change = ({ namespace, name }, kind) => call("Schedules/ChangeSchedule", { namespace, name, [kind]: {} });
-  const pause = (item) => {
-    const [kind, undoKind, message] = item.paused
-      ? ["resume", "pause", "Schedule resumed"]
-      : ["pause", "resume", "Schedule paused"];
-    return runAction(
-      () => change(item, kind),
-      message,
-      () => change(item, undoKind),
-    );
-  };
-  const next = ({ paused, nextTimes: [first] }) =>
-    paused ? h("span", { class: "tag paused" }, "paused") : first ? formatTime(parseTimestamp(first)) : "finished";
-  const section = panel(
-    "Schedules",
-    nextPageToken ? `showing the first ${formatCount(schedules.length)}` : plural(schedules.length, "schedule"),
-    table(
-      ["Name", ["Schedule", "optional"], "Next", ["Tasks", "num optional"], ...(hasRole("produce") ? ["Actions"] : [])],
-      schedules.map((item) => [
-        item.name,
-        item.cron ? `${item.cron} ${item.timeZone || "UTC"}` : `every ${formatDuration(Number(item.everyMs))}`,
-        next(item),
-        countCell(item.tasks),
-        ...(hasRole("produce")
-          ? [
-              [
-                actionButton(item.paused ? "Resume" : "Pause", () => pause(item), "quiet"),
-                actionButton("Run now", () => runAction(() => change(item, "runNow"), "Task created"), "quiet"),
-              ],
-            ]
-          : []),
       ]),
     ),
   );

@@ -1,0 +1,103 @@
+// The Schedules view, and the panel that lists the schedules of one namespace.
+
+import { actionButton, emptyState, h, panel, stateIcon, table } from "./dom.js";
+import { toNamespace, toSchedules, toTask } from "./links.js";
+import { call } from "./api.js";
+import { formatCount, formatDateTime, formatDuration, formatRelative, parseTimestamp, plural } from "./times.js";
+
+const SHOWN_TIMES = 3;
+const SKIP_CAUSES = {
+  running: "previous task running",
+  waiting: "previous task waiting",
+  missed: "outage",
+  superseded: "retry superseded",
+};
+const lines = (items) => items.map((item) => h("div", {}, item));
+
+const nextRuns = ({ paused, error, nextTimes }) =>
+  paused
+    ? h("span", { class: "tag paused" }, "paused")
+    : [
+        error && h("div", { class: "state s-failing", title: error }, stateIcon("failing"), "failing"),
+        nextTimes.length
+          ? lines(nextTimes.slice(0, SHOWN_TIMES).map((at) => formatDateTime(parseTimestamp(at))))
+          : "finished",
+      ];
+
+const outcomeLine = (namespace, { at, kind, count, taskId, taskState }) => {
+  const isCreated = kind === "created",
+    state = isCreated ? taskState : "late",
+    text = isCreated ? taskState || "deleted" : `${formatCount(count)} skipped (${kind})`,
+    label = taskState ? h("a", { href: toTask(namespace, taskId) }, text) : text;
+  return [
+    h("span", { class: "state", title: SKIP_CAUSES[kind] }, stateIcon(state), label),
+    h("span", { class: "muted" }, ` ${formatRelative(parseTimestamp(at))}`),
+  ];
+};
+
+const skippedCount = ({ skipped }) => {
+  const counts = Object.entries(SKIP_CAUSES).map(([cause, text]) => [Number(skipped?.[cause] ?? 0), text]);
+  const title = counts.map(([count, text]) => `${text}: ${formatCount(count)}`).join("\n");
+  return h("span", { title }, formatCount(counts.reduce((sum, [count]) => sum + count, 0)));
+};
+
+function actions({ namespace, name, paused }, runAction) {
+  const change = (kind) => () => call("Schedules/ChangeSchedule", { namespace, name, [kind]: {} });
+  return [
+    paused
+      ? actionButton("Resume", () => runAction(change("resume"), "Schedule resumed", change("pause")), "quiet")
+      : actionButton("Pause", () => runAction(change("pause"), "Schedule paused", change("resume")), "quiet"),
+    actionButton("Run now", () => runAction(change("runNow"), "Task created"), "quiet"),
+  ];
+}
+
+// Render a page of schedules with their action buttons.
+export function schedulesPanel({ schedules, nextPageToken }, { hasRole, runAction }, { withNamespace = false } = {}) {
+  const canChange = hasRole("produce");
+  const section = panel(
+    withNamespace ? "All namespaces" : "Schedules",
+    `${plural(schedules.length, "schedule")}${nextPageToken ? " shown" : ""}`,
+    table(
+      [
+        ...(withNamespace ? ["Namespace"] : []),
+        "Name",
+        ["Schedule", "optional"],
+        "Next runs",
+        "Recent outcomes",
+        ["Tasks", "num optional"],
+        ["Skipped", "num optional"],
+        ...(canChange ? ["Actions"] : []),
+      ],
+      schedules.map((item) => [
+        ...(withNamespace ? [h("a", { href: toNamespace(item.namespace) }, item.namespace)] : []),
+        item.name,
+        item.cron ? `${item.cron} ${item.timeZone || "UTC"}` : `every ${formatDuration(Number(item.everyMs))}`,
+        nextRuns(item),
+        lines(item.recent.slice(0, SHOWN_TIMES).map((outcome) => outcomeLine(item.namespace, outcome))),
+        formatCount(item.tasks),
+        skippedCount(item),
+        ...(canChange ? [actions(item, runAction)] : []),
+      ]),
+    ),
+  );
+  section.classList.add("spaced");
+  return section;
+}
+
+export async function schedulesView({ query }, context) {
+  const page = await call("Schedules/ListSchedules", { pageToken: query.get("page") ?? "" });
+  const links = [
+    page.nextPageToken && h("a", { href: toSchedules({ page: page.nextPageToken }) }, "Next"),
+    query.get("page") && h("a", { href: toSchedules() }, "First page"),
+  ].filter(Boolean);
+  return {
+    title: "Schedules",
+    nodes: [
+      h("div", { class: "top" }, h("h1", {}, "Schedules"), h("span", { class: "grow" }), h("span", { class: "live" })),
+      page.schedules.length
+        ? schedulesPanel(page, context, { withNamespace: true })
+        : emptyState("No schedules", "Create one with ", h("code", {}, "z4t schedule create"), "."),
+      links.length > 0 && h("div", { class: "pager" }, links),
+    ],
+  };
+}

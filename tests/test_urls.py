@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.cli.tasks.endpoints import create_endpoint
 from z4sql.cli import z4, z4t
-from z4sql.cli.tasks.push import Endpoint
 from z4sql.client import Client, Retry, Snooze, Task
 from z4sql.proto import z4_pb2 as pb
 from z4sql.urls import Redactor, strip_credentials, strip_to_origin
@@ -103,7 +103,7 @@ def test_push_prints_only_the_origin_of_an_unreachable_endpoint(capsys: pytest.C
         refusing.bind(("127.0.0.1", 0))
         origin, now = f"http://127.0.0.1:{refusing.getsockname()[1]}", datetime.now(UTC)
         with pytest.raises(Snooze) as raised:
-            Endpoint(f"{origin}/services/SECRET", list, 60, 1).post(
+            create_endpoint(f"{origin}/services/SECRET").post(
                 Task.from_message(pb.Task(id="a", deliver_at=now, created_at=now))
             )
     printed = capsys.readouterr().err
@@ -135,7 +135,7 @@ def test_push_does_not_store_credentials_that_the_endpoint_echoes(status: int, p
 
     with HTTPServer(("127.0.0.1", 0), Echo) as server:
         threading.Thread(target=server.handle_request).start()
-        endpoint = Endpoint(f"http://127.0.0.1:{server.server_port}{path}", list, 60, 1)
+        endpoint = create_endpoint(f"http://127.0.0.1:{server.server_port}{path}")
         now = datetime.now(UTC)
         with pytest.raises(Retry) as raised:
             endpoint.post(Task.from_message(pb.Task(id="a", deliver_at=now, created_at=now)))

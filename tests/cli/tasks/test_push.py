@@ -28,7 +28,7 @@ RESPONSES = {
     "gone": (410, {}, b"no such customer"),
     "moved": (301, {"location": "http://elsewhere.example/"}, b""),
     "broken": (500, {}, b"no disk\n"),
-    "much": (200, {}, b"x" * 5000),
+    "much": (200, {}, b"x" * 70_000),
 }
 
 

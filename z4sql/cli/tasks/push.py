@@ -9,37 +9,43 @@ from __future__ import annotations
 import argparse
 import hmac
 import json
-import logging
 import os
+import re
 import sys
 import time
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence, Sized
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 from urllib.parse import urlsplit
 
 from z4sql.cli.base.connection import order_endpoints, read_access
 from z4sql.cli.base.errors import OK, USAGE, CommandError, choose_exit_code
 from z4sql.cli.base.output import format_count
 from z4sql.cli.base.parser import parse_count_argument, parse_duration_argument, read_namespace
-from z4sql.urls import Redactor, strip_credentials, strip_to_origin
+from z4sql.cli.tasks.throttle import Throttle
+from z4sql.urls import strip_credentials, strip_to_origin
 
 if TYPE_CHECKING:
+    from z4sql.cli.tasks.http_client import Response
     from z4sql.client import Task
+
+T = TypeVar("T", bound=Sized)
 
 SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - a prefix, not a secret
 _SECRET_BYTES: Final = 32
 _MIN_SECRET_BYTES: Final = 24
 _DEFAULT_REQUEST_TIMEOUT: Final = timedelta(seconds=30)
-_MAX_RESPONSE_BYTES: Final = 4096
-"""Maximum size of a response body that is stored, in bytes. It matches the limit on task results."""
 _MAX_METADATA_BYTES: Final = 4096
 """Maximum size of the metadata header, in bytes. Many servers reject more than 8 KiB of headers."""
-_MAX_BACKOFF_S: Final = 60.0
+_MAX_WAIT_S: Final = 1.0
+"""The longest that a task waits for the throttle before it is snoozed, so that shutdown stays prompt."""
+_MIN_TOKEN_LENGTH: Final = 6
+"""A shorter header value is not hidden in errors, because it may occur anywhere by chance."""
+_HEADER: Final = re.compile(r"([\w!#$%&'*+.^`|~-]+):([\t -~]*)", re.ASCII)
 _MAX_ERROR_LENGTH: Final = 200
 
 
@@ -47,7 +53,11 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``z4 push`` to `parser`."""
     parser.add_argument("name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: -ns)")
     parser.add_argument(
-        "--to", required=True, metavar="URL", type=_parse_url, help="URL to post each task to"
+        "--to",
+        required=True,
+        metavar="URL",
+        type=_parse_url,
+        help="URL to post each task to, which may include USER:PASSWORD@",
     )
     parser.add_argument(
         "--secret-file",
@@ -70,6 +80,20 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         metavar="DURATION",
         help="timeout of each HTTP request (default: 30s)",
     )
+    parser.add_argument(
+        "--header",
+        action="append",
+        default=[],
+        metavar="'NAME: VALUE'",
+        help="header to add to each request; repeatable (default: none)",
+    )
+    for flag, text in (
+        ("--header-file", "file with one secret header per line, reloaded when it changes (default: none)"),
+        ("--endpoint-ca", "CA certificates for verifying the endpoint (default: those of the system)"),
+        ("--endpoint-cert", "client certificate to present to the endpoint (default: none)"),
+        ("--endpoint-key", "private key of --endpoint-cert (default: the key in that file)"),
+    ):
+        parser.add_argument(flag, type=Path, metavar="FILE", help=text)
 
 
 def run(options: argparse.Namespace) -> int:
@@ -78,9 +102,7 @@ def run(options: argparse.Namespace) -> int:
 
     try:
         namespace = read_namespace(options, options.name)
-        endpoint = Endpoint(
-            options.to, load_secrets(options), options.request_timeout.total_seconds(), options.concurrency
-        )
+        endpoint = Endpoint(options)
         access = read_access(options)
         worker = Worker(
             order_endpoints(options), name=f"push-{os.getpid()}", token=access.token, tls=access.tls
@@ -105,80 +127,110 @@ class Endpoint:
     """An HTTP endpoint to which tasks are posted. Instances are thread-safe.
 
     Args:
-        url: The URL to post to.
-        secrets: A function that returns the current signing secrets.
-        timeout_s: The timeout of one request, in seconds.
-        concurrency: The size of the connection pool.
+        options: The arguments of ``z4 push``.
+
+    Raises:
+        CommandError: If a secret, a header, a TLS file or the proxy is invalid.
     """
 
-    def __init__(
-        self, url: str, secrets: Callable[[], Sequence[bytes]], timeout_s: float, concurrency: int
-    ) -> None:
-        import urllib3
+    def __init__(self, options: argparse.Namespace) -> None:
+        from z4sql.cli.tasks.http_client import HttpClient
 
-        self._url = url
-        self._redactor = Redactor([url], hide_paths=True)
-        # Its warnings quote the URL with the query string.
-        logging.getLogger("urllib3").setLevel(logging.ERROR)
-        self._secrets = secrets
-        timeout = urllib3.Timeout(total=timeout_s)
-        self._pool = urllib3.PoolManager(maxsize=concurrency, retries=False, timeout=timeout)
-        self._connect_failures = 0
-        """Number of connection failures since the last response."""
+        self._client = HttpClient(options)
+        self._origin = strip_to_origin(options.to)
+        self._throttle = Throttle(options.concurrency)
+        self._headers = _parse_headers(options.header, "--header")
+        self._file_headers: Callable[[], dict[str, str]] = dict
+        if options.header_file is not None:
+            self._file_headers = _watch(options.header_file, _parse_headers, "header")
+        self._secrets = load_secrets(options)
 
     def post(self, task: Task) -> bytes:
-        """Post a task's payload, and return the response body, or b"" if it is too large to store.
+        """Post a task's payload, and return the response body, or b"" if it is too large or incomplete.
 
         Raises:
             Dead: If the status is 410.
-            Snooze: If the status is 429 or 503, or the endpoint is unreachable. This costs no attempt.
+            Snooze: If the endpoint is overloaded or unreachable. This costs no attempt.
             Retry: If the request fails in any other way or the status is not 2xx.
         """
-        from urllib3.exceptions import ConnectTimeoutError, HTTPError, NewConnectionError, SSLError
+        from z4sql.client import Snooze
+
+        if (started_s := self._throttle.acquire(_MAX_WAIT_S)) is None:
+            raise Snooze(self._throttle.delay_s + _MAX_WAIT_S, "not sent: backing off from the endpoint")
+        try:
+            return self._send(task, started_s)
+        finally:
+            self._throttle.release(started_s)
+
+    def _send(self, task: Task, started_s: float) -> bytes:
+        from urllib3.exceptions import ConnectTimeoutError, HTTPError, ProxyError, SSLError
 
         from z4sql.client import Dead, Retry, Snooze
+        from z4sql.client.consumer.leases import MAX_RESULT_BYTES
 
+        given = self._headers | self._file_headers()
+        headers = build_headers(task, self._secrets(), int(time.time())) | given
         try:
-            response = self._pool.request(
-                "POST",
-                self._url,
-                body=task.payload,
-                headers=build_headers(task, self._secrets(), int(time.time())),
-                redirect=False,
-                preload_content=False,
-            )
-            content = response.read(_MAX_RESPONSE_BYTES + 1, decode_content=True)
-            response.release_conn() if len(content) <= _MAX_RESPONSE_BYTES else response.close()
-        except (NewConnectionError, ConnectTimeoutError, SSLError) as problem:
-            self._connect_failures += 1
-            reason = self._redactor.redact(str(problem))
-            if self._connect_failures == 1:
-                print(
-                    f"z4 push: cannot reach {strip_to_origin(self._url)}: {reason}",
-                    file=sys.stderr,
-                    flush=True,
-                )
-            raise Snooze(
-                min(2.0**self._connect_failures, _MAX_BACKOFF_S), f"endpoint unreachable: {reason}"
-            ) from None
+            response = self._client.post(task.payload, headers, MAX_RESULT_BYTES)
         except HTTPError as problem:
-            raise Retry(f"no response: {self._redactor.redact(str(problem))}") from None
-        self._connect_failures = 0
+            reason = self._client.redactor.redact(str(problem))
+            self._back_off(started_s, f"cannot reach {self._origin}: {reason}")
+            if isinstance(problem, ConnectTimeoutError | ProxyError | SSLError):
+                raise Snooze(self._throttle.delay_s, f"endpoint unreachable: {reason}") from None
+            # The endpoint may have received the request, so the task may be what made it hang or crash.
+            raise Retry(f"no response: {reason}") from None
         if 200 <= response.status < 300:
-            return content if len(content) <= _MAX_RESPONSE_BYTES else b""
-        text = " ".join(self._redactor.redact(content.decode(errors="replace")).split())[:_MAX_ERROR_LENGTH]
+            if not response.is_complete:
+                _report(
+                    f"task {task.id} has no result: the body is incomplete or over {MAX_RESULT_BYTES} bytes"
+                )
+            return response.body if response.is_complete else b""
+        error = self._describe(response, given)
+        if response.status == 410:
+            raise Dead(error)
+        after_s = retry_after_s(response.headers.get("retry-after"), datetime.now(UTC))
+        if response.status not in (429, 503) and after_s is None:
+            raise Retry(error)
+        self._back_off(started_s, f"{self._origin} responded with HTTP {response.status}", after_s)
+        raise Snooze(after_s, error)
+
+    def _back_off(self, started_s: float, reason: str, after_s: float | None = None) -> None:
+        if self._throttle.pause(started_s, after_s):
+            _report(f"{reason}; pausing for {self._throttle.delay_s:.0f} s")
+
+    def _describe(self, response: Response, given: Mapping[str, str]) -> str:
+        """Return the error for a response, without the credentials or `given` headers that it may echo."""
+        text = response.body.decode(errors="replace")
         if 300 <= response.status < 400:
             # The target may be relative, and may be signed with other secrets.
             target = strip_credentials(response.headers.get("location", "")).partition("?")[0]
-            text = f"redirect to {self._redactor.redact(target)} not followed"
-        error = f"HTTP {response.status}{text and f': {text}'}"
-        match response.status:
-            case 410:
-                raise Dead(error)
-            case 429 | 503:
-                raise Snooze(retry_after_s(response.headers.get("retry-after"), datetime.now(UTC)), error)
-            case _:
-                raise Retry(error)
+            text = f"redirect to {target} not followed"
+        for value in (*given.values(), *self._client.credentials):
+            if len(token := value.rpartition(" ")[2]) >= _MIN_TOKEN_LENGTH:
+                text = text.replace(token, "***")
+        text = " ".join(self._client.redactor.redact(text).split())[:_MAX_ERROR_LENGTH]
+        return f"HTTP {response.status}{text and f': {text}'}"
+
+
+def _report(message: str) -> None:
+    print(f"z4 push: {message}", file=sys.stderr, flush=True)
+
+
+def _parse_headers(lines: Sequence[str], source: str) -> dict[str, str]:
+    """Parse lines of the form ``Name: value``, and return the values by lowercase name.
+
+    Raises:
+        CommandError: If a line is invalid. The message omits the line, which may be secret.
+    """
+    headers = {}
+    for line in lines:
+        if (match := _HEADER.fullmatch(line)) is None:
+            raise CommandError(f"{source}: invalid header: expected 'Name: value' in ASCII", USAGE)
+        name = match[1].lower()
+        if name.startswith("webhook-") or name in ("content-length", "transfer-encoding"):
+            raise CommandError(f"{source}: cannot set {name}, because z4 push computes it", USAGE)
+        headers[name] = match[2].strip()
+    return headers
 
 
 def build_headers(task: Task, secrets: Sequence[bytes], at_s: int) -> dict[str, str]:
@@ -268,21 +320,30 @@ def load_secrets(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
         return lambda: secrets
     if not file.exists():
         _create_secret_file(file)
-    fingerprint, latest = _fingerprint(file), _read(file)
+    return _watch(file, _decode_secrets, "secret")
 
-    def choose() -> Sequence[bytes]:
+
+def _watch(file: Path, parse: Callable[[Sequence[str], str], T], noun: str) -> Callable[[], T]:
+    """Return a function that provides the parsed lines of `file`, and reloads them when the file changes.
+
+    Raises:
+        CommandError: If the file is unreadable or invalid now. Later errors leave the last content in use.
+    """
+    fingerprint, latest = _fingerprint(file), parse(_read_lines(file), str(file))
+
+    def get_latest() -> T:
         nonlocal fingerprint, latest
         try:
             if (now := _fingerprint(file)) != fingerprint:
                 fingerprint = now
-                latest = _read(file)
-                print(f"z4 push: loaded {format_count(len(latest), 'secret')} from {file}", file=sys.stderr)
+                latest = parse(_read_lines(file), str(file))
+                _report(f"loaded {format_count(len(latest), noun)} from {file}")
         except CommandError as problem:
             # The file may be in the middle of an update.
-            print(f"z4 push: {problem}; still using the previous secrets", file=sys.stderr)
+            _report(f"{problem}; still using the previous {noun}s")
         return latest
 
-    return choose
+    return get_latest
 
 
 def _create_secret_file(file: Path) -> None:
@@ -304,21 +365,25 @@ def _fingerprint(file: Path) -> tuple[int, int, int]:
     return found.st_ino, found.st_ctime_ns, found.st_size
 
 
-def _read(file: Path) -> list[bytes]:
+def _read_lines(file: Path) -> list[str]:
+    """Return the lines of `file` that are not blank, or raise `CommandError` if there are none."""
     try:
-        return _decode_secrets(file.read_text().split(), str(file))
+        lines = [line.strip() for line in file.read_text(errors="replace").splitlines() if line.strip()]
     except OSError as problem:
         raise CommandError(f"{problem.filename}: {problem.strerror}", USAGE) from None
+    if not lines:
+        raise CommandError(f"{file}: the file is empty", USAGE)
+    return lines
 
 
 def _decode_secrets(given: Sequence[str], source: str) -> list[bytes]:
     """Decode signing secrets of the form ``whsec_BASE64``. `source` names their source in errors.
 
     Raises:
-        CommandError: If there are no secrets, or one is malformed or too short.
+        CommandError: If a secret is malformed or too short.
     """
     secrets = []
-    for text in given or [""]:
+    for text in " ".join(given).split():
         try:
             secrets.append(b64decode(text.removeprefix(SECRET_PREFIX), validate=True))
         except ValueError:

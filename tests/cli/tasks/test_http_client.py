@@ -1,0 +1,177 @@
+"""Tests for ``z4 push`` as an HTTP client, against real HTTP servers."""
+
+from __future__ import annotations
+
+import gzip
+import ssl
+import threading
+import time
+from base64 import b64encode
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import UTC, datetime
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from tests.cli.tasks.endpoints import create_endpoint
+from z4sql.access.certificates import create_certificates
+from z4sql.cli.base.errors import CommandError
+from z4sql.cli.tasks.throttle import Throttle
+from z4sql.client import Retry, Snooze, Task
+from z4sql.proto import z4_pb2 as pb
+
+TASK = Task.from_message(pb.Task(id="a", deliver_at=datetime.now(UTC), created_at=datetime.now(UTC)))
+GZIP = {"content-encoding": "gzip"}
+RESPONSES = {
+    "ok": (200, {}, b"thanks"),
+    "gzip": (200, GZIP, gzip.compress(b"thanks" * 100)),
+    "bomb": (200, GZIP, gzip.compress(bytes(5_000_000))),
+    "corrupt": (200, GZIP, b"not gzip"),
+    "drip": (200, {"content-length": "4000"}, b""),
+    "moved": (308, {"location": "/ok"}, b""),
+    "loop": (307, {"location": "/loop"}, b""),
+    "away": (307, {"location": "http://elsewhere.example/ok"}, b""),
+    "echo": (401, {}, b"unknown key sesame-2"),
+    "busy": (429, {"retry-after": "600"}, b""),
+    "down": (502, {"retry-after": "600"}, b""),
+}
+
+
+class Server(ThreadingHTTPServer):
+    """Sends the response that the last segment of the path names, and records the requests."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.address = f"127.0.0.1:{self.server_port}"
+        self.requests: list[tuple[str, dict[str, str]]] = []
+        self.tls: ssl.SSLContext | None = None
+
+    def get_request(self):
+        connection, address = super().get_request()
+        return self.tls.wrap_socket(connection, server_side=True) if self.tls else connection, address
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Server
+    protocol_version = "HTTP/1.1"
+
+    def do_POST(self) -> None:
+        self.server.requests.append((self.path, {k.lower(): v for k, v in self.headers.items()}))
+        status, headers, body = RESPONSES[self.path.rpartition("/")[2]]
+        self.send_response(status)
+        for name, value in {"content-length": str(len(body)), **headers}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        with suppress(OSError):
+            self.wfile.write(body)
+            while self.path == "/drip":
+                self.wfile.write(b".")
+                time.sleep(0.1)
+
+    def log_message(self, format: str, *arguments: object) -> None:
+        pass
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with Server() as started:
+        threading.Thread(target=started.serve_forever, args=(0.02,)).start()
+        yield started
+        started.shutdown()
+
+
+def basic(credentials: str) -> str:
+    return f"Basic {b64encode(credentials.encode()).decode()}"
+
+
+def test_credentials_and_headers_are_sent_but_not_stored(server: Server, tmp_path: Path) -> None:
+    (file := tmp_path / "headers").write_text("X-Api-Key: sesame-1\n")
+    url = f"http://shop:p%40ss@{server.address}/echo"
+    endpoint = create_endpoint(url, "--header", "X-Team: a:b", "--header-file", file)
+    file.write_text("\nX-Api-Key: sesame-2\n")
+    with pytest.raises(Retry, match=r"unknown key \*\*\*"):
+        endpoint.post(TASK)
+    ((_, headers),) = server.requests
+    assert (headers["authorization"], headers["host"]) == (basic("shop:p@ss"), server.address)
+    assert (headers["x-team"], headers["x-api-key"]) == ("a:b", "sesame-2")
+    assert headers["user-agent"].startswith("z4-push/")
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        *(("--header", text) for text in ("SECRET", "a: SECRET\r\nb: c", "Webhook-Id: SECRET")),
+        *(
+            (f"--{flag}", "/missing")
+            for flag in ("header-file", "endpoint-ca", "endpoint-cert", "endpoint-key")
+        ),
+    ],
+)
+def test_invalid_option_is_a_usage_error_without_the_secret(flags: tuple[str, str]) -> None:
+    with pytest.raises(CommandError) as raised:
+        create_endpoint("https://example.com/", *flags)
+    assert "SECRET" not in str(raised.value)
+
+
+def test_proxy_is_taken_from_the_environment(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("http_proxy", f"me:pw@{server.address}")
+    for host in ("shop:sesame@hooks.example", server.address):
+        assert create_endpoint(f"http://{host}/ok").post(TASK) == b"thanks"
+    assert [(path, headers.get("proxy-authorization")) for path, headers in server.requests] == [
+        ("http://hooks.example/ok", basic("me:pw")),
+        ("/ok", None),
+    ]
+
+
+def test_custom_ca_and_client_certificate_are_used(server: Server, tmp_path: Path) -> None:
+    create_certificates(tmp_path, ["a"], ["127.0.0.1"])
+    ca, certificate, key = (tmp_path / name for name in ("ca.crt", "a.crt", "a.key"))
+    server.tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca)
+    server.tls.load_cert_chain(certificate, key)
+    server.tls.verify_mode = ssl.CERT_REQUIRED
+    url, flags = f"https://{server.address}/ok", ("--endpoint-cert", certificate, "--endpoint-key", key)
+    with pytest.raises(Snooze):
+        create_endpoint(url, *flags).post(TASK)
+    assert create_endpoint(url, "--endpoint-ca", ca, *flags).post(TASK) == b"thanks"
+
+
+def test_status_decides_the_outcome_whatever_the_body_is(server: Server) -> None:
+    results = {"gzip": b"thanks" * 100, "bomb": b"", "corrupt": b"", "moved": b"thanks"}
+    assert {
+        path: create_endpoint(f"http://{server.address}/{path}").post(TASK) for path in results
+    } == results
+    assert create_endpoint(f"http://{server.address}/drip", "--request-timeout", "2s").post(TASK) == b""
+
+
+@pytest.mark.parametrize("path", ["loop", "away"])
+def test_endless_and_cross_origin_redirects_fail(server: Server, path: str) -> None:
+    with pytest.raises(Retry, match="HTTP 307"):
+        create_endpoint(f"http://{server.address}/{path}").post(TASK)
+
+
+@pytest.mark.parametrize("path", ["busy", "down"])
+def test_retry_after_stops_the_requests_of_all_tasks(server: Server, path: str) -> None:
+    endpoint = create_endpoint(f"http://{server.address}/{path}")
+    with pytest.raises(Snooze):
+        endpoint.post(TASK)
+    with ThreadPoolExecutor(10) as pool:
+        errors = [posted.exception() for posted in [pool.submit(endpoint.post, TASK) for _ in range(10)]]
+    assert len(server.requests) == 1
+    assert all(isinstance(error, Snooze) and error.after_s > 300 for error in errors)
+
+
+def test_throttle_ramps_up_from_one_request_after_a_pause() -> None:
+    throttle = Throttle(10)
+    failed, late = throttle.acquire(0), throttle.acquire(0)
+    assert throttle.pause(failed, 0)
+    throttle.release(failed)
+    throttle.release(late)
+    probe = throttle.acquire(60)
+    assert throttle.acquire(0.6) is None
+    throttle.release(probe)
+    first, second = throttle.acquire(60), throttle.acquire(60)
+    assert second - first > 0.39 and throttle.acquire(0.5) is None

@@ -1,0 +1,143 @@
+"""The HTTP client of ``z4 push``, which handles credentials, proxies, TLS and redirects with urllib3."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import ssl
+import time
+from base64 import b64encode
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+from urllib.parse import unquote_to_bytes, urljoin, urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+import urllib3
+from urllib3.exceptions import HTTPError
+
+from z4sql.cli.base.errors import USAGE, CommandError
+from z4sql.urls import Redactor
+from z4sql.versions import RELEASE
+
+_MAX_REDIRECTS: Final = 5
+
+
+class Response(NamedTuple):
+    """An HTTP response. `body` is decompressed, and `is_complete` is False if it is only the beginning."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+    is_complete: bool
+
+
+class HttpClient:
+    """Posts requests to the URL in ``--to``. Instances are thread-safe.
+
+    Args:
+        options: The arguments of ``z4 push``.
+
+    Raises:
+        CommandError: If a TLS file or the proxy in the environment is invalid.
+    """
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        # Its warnings quote the URL with the query string.
+        logging.getLogger("urllib3").setLevel(logging.ERROR)
+        self._url, self._headers = _split_credentials(options.to, "authorization")
+        self.credentials = list(self._headers.values())
+        """The encoded credentials of the URL, if it has any."""
+        self._headers |= {"user-agent": f"z4-push/{RELEASE}", "accept-encoding": "gzip, deflate"}
+        self._timeout_s = options.request_timeout.total_seconds()
+        proxy = _find_proxy(self._url)
+        self.redactor = Redactor([options.to, proxy], hide_paths=True)
+        """Hides the credentials of the URL and of the proxy."""
+        settings = {"maxsize": options.concurrency, "retries": False, "ssl_context": _load_tls(options)}
+        try:
+            proxy, proxy_headers = _split_credentials(proxy, "proxy-authorization")
+            self._pool = (
+                urllib3.ProxyManager(proxy, proxy_headers=proxy_headers, **settings)
+                if proxy
+                else urllib3.PoolManager(**settings)
+            )
+        except ValueError:
+            raise CommandError(
+                "invalid proxy in the environment (example: HTTPS_PROXY=http://proxy:3128)", USAGE
+            ) from None
+
+    def post(self, body: bytes, headers: Mapping[str, str], max_bytes: int) -> Response:
+        """Post `body`, and read at most `max_bytes` of the response. Header names must be in lowercase.
+
+        A redirect is followed only if it keeps the method and the origin, so credentials reach no other host.
+
+        Raises:
+            HTTPError: If there is no response.
+        """
+        url, deadline_s = self._url, time.monotonic() + self._timeout_s
+        for _ in range(_MAX_REDIRECTS + 1):
+            raw = self._pool.request(
+                "POST",
+                url,
+                body=body,
+                headers={**self._headers, **headers},
+                timeout=urllib3.Timeout(total=max(deadline_s - time.monotonic(), 0.001)),
+                redirect=False,
+                preload_content=False,
+            )
+            response = _read_response(raw, max_bytes, deadline_s)
+            if response.status not in (307, 308) or "location" not in response.headers:
+                break
+            try:
+                url = urljoin(url, response.headers["location"])
+            except ValueError:
+                break
+            if urlsplit(url)[:2] != urlsplit(self._url)[:2]:
+                break
+        return response
+
+
+def _read_response(raw: urllib3.BaseHTTPResponse, max_bytes: int, deadline_s: float) -> Response:
+    """Read a response. A large, slow or corrupt body is no error, because the status decides the outcome."""
+    body, is_complete = b"", False
+    with suppress(HTTPError):
+        while not is_complete and len(body) <= max_bytes and time.monotonic() < deadline_s:
+            chunk = raw.read1(max_bytes + 1 - len(body), decode_content=True)
+            body, is_complete = body + chunk, not chunk
+    if not is_complete:
+        raw.close()
+    raw.release_conn()
+    return Response(raw.status, raw.headers, body, is_complete)
+
+
+def _split_credentials(url: str, header: str) -> tuple[str, dict[str, str]]:
+    """Return `url` without its user name and password, and the header that carries them instead, if any."""
+    parts = urlsplit(url)
+    if parts.username is None:
+        return url, {}
+    credentials = b64encode(unquote_to_bytes(f"{parts.username}:{parts.password or ''}")).decode()
+    return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl(), {header: f"Basic {credentials}"}
+
+
+def _find_proxy(url: str) -> str:
+    """Return the URL of the proxy that the environment selects for `url`, or an empty string."""
+    parts, proxies = urlsplit(url), getproxies()
+    proxy = proxies.get(parts.scheme) or proxies.get("all")
+    if not proxy or proxy_bypass(parts.netloc):
+        return ""
+    return proxy if "://" in proxy else f"http://{proxy}"
+
+
+def _load_tls(options: argparse.Namespace) -> ssl.SSLContext:
+    """Return the TLS settings for the endpoint, or raise `CommandError` if a file is invalid."""
+    if options.endpoint_key and not options.endpoint_cert:
+        raise CommandError("--endpoint-key requires --endpoint-cert", USAGE)
+    flags = "--endpoint-ca"
+    try:
+        context = ssl.create_default_context(cafile=options.endpoint_ca)
+        if options.endpoint_cert:
+            flags = "--endpoint-cert or --endpoint-key"
+            context.load_cert_chain(options.endpoint_cert, options.endpoint_key, password="")
+    except OSError as problem:
+        raise CommandError(f"cannot load {flags}: {problem.strerror}", USAGE) from None
+    return context

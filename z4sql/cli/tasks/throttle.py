@@ -1,0 +1,77 @@
+"""Slows down all requests of ``z4 push`` while its endpoint is overloaded or unreachable."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import Final
+
+_MAX_BACKOFF_S: Final = 60.0
+_MAX_PAUSE_S: Final = 3_600.0
+"""The limit on the pause that a Retry-After header can cause, so that one wrong header does limited harm."""
+_FIRST_GAP_S: Final = 0.5
+"""The time between the first two requests after a pause."""
+_GAP_FACTOR: Final = 0.8
+_MIN_GAP_S: Final = 0.001
+
+
+class Throttle:
+    """Pauses requests after a sign of overload, and then ramps up. Instances are thread-safe.
+
+    After a pause, one request is allowed in flight. Each normal response allows one more, and shortens the
+    gap between the starts of two requests.
+
+    Args:
+        concurrency: The number of requests in flight at full speed.
+    """
+
+    def __init__(self, concurrency: int) -> None:
+        self._changed = threading.Condition()
+        self._concurrency = self._window = concurrency
+        self._in_flight = 0
+        self._gap_s = self._backoff_s = 0.0
+        self._next_start_s = self._paused_at_s = time.monotonic()
+
+    @property
+    def delay_s(self) -> float:
+        """The time until the next request may start, in seconds."""
+        return max(self._next_start_s - time.monotonic(), 0.0)
+
+    def acquire(self, timeout_s: float) -> float | None:
+        """Wait until a request may start. Return its start time for `release`, or None after `timeout_s`."""
+        deadline_s = time.monotonic() + timeout_s
+        with self._changed:
+            while (delay_s := self.delay_s) or self._in_flight >= self._window:
+                if (left_s := deadline_s - time.monotonic()) <= 0:
+                    return None
+                self._changed.wait(min(delay_s or left_s, left_s))
+            started_s = time.monotonic()
+            self._in_flight += 1
+            self._next_start_s = started_s + self._gap_s
+            return started_s
+
+    def release(self, started_s: float) -> None:
+        """End a request, and speed up unless there has been a sign of overload since it started."""
+        with self._changed:
+            self._in_flight -= 1
+            if started_s > self._paused_at_s:
+                self._backoff_s = 0.0
+                self._window = min(self._window + 1, self._concurrency)
+                self._gap_s = self._gap_s * _GAP_FACTOR if self._gap_s > _MIN_GAP_S else 0.0
+            self._changed.notify_all()
+
+    def pause(self, started_s: float, retry_after_s: float | None = None) -> bool:
+        """Pause all requests for `retry_after_s` or, if it is None, with exponential backoff.
+
+        Returns:
+            False if the request that started at `started_s` was already in flight when the last pause began.
+            Such a request does not increase the backoff.
+        """
+        with self._changed:
+            now_s, is_new = time.monotonic(), started_s > self._paused_at_s
+            if is_new:
+                self._backoff_s = min(2 * self._backoff_s or 1.0, _MAX_BACKOFF_S)
+            pause_s = self._backoff_s if retry_after_s is None else min(retry_after_s, _MAX_PAUSE_S)
+            self._next_start_s = max(self._next_start_s, now_s + pause_s)
+            self._paused_at_s, self._window, self._gap_s = now_s, 1, _FIRST_GAP_S
+            return is_new

@@ -10,6 +10,20 @@ CREATE TABLE z4_outbox (
     metadata jsonb NOT NULL DEFAULT '{}' CHECK (jsonb_typeof(metadata) = 'object'),
     -- If NULL, the task is due immediately.
     deliver_at timestamptz CHECK (deliver_at BETWEEN '1970-01-01Z' AND '9999-01-01Z'),
+    -- The following columns are the options of `create`, and NULL selects the default.
+    delay interval CHECK (delay IS NULL OR deliver_at IS NULL AND delay BETWEEN '0' AND '100 years'),
+    expire_at timestamptz CHECK (expire_at BETWEEN '1970-01-01Z' AND '9999-01-01Z'),
+    priority smallint CHECK (priority BETWEEN 0 AND 9),
+    -- The option `group`, whose name is reserved in SQL.
+    group_name text,
+    limit_key text,
+    batch text,
+    after_batch text,
+    -- A row with its own unique key is protected from duplicates only by that key and by its request ID.
+    unique_key text,
+    unique_for interval
+        CHECK (unique_for IS NULL OR unique_key <> '' IS TRUE AND unique_for BETWEEN '0' AND '10 years'),
+    on_existing text CHECK (on_existing IS NULL OR unique_key <> '' IS TRUE),
     -- The reason why the cluster rejected the task. To retry, correct the row and set this column to NULL.
     error text
 );

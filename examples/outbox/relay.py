@@ -2,16 +2,18 @@
 
     python examples/outbox/relay.py postgresql://localhost/shop 127.0.0.1:6355,127.0.0.1:6365
 
-Run several relays for high availability. Each one locks different rows. A relay can be killed at any time:
-its rows are processed again, and their keys prevent duplicate tasks.
+Run several relays for high availability. They take turns, which preserves the order of the rows. A relay can
+be killed at any time: its rows are processed again, and their keys prevent duplicate tasks.
 """
 
 import json
 import sys
 import time
 from datetime import timedelta
+from typing import Any
 
 import psycopg
+from psycopg.rows import dict_row
 
 from z4sql.client import AccessDenied, Client, Conflict, InvalidArgument, NewTask, UnknownToken, Z4Error
 
@@ -19,9 +21,23 @@ BATCH_SIZE = 500
 DEDUPLICATION_WINDOW = timedelta(days=30)
 """The longest relay outage after which a reprocessed row still creates no duplicate task."""
 SELECT_BATCH = """
-    SELECT number, key, namespace, coalesce(convert_to(payload_text, 'UTF8'), payload), metadata, deliver_at
-    FROM z4_outbox WHERE error IS NULL ORDER BY number LIMIT %s FOR UPDATE SKIP LOCKED
+    SELECT number, key::text AS request_id, namespace, metadata,
+        coalesce(convert_to(payload_text, 'UTF8'), payload) AS payload, deliver_at, delay, expire_at,
+        priority, group_name AS group, limit_key, batch, after_batch, unique_key, unique_for, on_existing
+    FROM z4_outbox WHERE error IS NULL ORDER BY number LIMIT %s FOR UPDATE
 """
+
+
+def build_task(row: dict[str, Any]) -> NewTask:
+    """Return the task for a row of `SELECT_BATCH`, whose columns are named after the options of `NewTask`."""
+    options = {name: value for name, value in row.items() if name != "number" and value is not None}
+    options["metadata"] = {
+        name: value if isinstance(value, str) else json.dumps(value)
+        for name, value in row["metadata"].items()
+    }
+    if not row["unique_key"]:
+        options |= {"unique_key": f"outbox {row['request_id']}", "unique_for": DEDUPLICATION_WINDOW}
+    return NewTask(**options)
 
 
 def relay(database: psycopg.Connection, client: Client) -> int:
@@ -31,31 +47,20 @@ def relay(database: psycopg.Connection, client: Client) -> int:
     row.
     """
     with database.transaction():
-        rows = database.execute(SELECT_BATCH, (BATCH_SIZE,)).fetchall()
+        cursor = database.execute(SELECT_BATCH, (BATCH_SIZE,))
+        cursor.row_factory = dict_row
+        rows = cursor.fetchall()
         if not rows:
             return 0
-        tasks = [
-            NewTask(
-                namespace,
-                deliver_at,
-                metadata={
-                    name: value if isinstance(value, str) else json.dumps(value)
-                    for name, value in metadata.items()
-                },
-                payload=payload,
-                request_id=str(key),
-                unique_key=f"outbox {key}",
-                unique_for=DEDUPLICATION_WINDOW,
-            )
-            for _, key, namespace, payload, metadata, deliver_at in rows
-        ]
         try:
-            results = client.create_many(tasks)
+            results = client.create_many([build_task(row) for row in rows])
         except UnknownToken:
             raise
         except AccessDenied as denied:  # The relay lacks permission for every namespace in the batch.
             results = [denied] * len(rows)
-        created = [row[0] for row, result in zip(rows, results, strict=True) if isinstance(result, str)]
+        created = [
+            row["number"] for row, result in zip(rows, results, strict=True) if isinstance(result, str)
+        ]
         database.execute("DELETE FROM z4_outbox WHERE number = ANY(%s)", (created,))
         for row, result in zip(rows, results, strict=True):
             if isinstance(result, Z4Error) and not isinstance(
@@ -63,7 +68,9 @@ def relay(database: psycopg.Connection, client: Client) -> int:
             ):
                 raise result  # Roll back, so that the whole batch is retried after this transient error.
             if not isinstance(result, str):
-                database.execute("UPDATE z4_outbox SET error = %s WHERE number = %s", (str(result), row[0]))
+                database.execute(
+                    "UPDATE z4_outbox SET error = %s WHERE number = %s", (str(result), row["number"])
+                )
     return len(rows)
 
 

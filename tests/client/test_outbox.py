@@ -187,6 +187,23 @@ def test_relay_accepts_either_a_text_or_a_binary_payload(address: str, cluster: 
     assert created_ids == [text.encode(), b"\xff\\"]
 
 
+def test_relay_passes_on_the_options_of_each_row(address: str, cluster: TestCluster) -> None:
+    with psycopg.connect(address, autocommit=True) as database:
+        database.execute(
+            "INSERT INTO z4_outbox "
+            "(namespace, payload_text, group_name, priority, delay, expire_at, unique_key) "
+            "VALUES ('options', 'placed', 'order', 3, '1 hour', '2999-01-01Z', 'a'), "
+            "('options', 'paid', 'order', 3, '1 hour', '2999-01-01Z', 'b'), "
+            "('options', 'duplicate', NULL, NULL, NULL, NULL, 'a')"
+        )
+        assert load().relay(database, cluster.client) == 3
+    tasks = list(cluster.client.list("options", with_payload=True))
+    assert [(task.payload, task.unique_key) for task in tasks] == [(b"placed", "a"), (b"paid", "b")]
+    for task in tasks:
+        assert (task.group, task.priority, task.expire_at.year) == ("order", 3, 2999)
+        assert task.deliver_at - task.created_at > timedelta(minutes=59)
+
+
 def test_relay_records_permission_errors_in_the_rows(address: str, cluster: TestCluster) -> None:
     class Restricted:
         """A stub client without permission for the namespace ``foreign``.

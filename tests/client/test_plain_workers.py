@@ -77,6 +77,7 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
         "dead": "dead: no such address",
         "broken": "dead: TypeError: no route",
         "long": "kept",
+        "wrapped": "outer(inner(0 true undefined))",
     }
     ids = {
         name: client.create("typescript", payload=name.encode(), metadata={"name": "ünique"})

@@ -4,9 +4,11 @@ import { Dead, Retry, Snooze, Worker } from "z4-worker";
 
 const seen = new Map();
 
-const worker = new Worker(process.argv[2], { name: "from node", graceMs: 1000, log: console.log });
+const tag = (name) => async (task, next) => (task.text === "wrapped" ? `${name}(${await next()})` : next());
+const options = { name: "from node", graceMs: 1000, log: console.log, token: () => "", middleware: [tag("outer")] };
+const worker = new Worker(process.argv[2], options);
 worker.handler(
-  "typescript",
+  ["other.*", "typescript"],
   async (task, signal) => {
     const times = (seen.get(task.id) ?? 0) + 1;
     seen.set(task.id, times);
@@ -23,6 +25,8 @@ worker.handler(
         throw new Retry("once more", 10);
       case "huge":
         return "x".repeat(65537);
+      case "wrapped":
+        return `${task.priority} ${task.group === ""} ${task.expireAt}`;
       case "dead":
         throw new Dead("no such address");
       case "broken":
@@ -38,7 +42,7 @@ worker.handler(
     }
     return `${task.metadata.name} ${task.attempts} ${task.payload.length}`;
   },
-  { concurrency: 20, leaseMs: 2000 },
+  { concurrency: 20, leaseMs: 2000, middleware: [tag("inner")] },
 );
 await worker.run();
 console.log("stopped");

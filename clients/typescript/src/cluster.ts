@@ -23,6 +23,9 @@ interface Identity {
   formerClusterIds?: string[];
 }
 
+/** An access token, or a function that returns the current one before each call. */
+export type Token = string | (() => string | Promise<string>);
+
 export class Cluster {
   /** The ID of the worker's cluster. Empty until an endpoint has reported one. */
   id = "";
@@ -33,7 +36,7 @@ export class Cluster {
 
   constructor(
     endpoints: string | string[],
-    private readonly token: string,
+    private readonly token: Token,
   ) {
     this.urls = [endpoints].flat().map((item) => (item.includes("://") ? item : `http://${item}`).replace(/\/$/, ""));
     if (!this.urls.length) throw new Error("endpoints: must contain at least one address, such as 127.0.0.1:6355");
@@ -126,12 +129,13 @@ export class Cluster {
       timer = setTimeout(end, timeoutMs);
     signal?.addEventListener("abort", end);
     try {
+      const token = typeof this.token === "string" ? this.token : await this.token();
       const response = await fetch(`${url}/z4.${method}`, {
         method: "POST",
         headers: {
           "content-type": "application/json",
           ...(clusterId && { "z4-cluster-id": clusterId }),
-          ...(this.token && { authorization: `Bearer ${this.token}` }),
+          ...(token && { authorization: `Bearer ${token}` }),
         },
         body: JSON.stringify(request),
         signal: controller.signal,

@@ -3,4 +3,4 @@
 export { Dead, Rejected, Retry, Snooze } from "./errors.js";
 export type { Result, Task } from "./task.js";
 export { Worker } from "./worker.js";
-export type { Handler, HandlerOptions, WorkerOptions } from "./worker.js";
+export type { Handler, HandlerOptions, Middleware, WorkerOptions } from "./worker.js";

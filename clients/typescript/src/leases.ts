@@ -41,7 +41,7 @@ export class Leases {
 
   constructor(
     private readonly cluster: Cluster,
-    private readonly namespace: string,
+    private readonly namespaces: string[],
   ) {}
 
   /** Queue `change`, and resolve once the cluster has committed or rejected it. */
@@ -72,7 +72,7 @@ export class Leases {
       const batch = this.takeBatch();
       let sent = batch;
       const request = () => {
-        const message: Record<string, unknown> = { namespaces: [this.namespace] };
+        const message: Record<string, unknown> = { namespaces: this.namespaces };
         sent = batch.filter(({ clusterId }) => !clusterId || clusterId === this.cluster.id);
         for (const { change } of sent) {
           const { kind, ...fields } = change;

@@ -13,6 +13,15 @@ export interface Task {
   lastError: string;
   deliverAt: Date;
   createdAt: Date;
+  expireAt: Date | undefined;
+  priority: number;
+  group: string;
+  limitKey: string;
+  uniqueKey: string;
+  batch: string;
+  afterBatch: string;
+  /** How the members of `afterBatch` ended, if the task is a callback. */
+  batchResult: Record<BatchState, number> | undefined;
   /** The progress that an earlier attempt reported last, or an empty string. */
   progress: string;
   /**
@@ -22,6 +31,8 @@ export interface Task {
    */
   reportProgress(progress: unknown): void;
 }
+
+type BatchState = "done" | "dead" | "canceled" | "expired";
 
 /** The return value of a handler, at most 64 KiB. A value other than a string or bytes is stored as JSON. */
 export type Result = string | Uint8Array | object | number | boolean | null | void;
@@ -36,6 +47,14 @@ export interface TaskMessage {
   lastError: string;
   deliverAt: string;
   createdAt: string;
+  expireAt?: string;
+  priority: number;
+  group: string;
+  limitKey: string;
+  uniqueKey: string;
+  batch: string;
+  afterBatch: string;
+  batchResult?: Record<BatchState, string>;
   lastRetry: string;
   leaseUntil: string;
   progress?: string;
@@ -45,6 +64,7 @@ export const MAX_RESULT_BYTES = 65_536;
 
 export function decodeTask(message: TaskMessage, reportProgress: Task["reportProgress"]): Task {
   const { id, namespace, metadata, attempts, lastError } = message;
+  const { priority, group, limitKey, uniqueKey, batch, afterBatch, batchResult } = message;
   return {
     id,
     namespace,
@@ -55,6 +75,19 @@ export function decodeTask(message: TaskMessage, reportProgress: Task["reportPro
     lastError,
     deliverAt: new Date(message.deliverAt),
     createdAt: new Date(message.createdAt),
+    expireAt: message.expireAt ? new Date(message.expireAt) : undefined,
+    priority,
+    group,
+    limitKey,
+    uniqueKey,
+    batch,
+    afterBatch,
+    batchResult: batchResult && {
+      done: Number(batchResult.done),
+      dead: Number(batchResult.dead),
+      canceled: Number(batchResult.canceled),
+      expired: Number(batchResult.expired),
+    },
     progress: message.progress ?? "",
     reportProgress,
   };

@@ -1,6 +1,7 @@
 // The worker, which runs handlers until it is stopped. It follows the same rules as the Python worker.
 
 import { Cluster, sleep } from "./cluster.js";
+import type { Token } from "./cluster.js";
 import { Dead, Rejected, Retry, Snooze } from "./errors.js";
 import { LeaseDeadline } from "./lease-deadline.js";
 import { Leases } from "./leases.js";
@@ -30,7 +31,12 @@ const INTERRUPTED = {
 /** A function that processes a task. `signal` aborts when the lease may have ended or the worker must stop. */
 export type Handler = (task: Task, signal: AbortSignal) => Result | Promise<Result>;
 
+/** A function that wraps each attempt. It calls `next` to run the handler, and returns the result. */
+export type Middleware = (task: Task, next: () => Promise<Result>) => Result | Promise<Result>;
+
 export interface HandlerOptions {
+  /** Middleware for this handler, which runs inside the worker's (default: none). */
+  middleware?: Middleware[];
   /** The maximum number of tasks that run concurrently, from 1 to 1,000 (default: 10). */
   concurrency?: number;
   /** The lease duration, which the worker renews while the handler runs (default: the namespace's ack deadline). */
@@ -40,8 +46,10 @@ export interface HandlerOptions {
 export interface WorkerOptions {
   /** The name that is recorded as the lease owner of each task (default: assigned by the leader). */
   name?: string;
-  /** The access token (default: none). */
-  token?: string;
+  /** The access token, or a function that returns the current one (default: none). */
+  token?: Token;
+  /** Middleware for all handlers, outermost first (default: none). */
+  middleware?: Middleware[];
   /** How long running handlers may continue after the worker is stopped (default: 30,000). */
   graceMs?: number;
   /** The function that receives warnings (default: `console.warn`). */
@@ -56,16 +64,25 @@ export class Worker {
 
   /** Create a worker. Each endpoint is the address of a peer: `HOST:PORT`, or `https://HOST:PORT` for TLS. */
   constructor(endpoints: string | string[] = "127.0.0.1:6355", options: WorkerOptions = {}) {
-    const { token = "", name = "", graceMs = 30_000, log = (message) => console.warn(message) } = options;
+    const { token = "", name = "", graceMs = 30_000, middleware = [] } = options,
+      { log = (message) => console.warn(message) } = options;
     this.cluster = new Cluster(endpoints, token);
-    this.options = { name, graceMs, log };
+    this.options = { name, graceMs, middleware, log };
   }
 
-  /** Register the handler of a namespace. If it returns, the task is done. If it throws, the attempt fails. */
-  handler(namespace: string, handler: Handler, { concurrency = 10, leaseMs = 0 }: HandlerOptions = {}): this {
+  /**
+   * Register the handler of a namespace, a pattern such as `mail.*`, or a list of them that share `concurrency`.
+   * If the handler returns, the task is done. If it throws, the attempt fails.
+   */
+  handler(namespace: string | string[], handler: Handler, options: HandlerOptions = {}): this {
+    const { concurrency = 10, leaseMs = 0, middleware = [] } = options;
     if (!(concurrency >= 1 && concurrency <= MAX_CONCURRENCY))
       throw new RangeError(`concurrency: must be between 1 and ${MAX_CONCURRENCY}, got ${concurrency}`);
-    this.runners.push(new HandlerRunner(this.cluster, namespace, handler, concurrency, leaseMs, this.options));
+    const wrapped = [...this.options.middleware, ...middleware].reduceRight<Handler>(
+      (inner, wrap) => (task, signal) => wrap(task, async () => inner(task, signal)),
+      handler,
+    );
+    this.runners.push(new HandlerRunner(this.cluster, [namespace].flat(), wrapped, concurrency, leaseMs, this.options));
     return this;
   }
 
@@ -130,13 +147,13 @@ class HandlerRunner {
 
   constructor(
     private readonly cluster: Cluster,
-    private readonly namespace: string,
+    private readonly namespaces: string[],
     private readonly handler: Handler,
     private readonly concurrency: number,
     private readonly leaseMs: number,
     private readonly options: Required<Omit<WorkerOptions, "token">>,
   ) {
-    this.leases = new Leases(cluster, namespace);
+    this.leases = new Leases(cluster, namespaces);
   }
 
   /** Lease and start tasks, up to the concurrency limit, until `signal` aborts. */
@@ -182,7 +199,7 @@ class HandlerRunner {
       clusterId = this.cluster.id;
       const held = [...this.held.keys()].filter((item) => !item.clusterId || item.clusterId === clusterId);
       return {
-        namespaces: [this.namespace],
+        namespaces: this.namespaces,
         consumer: this.options.name,
         leaseMs: this.leaseMs,
         maxTasks,

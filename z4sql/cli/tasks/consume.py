@@ -7,7 +7,7 @@ import base64
 import json
 import sys
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
 from z4sql.cli.base.connection import TIMEOUT_S, create_async_client, order_endpoints
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from z4sql.client import AsyncClient, Delivery, Task
 
 _PREFETCH = 100
-_GRACE_S = 30.0
+_GRACE = timedelta(seconds=30)
 _POLL_S = 1.0
 
 
@@ -39,7 +39,12 @@ def add(commands: Commands) -> None:
         "print due tasks, or run a program for each, and acknowledge them",
         example="z4t consume welcome_emails --exec 'sendmail -t' --concurrency 4",
     )
-    parser.add_argument("name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: -ns)")
+    parser.add_argument(
+        "names",
+        nargs="*",
+        metavar="NAMESPACE",
+        help="namespaces, or patterns such as 'mail.*' (default: -ns)",
+    )
     parser.add_argument(
         "--exec",
         dest="program",
@@ -81,6 +86,13 @@ def add(commands: Commands) -> None:
         help="lease duration (default: the namespace's ack deadline)",
     )
     parser.add_argument(
+        "--grace",
+        type=parse_duration_argument,
+        default=_GRACE,
+        metavar="DURATION",
+        help="time for running programs to finish after SIGTERM or SIGINT (default: 30s)",
+    )
+    parser.add_argument(
         "--consumer",
         default="",
         metavar="NAME",
@@ -96,16 +108,16 @@ def add(commands: Commands) -> None:
 def _consume(options: argparse.Namespace) -> int:
     import asyncio
 
-    namespace = read_namespace(options, options.name)
+    namespaces = [read_namespace(options, name) for name in options.names or [None]]
     for flag, code in (("--dead-on", options.dead_on), ("--snooze-on", options.snooze_on)):
         if options.program is None and code is not None:
             raise CommandError(f"{flag} requires --exec", USAGE)
     if options.program is not None and options.no_ack:
         raise CommandError("--no-ack cannot be combined with --exec", USAGE)
-    return asyncio.run(_run(options, namespace, order_endpoints(options)))
+    return asyncio.run(_run(options, namespaces, order_endpoints(options)))
 
 
-async def _run(options: argparse.Namespace, namespace: str, endpoints: list[str]) -> int:
+async def _run(options: argparse.Namespace, namespaces: list[str], endpoints: list[str]) -> int:
     """Consume tasks until ``--count`` is reached or a signal arrives, and return the exit code.
 
     A second signal stops running programs instead of waiting for them. Unacknowledged tasks are released.
@@ -125,7 +137,7 @@ async def _run(options: argparse.Namespace, namespace: str, endpoints: list[str]
 
     loop = asyncio.get_running_loop()
     async with create_async_client(options, endpoints, TIMEOUT_S) as client:
-        consumer_task = asyncio.create_task(_handle_deliveries(options, namespace, client, stopping))
+        consumer_task = asyncio.create_task(_handle_deliveries(options, namespaces, client, stopping))
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, on_signal, number)
         await asyncio.wait([consumer_task])
@@ -135,7 +147,7 @@ async def _run(options: argparse.Namespace, namespace: str, endpoints: list[str]
 
 
 async def _handle_deliveries(
-    options: argparse.Namespace, namespace: str, client: AsyncClient, stopping: asyncio.Event
+    options: argparse.Namespace, namespaces: list[str], client: AsyncClient, stopping: asyncio.Event
 ) -> None:
     """Handle deliveries concurrently. The consumer's credit limits how many are in progress."""
     import asyncio
@@ -148,7 +160,7 @@ async def _handle_deliveries(
     in_flight: set[asyncio.Task[None]] = set()
     finished = asyncio.Event()
     async with client.consume(
-        namespace,
+        namespaces,
         prefetch=_PREFETCH if programs is None else options.concurrency,
         lease=options.lease,
         limit=options.count,
@@ -162,7 +174,8 @@ async def _handle_deliveries(
 
         watching = asyncio.create_task(watch())
         try:
-            await _warn_if_new_namespace(client, namespace)
+            for namespace in namespaces:
+                await _warn_if_new_namespace(client, namespace)
             async for delivery in deliveries:
                 if programs is not None:
                     if _is_stdout_closed():
@@ -180,7 +193,9 @@ async def _handle_deliveries(
                 handled.add_done_callback(in_flight.discard)
             finished.set()
             if in_flight:
-                await asyncio.wait(in_flight, timeout=_GRACE_S if stopping.is_set() else None)
+                await asyncio.wait(
+                    in_flight, timeout=options.grace.total_seconds() if stopping.is_set() else None
+                )
         finally:
             watching.cancel()
             for handled in in_flight:

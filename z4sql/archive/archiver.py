@@ -51,7 +51,10 @@ _TIMEOUT_S: Final = 30.0
 _CLUSTER: Final = b"z4.cluster"
 _AFTER: Final = b"z4.after"
 """File metadata key for the archive position after the file's last task, in hexadecimal."""
-_FILE_SCHEMA: Final = pa.schema([field for field in SCHEMA if field.name != "namespace"])
+# The files of an archive are read together, so they omit the columns that older files lack.
+_FILE_SCHEMA: Final = pa.schema(
+    [field for field in SCHEMA if field.name not in ("namespace", "batch", "after_batch")]
+)
 """The file schema. It omits the namespace, which Hive, Spark, Trino and DuckDB read from the path."""
 
 

@@ -32,6 +32,8 @@ _COLUMNS: Final = (
     pa.field("limit_key", pa.string()),
     pa.field("unique_key", pa.string()),
     pa.field("result", pa.binary()),
+    pa.field("batch", pa.string()),
+    pa.field("after_batch", pa.string()),
 )
 SCHEMA: Final = pa.schema(_COLUMNS)
 ROW_GROUP_ROWS: Final = 20_000

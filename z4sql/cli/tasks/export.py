@@ -25,7 +25,7 @@ _CSV_COLUMNS: Final = (
     *("id", "namespace", "state", "deliver_at", "created_at", "attempts", "last_attempt_at"),
     *("next_attempt_at", "lease_until", "finished_at", "expire_at", "priority", "group", "limit_key"),
     *("unique_key", "lease_owner", "last_error", "request_id", "etag", "metadata", "payload"),
-    *("payload_base64", "result", "result_base64", "progress"),
+    *("payload_base64", "result", "result_base64", "progress", "batch", "after_batch", "batch_result"),
 )
 """The CSV columns, which are the keys that `task_json` produces."""
 _FORMULA: Final = re.compile(r"[\t\r\n]|\s*[=+@]|\s*-(?!\d*\.?\d+\Z)", re.ASCII)
@@ -111,7 +111,8 @@ class _CsvWriter:
     def write(self, tasks: Sequence[Task]) -> None:
         for task in tasks:
             fields = task_json(task)
-            fields["metadata"] = json.dumps(fields["metadata"], ensure_ascii=False)
+            for name in fields.keys() & {"metadata", "batch_result"}:
+                fields[name] = json.dumps(fields[name], ensure_ascii=False)
             self._writer.writerow({name: _quote_formula(value) for name, value in fields.items()})
 
     def close(self) -> None:

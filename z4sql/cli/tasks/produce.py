@@ -53,10 +53,13 @@ FIELDS: Final = (
     "unique_key",
     "unique_for",
     "on_existing",
+    "batch",
+    "after_batch",
 )
 _FINISHED: Final = ("done", "dead", "canceled", "expired")
 _OUTPUT_ONLY_FIELDS: Final = frozenset(
     {
+        "batch_result",
         *("id", "state", "created_at", "attempts", "last_attempt_at", "next_attempt_at", "lease_owner"),
         *("lease_until", "finished_at", "last_error", "etag", "result", "result_base64", "events"),
         "progress",
@@ -152,6 +155,8 @@ def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finish
         _read(given, "unique_key", str) or "",
         _read(given, "unique_for", parse_duration),
         _read(given, "on_existing", str) or "skip",
+        batch=_read(given, "batch", str) or "",
+        after_batch=_read(given, "after_batch", str) or "",
     )
 
 
@@ -314,6 +319,9 @@ class _Producer:
                 if len(batch) >= self._options.batch or size >= _MAX_BATCH_BYTES or lines.empty():
                     break
                 line = lines.get_nowait()
+            if any(task.after_batch for _, task in batch):
+                # A callback must not be created before the members on earlier lines.
+                await asyncio.gather(*in_flight)
             if batch:
                 in_flight.add(asyncio.create_task(self._send(client, batch)))
             if len(in_flight) >= _MAX_IN_FLIGHT:

@@ -110,6 +110,15 @@ def _add_task_commands(commands: Commands) -> None:
         help="action if another task holds the unique key: print its ID, replace it if it is waiting, or "
         "fail (default: skip)",
     )
+    create.add_argument(
+        "--batch", default="", metavar="NAME", help="batch that the task is a member of (default: none)"
+    )
+    create.add_argument(
+        "--after-batch",
+        default="",
+        metavar="NAME",
+        help="batch whose members must finish before the task starts (default: none)",
+    )
 
     list_parser = add_command(
         commands,
@@ -291,6 +300,8 @@ def _create(options: argparse.Namespace) -> None:
             unique_key=options.unique_key,
             unique_for=options.unique_for,
             on_existing=options.on_existing,
+            batch=options.batch,
+            after_batch=options.after_batch,
         )
     if options.output == "json":
         print_json({"id": task_id, "namespace": namespace})

@@ -88,6 +88,7 @@ nav:
           - how-to/autoscale-workers.md
           - how-to/consume-tasks.md
           - how-to/handle-a-lost-lease.md
+          - how-to/stop-hung-and-poison-tasks.md
           - how-to/write-workers-in-any-language.md
           - how-to/test-your-application.md
       - Inspect and manage tasks:

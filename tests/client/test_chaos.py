@@ -39,13 +39,13 @@ async def settle(
     delivery: Delivery,
     choice: random.Random,
     truth: dict[str, set[str]],
-    denied: set[tuple[str, int, str]],
+    denied: set[tuple[str, object, str]],
 ) -> Outcome:
     """Ack, nack or dead-letter a delivery at random, and record what the outcome implies.
 
     Args:
         truth: For each task ID, the results that a DONE outcome has confirmed.
-        denied: The (task ID, attempt, final state) tuples that a STALE outcome has ruled out.
+        denied: The (task ID, lease time, final state) tuples that a STALE outcome has ruled out.
     """
     await asyncio.sleep(choice.random() * 0.03)
     for _ in range(choice.choice((0, 0, 1, 2))):
@@ -60,7 +60,7 @@ async def settle(
     if outcome is Outcome.DONE:
         truth.setdefault(delivery.task.id, set()).add(end)
     if outcome is Outcome.STALE and end != "again":
-        denied.add((delivery.task.id, delivery.task.attempts, end))
+        denied.add((delivery.task.id, delivery.task.last_attempt_at, end))
     return outcome
 
 
@@ -72,7 +72,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
     namespace = f"chaos-{seed}"
     replay = f"seed {seed}: replay with CHAOS_SEED={seed} pytest tests/client/test_chaos.py"
     truth: dict[str, set[str]] = {}
-    denied: set[tuple[str, int, str]] = set()
+    denied: set[tuple[str, object, str]] = set()
     async with (
         cluster.async_client() as direct,
         BreakingProxy(cluster.address) as proxy,
@@ -133,7 +133,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
             await breaking
             outcomes = await asyncio.wait_for(asyncio.gather(*settlements), 15)
         outcomes_by_task = {
-            task.id: (task.id, task.attempts, task.state) async for task in direct.list(namespace)
+            task.id: (task.id, task.last_attempt_at, task.state) async for task in direct.list(namespace)
         }
         states = {task_id: end[2] for task_id, end in outcomes_by_task.items()}
     assert len(states) == COUNT and set(states.values()) <= {"done", "dead"}, replay

@@ -314,7 +314,7 @@ async def test_leases_survive_a_brief_disconnect_but_not_a_long_one(
                 delivery = await anext(deliveries)
                 seen.append((delivery.task.id, delivery.task.attempts))
                 assert await delivery.ack() is Outcome.DONE
-    assert sorted(seen) == sorted((one, 2) for one in ids if one != first.task.id)
+    assert sorted(seen) == sorted((one, 1) for one in ids if one != first.task.id)
 
 
 async def test_lease_is_released_when_it_cannot_be_verified_after_a_reconnect(

@@ -104,6 +104,16 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
         cluster.restart(crash=True)
         # If the lease expires before the peer is back, the task is redelivered.
         assert wait_for_outcome(client, "typescript", interrupted) == "kept"
+        assert "TypeError: no route\n" in client.get("typescript", ids["broken"]).traceback
+        # The handler has one slot, so the second task starts only if the first one is aborted.
+        canceled, timed_out = (client.create("typescript.hung") for _ in range(2))
+        wait_for(lambda: client.get("typescript.hung", canceled).state == "leased")
+        client.cancel("typescript.hung", canceled)
+        wait_for(lambda: client.get("typescript.hung", timed_out).state == "leased")
+        client.namespaces.set("typescript.hung", max_attempts=1, attempt_timeout=timedelta(milliseconds=100))
+        assert wait_for_outcome(client, "typescript.hung", timed_out).startswith(
+            "dead: the attempt timed out"
+        )
         stuck = client.create("typescript", payload=b"stuck")
         # A leased task's handler may not have started yet, so wait for its output.
         assert worker.stdout is not None
@@ -112,7 +122,8 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
         # The worker releases the task immediately instead of letting its lease expire.
         output, _ = worker.communicate(timeout=60)
         assert output.splitlines()[-1] == "stopped", output
-        assert client.get("typescript", stuck).last_error.startswith("the worker stopped")
+        returned = client.get("typescript", stuck)
+        assert returned.attempts == 0 and returned.events[-1].detail.startswith("the worker stopped")
     finally:
         worker.kill()
         worker.communicate()

@@ -44,5 +44,9 @@ worker.handler(
   },
   { concurrency: 20, leaseMs: 2000, middleware: [tag("inner")] },
 );
+worker.handler("typescript.hung", (_, signal) => new Promise((resolve) => signal.addEventListener("abort", resolve)), {
+  concurrency: 1,
+  timeoutMs: 600_000,
+});
 await worker.run();
 console.log("stopped");

@@ -239,10 +239,10 @@ def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cle
             got = consumer.wait(1)
             assert [item.task.payload for item in got] == [b"lost"]
             assert consumer.arrivals_s[0] >= lease_until_s, "not before the lease ended"
-            assert got[0].task.attempts == 2
+            assert got[0].task.attempts == 1, "a leader change must not use an attempt"
             consumer.cancel()
         assert state_of(second, retained).state == "done"
-        assert state_of(second, lost).attempts >= 2
+        assert state_of(second, lost).attempts >= 1
     finally:
         first.start()
         cluster.wait_healthy(first)

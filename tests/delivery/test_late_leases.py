@@ -311,7 +311,7 @@ def test_expired_lease_from_earlier_leader_cannot_be_released(tmp_path: Path) ->
         await asyncio.sleep(3 * LEASE_S)
         hand = ManualConsumer(world)
         again = await hand.next()
-        assert attempt(again) == 2
+        assert attempt(again) == 1
         assert await hand.settle(previous.token, SettleKind.RELEASE) is SettleOutcome.STALE
         assert await hand.settle(again.token, SettleKind.ACK) is SettleOutcome.DONE
 

@@ -397,7 +397,7 @@ def test_worker_can_lease_and_settle_with_unary_calls(channel: grpc.Channel, nam
     assert settled[retained.lease_token].lease_until.seconds > retained.task.lease_until.seconds + 30
     again = [lease(channel, namespace, wait_ms=30_000)[0] for _ in range(2)]
     assert sorted(item.task.id for item in again) == sorted([brief.task.id, lost.task.id])
-    assert {item.task.attempts for item in again} == {2}
+    assert {item.task.attempts for item in again} == {1}, "tasks that were lost together use no attempt"
     assert lease(channel, namespace, wait_ms=10) == []
     late = settle(channel, namespace, acks=[pb.Ack(lease_token=brief.lease_token)])
     assert late[brief.lease_token].status == FAILED_PRECONDITION

@@ -35,6 +35,7 @@ from z4sql.tasks.model import NewTask, Task, id_key
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FLAG_BY_CLOCK, read_header
+from z4sql.tasks.table import RevokedLeases
 
 EPOCH_US = 1_700_000_000_000_000
 LEASE_MS = 3_000
@@ -106,6 +107,9 @@ class RecordingObserver:
     ) -> None:
         assert 0 <= due_tasks <= counts["scheduled"]
         assert oldest_due_age_s >= 0 and min(counts.values(), default=0) >= 0
+
+    def record_longest_attempt(self, namespace: str, age_s: float) -> None:
+        assert age_s > 0
 
     def on_survey_complete(self) -> None:
         pass
@@ -183,6 +187,9 @@ class World:
 
     def applied_index(self) -> int:
         return self.machine.applied_index
+
+    def revoked(self) -> RevokedLeases:
+        return self.machine.revoked
 
     def take_insertions(self) -> Mapping[bytes, bytes]:
         return self.machine.lanes.take_insertions()

@@ -266,7 +266,7 @@ class _Ledger:
                 yield f"I6: lease {token} was delivered {times} times"
         for task_id, deliveries in self._deliveries.items():
             for former, later in _pairs(deliveries):
-                if later.attempt <= former.attempt and later.request_id == former.request_id:
+                if later.attempt <= self._count_attempts(former) and later.request_id == former.request_id:
                     yield f"I6: {task_id}: attempt {later.attempt} came after attempt {former.attempt}"
                 if not self._may_follow(former, later):
                     yield (
@@ -276,8 +276,16 @@ class _Ledger:
             final, last = self._one_peer.get(task_id), deliveries[-1]
             if final is None or final.request_id != last.request_id:
                 continue
-            if final.attempts < last.attempt:
+            if final.attempts < self._count_attempts(last):
                 yield f"I6: {task_id} has {final.attempts} attempts, and was delivered at a later one"
+
+    def _count_attempts(self, delivery: Delivered) -> int:
+        """Return the lowest attempt count that the task can have after a delivery. A loss may not count."""
+        is_settled = any(
+            said.word in (Word.ACK, Word.NACK, Word.DEAD) and said.outcome is Outcome.OK
+            for said in self._said.get(delivery.token, [])
+        )
+        return delivery.attempt if is_settled else delivery.attempt - 1
 
     def _held_until_us(self, delivery: Delivered) -> int:
         """Return the earliest time at which the lease could have expired, given its extensions."""

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Final
 
 from raftcore import InvariantViolation, Store
+from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.archives import archives_in
 from z4sql.tasks.events import decode_events
 from z4sql.tasks.keys import (
@@ -21,6 +22,7 @@ from z4sql.tasks.keys import (
     MOVED,
     NAMESPACE,
     PAYLOAD,
+    REVOKED,
     SUFFIX_BYTES,
     TASK,
     TIME_BYTES,
@@ -69,6 +71,10 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
             members[task_key[:-SUFFIX_BYTES] + batch_lane(batch), record.state in FINISHED] += 1
         for difference in _audit_task(store, task_key, data, record, indexed=indexed):
             yield f"{_describe_task(task_key)}: {difference}"
+    for _, value in _all(store, REVOKED):
+        revoked = RevokedLease.FromString(value)
+        if lane := revoked.order[1:]:
+            in_lanes[revoked.task_key[:-SUFFIX_BYTES] + lane, State.LEASED] += 1
     yield from _audit_indexes(store, indexed)
     yield from _audit_payloads_and_moves(store)
     yield from _audit_unique_keys(store)

@@ -62,6 +62,8 @@ class Player:
         self.lanes: dict[str, str] = {}
         """The lane of each unfinished task, by task ID."""
         self.held: dict[str, tuple[bytes, int]] = {}
+        self.revoked: list[tuple[str, bytes, int]] = []
+        """The lane, key and token of each canceled or removed task whose handler is still running."""
         self.starts: defaultdict[str, list[int]] = defaultdict(list)
         self.flight: deque[tuple[list[Due], bytes]] = deque()
         self.key_limits = self.whole_limits = Limits()
@@ -147,6 +149,7 @@ class Player:
                     continue
                 self.starts[name].append(now_us)
                 running = sum(name in ("all", self.lanes[item]) for item in self.held)
+                running += sum(name in ("all", item[0]) for item in self.revoked)
                 assert running <= limits.max_concurrency, f"{running} run at once in {name}"
                 recent = sum(at_us > now_us - SECOND_US for at_us in self.starts[name])
                 if limits.interval_us:
@@ -155,6 +158,9 @@ class Player:
 
     def settle(self) -> None:
         chance, now_us = self.random, self.log.now_us
+        if self.revoked:
+            stopped = Settlement(*self.revoked.pop(0)[1:], SettleKind.ACK)
+            assert all(settle_outcome(self.carry_out(self.life.settle([stopped]))))
         subset = chance.sample(sorted(self.held), min(len(self.held), chance.randint(1, 5)))
         ends = (*(SettleKind.ACK,) * 3, SettleKind.NACK, SettleKind.RELEASE, SettleKind.SNOOZE)
         kinds = [chance.choice(ends) for _ in subset]
@@ -180,8 +186,9 @@ class Player:
         )
         self.carry_out(self.life.change_task(TaskChange(id_key("n", item), kind, payload=b"new")))
         if kind in (ChangeKind.CANCEL, ChangeKind.REMOVE):
-            del self.lanes[item]
-            self.held.pop(item, None)
+            lane = self.lanes.pop(item)
+            if item in self.held:
+                self.revoked.append((lane, *self.held.pop(item)))
 
     def set_clock(self) -> None:
         self.offset_us += self.random.choice((-2, 3)) * SECOND_US
@@ -227,7 +234,7 @@ def play(path: Path, seed: int) -> None:
     player.live()
     assert audit(player.machine.store) == []
     player.limit(2, 0, -1, 0)
-    while player.lanes:
+    while player.lanes or player.revoked:
         player.step(ENDING)
         assert len(player.log.entries) < 20 * LIVING_ENTRIES, f"{Counter(player.lanes.values())} never ended"
     player.log.now_us += 9 * SECOND_US

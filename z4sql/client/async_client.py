@@ -22,6 +22,7 @@ from z4sql.client.errors import (
 )
 from z4sql.client.keys import AsyncKeys
 from z4sql.client.model import (
+    UINT32_MAX,
     NewTask,
     Task,
     build_message,
@@ -620,6 +621,7 @@ class AsyncClient:
         limit: int | None = None,
         name: str = "",
         report_start: bool = False,
+        timeout: timedelta | None = None,
     ) -> Consumer:
         """Create a consumer that receives due tasks.
 
@@ -633,6 +635,8 @@ class AsyncClient:
             name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
             report_start: Whether the caller calls `Delivery.report_start` for each task (default:
                 False). If True, a lease that expires before that call does not count as an attempt.
+            timeout: The time after which the leader fails an attempt and revokes its lease (default: the
+                namespace's). It counts from the delivery, or from `Delivery.report_start` if that is used.
 
         Returns:
             A consumer to use with ``async with`` and ``async for``. It connects when its context is entered.
@@ -648,6 +652,7 @@ class AsyncClient:
             consumer=name,
             lease_ms=0 if lease is None else to_lease_ms(lease),
             report_start=report_start,
+            timeout_ms=0 if timeout is None else max(1, to_ms(timeout, "timeout", UINT32_MAX)),
         )
         return Consumer(self._connection, start, Credit(prefetch, limit), self._timeout_s)
 

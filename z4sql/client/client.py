@@ -317,6 +317,7 @@ class Client(_Blocking[AsyncClient]):
         limit: int | None = None,
         name: str = "",
         report_start: bool = False,
+        timeout: timedelta | None = None,
     ) -> BlockingConsumer:
         """Create a consumer that receives due tasks.
 
@@ -330,6 +331,8 @@ class Client(_Blocking[AsyncClient]):
             name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
             report_start: Whether the caller calls `BlockingDelivery.report_start` for each task (default:
                 False). If True, a lease that expires before that call does not count as an attempt.
+            timeout: The time after which the leader fails an attempt and revokes its lease (default: the
+                namespace's). It counts from the delivery, or from the report of its start.
 
         Returns:
             A consumer to use with ``with`` and ``for``. It connects when its context is entered.
@@ -341,7 +344,13 @@ class Client(_Blocking[AsyncClient]):
 
         async def create_inner() -> Consumer:
             return self._inner.consume(
-                namespaces, prefetch=prefetch, lease=lease, limit=limit, name=name, report_start=report_start
+                namespaces,
+                prefetch=prefetch,
+                lease=lease,
+                limit=limit,
+                name=name,
+                report_start=report_start,
+                timeout=timeout,
             )
 
         return BlockingConsumer(self._thread.wait(create_inner()), self._thread)
@@ -467,6 +476,11 @@ class BlockingDelivery(_Blocking[Delivery]):
         self.task = delivery.task
         self.lost = delivery.lost
         """See `Delivery.lost`. Use `lost.is_set()`; `lost.wait()` is for asyncio only."""
+
+    @property
+    def revocation(self) -> str:
+        """Why the task was taken from this consumer, or an empty string. See `Delivery.revocation`."""
+        return self._inner.revocation
 
     report_start = _blocking_call(Delivery.report_start)
     ack = _blocking_call(Delivery.ack)

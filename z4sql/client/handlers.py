@@ -13,6 +13,7 @@ import json
 import os
 import signal
 import threading
+import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -35,6 +36,7 @@ T = TypeVar("T")
 _IDLE_TIMEOUT_S: Final = 10.0
 _EXIT_TIMEOUT_S: Final = 1.0
 """How long a stopping worker waits for the tasks that handlers left on their loop, in seconds."""
+_MAX_TRACEBACK_CHARACTERS: Final = 10_000
 _MAX_EXECUTOR_THREADS: Final = 32
 
 
@@ -81,6 +83,8 @@ class HandlerRun:
         self._child = process
         self._running: asyncio.Task[tuple[object, BaseException | None]] | None = None
         self.has_timed_out = False
+        self.traceback = ""
+        """The traceback of the handler's exception, which is valid once `ended` is done."""
         if attempt.timeout is not None:
             timer = self.ended.get_loop().call_later(attempt.timeout.total_seconds(), self._on_timeout)
             self.ended.add_done_callback(lambda _: timer.cancel())
@@ -171,6 +175,10 @@ class HandlerRun:
         if os.getpid() != self._pid:
             # The handler forked, and the child returned from it. The child must not act as a second worker.
             os._exit(1)
+        if error is not None:
+            # A child process attaches its own traceback as a note.
+            notes = getattr(error, "__notes__", [""]) if self._child is not None else None
+            self.traceback = format_traceback(error) if notes is None else notes[-1]
         if self._span is not None:
             self._span.end(error)
         with suppress(RuntimeError):  # The loop is closed, so the result is not needed.
@@ -179,6 +187,15 @@ class HandlerRun:
     def _set_outcome(self, error: BaseException | None) -> None:
         if not self.ended.done():
             self.ended.set_result(error)
+
+
+def format_traceback(error: BaseException) -> str:
+    """Return the end of the traceback of `error`, or an empty string if user code makes that impossible."""
+    try:
+        text = "".join(traceback.format_exception(error))
+    except BaseException:
+        return ""
+    return text[-_MAX_TRACEBACK_CHARACTERS:].encode(errors="replace").decode()
 
 
 async def capture_outcome(call: Callable[[], Awaitable[Any]]) -> tuple[Any, BaseException | None]:

@@ -164,6 +164,7 @@ class Task:
         state: ``scheduled``, ``leased``, ``done``, ``dead``, ``canceled`` or ``expired``.
         attempts: The number of delivery attempts so far.
         last_error: The error of the last failed attempt, or an empty string.
+        traceback: The end of the traceback that belongs to `last_error`, or an empty string.
         last_attempt_at: The start of the most recent attempt, or None if there was none.
         next_attempt_at: The time of the next attempt, or None if none is scheduled.
         lease_owner: The name of the consumer that leased the task.
@@ -213,6 +214,7 @@ class Task:
     batch: str = ""
     after_batch: str = ""
     batch_result: BatchResult | None = None
+    traceback: str = ""
 
     @property
     def is_redacted(self) -> bool:
@@ -232,6 +234,7 @@ class Task:
             state=message.state,
             attempts=message.attempts,
             last_error=message.last_error,
+            traceback=message.traceback,
             last_attempt_at=_get_optional_time(message, "last_retry"),
             next_attempt_at=_get_optional_time(message, "next_attempt_at"),
             lease_owner=message.lease_owner,
@@ -280,6 +283,8 @@ class Namespace:
         rate_limit: The maximum rate at which tasks start, or None for no limit.
         max_concurrency_per_key: The default concurrency limit of each limit key, or None for no limit.
         rate_limit_per_key: The default rate limit of each limit key, or None for no limit.
+        attempt_timeout: The time after which an attempt fails, or None if there is no timeout.
+        max_snoozes: How often a task may be snoozed or released before that counts as a failed attempt.
         archive: The location to which ``z4 archive`` writes finished tasks, or an empty string.
         archived_until: All tasks that finished before this time are archived. It is None if none are yet.
         dead_retention: How long dead tasks are retained.
@@ -310,6 +315,8 @@ class Namespace:
     due_tasks: int = 0
     burst: int | None = None
     burst_per_key: int | None = None
+    attempt_timeout: timedelta | None = None
+    max_snoozes: int = 0
 
     def is_paused(self, at: datetime) -> bool:
         """Return True if delivery is paused at the timezone-aware time `at`."""
@@ -333,6 +340,8 @@ class Namespace:
             due_since=_get_optional_time(message, "due_since"),
             due_tasks=message.due_tasks,
             dead_retention=timedelta(seconds=message.dead_retention_seconds),
+            attempt_timeout=timedelta(milliseconds=message.attempt_timeout_ms) or None,
+            max_snoozes=message.max_snoozes,
             archive=message.archive,
             archived_until=_get_optional_time(message, "archived_until"),
             **{name: getattr(message, name) for name in LIMITS if message.HasField(name)},

@@ -28,6 +28,7 @@ from z4sql.proto.rpcs import Rpc
 _ARGUMENT_NAMES: Final = {
     "namespace": "name",
     "ack_deadline_seconds": "ack_deadline",
+    "attempt_timeout_ms": "attempt_timeout",
     "min_backoff_ms": "min_backoff",
     "max_backoff_ms": "max_backoff",
     "retention_seconds": "retention",
@@ -90,6 +91,8 @@ class AsyncNamespaces:
         *,
         ack_deadline: timedelta | EllipsisType = ...,
         max_attempts: int | EllipsisType = ...,
+        attempt_timeout: timedelta | EllipsisType | None = ...,
+        max_snoozes: int | EllipsisType = ...,
         min_backoff: timedelta | EllipsisType = ...,
         max_backoff: timedelta | EllipsisType = ...,
         backoff_multiplier: float | EllipsisType = ...,
@@ -112,6 +115,9 @@ class AsyncNamespaces:
             ack_deadline: The lease duration for consumers that do not request one, in whole seconds
                 (initially 5 minutes).
             max_attempts: The number of attempts after which a failing task is dead (initially 20).
+            attempt_timeout: The time after which an attempt fails, or None for no timeout (initially None).
+            max_snoozes: How often a task may be snoozed or released before that counts as a failed attempt
+                (initially 1,000).
             min_backoff: The delay before the first retry (initially 1 second).
             max_backoff: The maximum delay before a retry (initially 1 hour).
             backoff_multiplier: The factor by which the delay grows with each attempt (initially 2).
@@ -140,6 +146,10 @@ class AsyncNamespaces:
             namespace=name,
             ack_deadline_seconds=_encode_seconds(ack_deadline, "ack_deadline"),
             max_attempts=_encode_number(max_attempts, "max_attempts"),
+            attempt_timeout_ms=None
+            if attempt_timeout is ...
+            else to_ms(attempt_timeout or timedelta(0), "attempt_timeout"),
+            max_snoozes=_encode_number(max_snoozes, "max_snoozes"),
             min_backoff_ms=None if min_backoff is ... else to_ms(min_backoff, "min_backoff"),
             max_backoff_ms=None if max_backoff is ... else to_ms(max_backoff, "max_backoff"),
             backoff_multiplier=_encode_number(backoff_multiplier, "backoff_multiplier"),

@@ -28,6 +28,7 @@ from z4sql.client.attempts import Attempt, current_attempt, running_attempt
 from z4sql.client.errors import Dead, Retry, Snooze, format_error
 from z4sql.client.handlers import (
     capture_outcome,
+    format_traceback,
     get_verdict_delay,
     handled_signals,
     run_handlers,
@@ -44,7 +45,6 @@ _EXIT_TIMEOUT_S: Final = 1.0
 """How long a stopping worker waits for idle processes to exit, in seconds."""
 _NUMBER_BYTES: Final = 8
 _SHUTDOWN_MESSAGE: Final = bytes(_NUMBER_BYTES)
-_MAX_TRACEBACK_CHARACTERS: Final = 10_000
 _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
@@ -449,9 +449,7 @@ def _handle(
         return to_task_result(task, returned), None
     except BaseException as error:
         picklable = _to_picklable(error)
-        with suppress(Exception):
-            text = "".join(traceback.format_exception(error))[-_MAX_TRACEBACK_CHARACTERS:]
-            picklable.add_note(text.encode(errors="replace").decode())
+        picklable.add_note(format_traceback(error))
         return b"", picklable
 
 

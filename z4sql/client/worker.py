@@ -332,6 +332,7 @@ class Worker:
                     lease=registration.lease,
                     name=self._name,
                     report_start=True,
+                    timeout=registration.function.timeout,
                 )
                 runners.append(create_runner(registration, await stack.enter_async_context(consumer)))
                 # Start immediately, so that its leases do not run down while other consumers connect.
@@ -519,7 +520,7 @@ async def _warn_if_unknown(client: AsyncClient, namespace: str) -> None:
 async def _settle(delivery: Delivery, run: HandlerRun) -> None:
     """Ack, nack or snooze `delivery` according to what its handler returned or raised."""
     if run.has_timed_out:
-        await delivery.nack(run.attempt.cancel_reason)
+        await delivery.nack(run.attempt.cancel_reason, traceback=run.traceback)
         return
     if not run.ended.done() or run.is_interrupted:
         # If the lease is still valid, the interruption must not cost the task an attempt.
@@ -540,12 +541,15 @@ async def _settle(delivery: Delivery, run: HandlerRun) -> None:
     )
     match verdict:
         case Dead():
-            await delivery.dead(format_error(verdict))
+            await delivery.dead(format_error(verdict), traceback=run.traceback)
         case Retry():
-            await delivery.nack(format_error(verdict), delay=get_verdict_delay(verdict))
+            await delivery.nack(
+                format_error(verdict), delay=get_verdict_delay(verdict), traceback=run.traceback
+            )
         case Snooze():
             await delivery.snooze(get_verdict_delay(verdict), format_error(verdict))
         case _ if isinstance(error, asyncio.CancelledError):
             await delivery.nack(_CANCELLED)
         case _:
-            await delivery.nack("; ".join(f"{type(item).__name__}: {format_error(item)}" for item in errors))
+            text = "; ".join(f"{type(item).__name__}: {format_error(item)}" for item in errors)
+            await delivery.nack(text, traceback=run.traceback)

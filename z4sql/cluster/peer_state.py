@@ -10,6 +10,7 @@ from z4sql.cluster.shards import TASKS, create_kv_machine
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.table import RevokedLeases
 from z4sql.versions import NEWEST
 
 
@@ -70,6 +71,11 @@ class PeerState:
 
     def applied_index(self) -> int:
         return 0 if self.machine is None else self.machine.applied_index
+
+    def revoked(self) -> RevokedLeases:
+        """Return the revoked leases. The replica must exist."""
+        assert self.machine is not None
+        return self.machine.revoked
 
     def take_insertions(self) -> Mapping[bytes, bytes]:
         """Return and clear the pending lane arrivals. See `z4sql.tasks.lanes.LaneTable.take_insertions`."""

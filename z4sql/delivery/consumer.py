@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple, Protocol
 
 from z4sql.delivery.context import DeliveryContext, namespace_of
-from z4sql.delivery.leases import LeaseTable, SettleResult, TaskLease
+from z4sql.delivery.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES, LeaseTable, SettleResult, TaskLease
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
-from z4sql.tasks.record import State, inline_payload, read_header, task_id_of
+from z4sql.tasks.record import FLAG_EXTRAS, Interruptions, State, inline_payload, read_header, task_id_of
 
 MIN_LEASE_MS: Final = 100
 MAX_LEASE_MS: Final = 7 * 86_400_000
@@ -29,6 +29,12 @@ _CHECKS_PER_LEASE: Final = 10
 A consumer that is not stalled has extended the lease by then.
 """
 _MIN_RENEWAL_DELAY_S: Final = 0.02
+_LONG_LEASES: Final = 10
+_LONG_US: Final = 900_000_000
+"""An attempt is unusually long after this time or after `_LONG_LEASES` lease durations, whichever is less."""
+_ISOLATION_S: Final = 60.0
+"""How long a new suspect runs before its process receives another one. It doubles with each further loss."""
+_ISOLATION_POLL_S: Final = 0.1
 _UNREAD_S: Final = 1.0
 """The time after which a consumer counts as stalled if it has not responded to a task, in seconds."""
 
@@ -58,6 +64,10 @@ class SessionClaim(NamedTuple):
     """
     report_start: bool = False
     """True if the consumer reports when it starts working on each task."""
+    timeout_ms: int = 0
+    """The time after which the consumer's attempts fail, or 0 if only the namespace's timeout applies."""
+    process_id: bytes = b""
+    """The ID that the consumers of one process share, or empty if it is unknown."""
 
 
 NO_SESSION: Final = SessionClaim()
@@ -139,6 +149,9 @@ class ConsumerOwner(Protocol):
     def on_credit(self, consumer: Consumer, /) -> None:
         """Handle a consumer that can accept more tasks."""
 
+    def find_leases_of_process(self, consumer: Consumer) -> list[TaskLease]:
+        """Return the leases that were sent to a consumer or to another consumer of its process."""
+
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """Handle a consumer that accepts no more tasks, but may reconnect and claim ``leases``.
 
@@ -203,6 +216,13 @@ class Consumer:
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._ready: deque[TaskLease] = deque()
+        self._withheld: deque[TaskLease] = deque()
+        """The leases of suspects that are not sent while the consumer's process runs another suspect."""
+        self._isolation_timer: asyncio.TimerHandle | None = None
+        self._revoked: dict[int, None] = {}
+        """The tokens of the revoked leases that `take_revocations` returns next."""
+        self.has_new_revocation = False
+        """True if `take_revocations` returns a lease that may not have been reported before."""
         self._has_unary_leases = False
         """True if its unary call has returned and it still holds leases."""
 
@@ -229,6 +249,36 @@ class Consumer:
             self.held[lease.token] = lease
         self._ready.extend(leases)
         self._listener.on_ready()
+
+    def find_long_attempts(self) -> dict[str, float]:
+        """Return the age in seconds of the oldest unusually long attempt of each namespace that has one."""
+        now_us, ages_s = self._context.builder.stamp_us(), dict[str, float]()
+        for lease in self.held.values():
+            if (age_us := now_us - lease.started_us) > min(_LONG_LEASES * lease.length_us, _LONG_US):
+                namespace = namespace_of(lease.task_key)
+                ages_s[namespace] = max(ages_s.get(namespace, 0.0), age_us / 1e6)
+        return ages_s
+
+    def notify_revoked(self, tokens: Iterable[int]) -> None:
+        """Queue those of ``tokens`` that name revoked leases of its namespaces for `take_revocations`."""
+        revoked = self._context.state.revoked().leases
+        # The streams of the Go API never take their revocations.
+        self._revoked = {token: None for token in self._revoked if token in revoked}
+        for token in sorted(token for token in tokens if token in revoked):
+            if namespace_of(revoked[token].task_key) in self.namespaces:
+                self._revoked[token] = None
+                # Otherwise, the polls of a unary caller would not wait while its handler is stopping.
+                is_repeated = self.claim.is_unary and token in self._leases.reported_revocations
+                self.has_new_revocation |= not is_repeated
+                self._listener.on_ready()
+
+    def take_revocations(self) -> dict[int, str]:
+        """Remove the revocations that must be sent, and return their reasons by lease token."""
+        revoked = self._context.state.revoked().leases
+        reasons = {token: revoked[token].reason for token in self._revoked if token in revoked}
+        self._leases.reported_revocations.update(reasons)
+        self._revoked, self.has_new_revocation = {}, False
+        return reasons
 
     @property
     def has_ready(self) -> bool:
@@ -261,7 +311,7 @@ class Consumer:
                 if delivery is None:
                     self.forget(lease)
                     returned += 1
-                else:
+                elif lease.sent:
                     taken.append(delivery)
                     size += len(delivery.record) + len(delivery.payload)
             ready.extendleft(reversed(active[len(read) :]))
@@ -294,6 +344,8 @@ class Consumer:
                 if lease in self._leases and not lease.settling:
                     self._leases.release(lease)
                 continue
+            if not lease.sent:
+                continue
             size += len(delivery.record) + len(delivery.payload)
             lateness_s.append((now_us - lease.due_us) / 1e6)
             redeliveries += lease.attempts > 1
@@ -301,10 +353,18 @@ class Consumer:
         return found
 
     def _delivery(self, lease: TaskLease, record: bytes) -> Delivery | None:
-        """Mark a lease as sent and return its delivery, or return None if the record no longer has it."""
+        """Return the delivery of a lease, or None if the record no longer has the lease.
+
+        The lease is marked as sent, unless it is withheld.
+        """
         header, task_key = read_header(record), lease.task_key
         if header.state != State.LEASED or header.lease_token != lease.token:
             return None
+        if header.flags & FLAG_EXTRAS and header.last_error_length:
+            lease.losses = Interruptions.from_record(record).losses
+            if lease.is_suspect and self._is_running_suspect():
+                self._withhold(lease)
+                return Delivery("", task_key, record, b"", lease.token)
         lease.sent, lease.attempts, lease.task_id = True, header.attempts, task_id_of(task_key, record)
         lease.sent_s = self._loop.time()
         if self.claim.report_start:
@@ -315,6 +375,35 @@ class Consumer:
             payload = self._context.reader.payload_of(task_key, record)
         return Delivery(lease.task_id, task_key, record, payload, lease.token, self._context.state.clock())
 
+    def _is_running_suspect(self) -> bool:
+        """Return True if the consumer's process has recently received a suspect that is still running."""
+        now_s = self._loop.time()
+        return any(
+            lease.is_suspect
+            and not lease.settling
+            and now_s - lease.sent_s < _ISOLATION_S * 2 ** min(lease.losses - SUSPECT_LOSSES, MAX_FREE_LOSSES)
+            for lease in self._owner.find_leases_of_process(self)
+        )
+
+    def _withhold(self, lease: TaskLease) -> None:
+        self._withheld.append(lease)
+        if self._isolation_timer is None:
+            self._isolation_timer = self._loop.call_later(_ISOLATION_POLL_S, self._retry_withheld)
+
+    def _retry_withheld(self) -> None:
+        """Queue the withheld leases for `take` again if one can be sent, or if one has ended."""
+        self._isolation_timer = None
+        if self.closed:
+            return
+        revoked = self._context.state.revoked().leases
+        has_ended = any(lease.token not in self.held or lease.token in revoked for lease in self._withheld)
+        if not has_ended and self._is_running_suspect():
+            self._isolation_timer = self._loop.call_later(_ISOLATION_POLL_S, self._retry_withheld)
+            return
+        self._ready += self._withheld
+        self._withheld.clear()
+        self._listener.on_ready()
+
     def settle(
         self,
         token: int,
@@ -324,6 +413,7 @@ class Consumer:
         delay_ms: int | None = None,
         lease_ms: int = 0,
         error: str = "",
+        traceback: str = "",
         result: bytes = b"",
         progress: bytes | None = None,
     ) -> None:
@@ -339,6 +429,7 @@ class Consumer:
             delay_ms: The delay before the next attempt. If it is None, the namespace's backoff applies.
             lease_ms: The new lease duration for EXTEND. If it is 0, the original duration applies.
             error: The error message to record.
+            traceback: The stack trace of the error.
             result: The result to store for an ACK.
             progress: The progress to store for EXTEND, or None to leave it unchanged.
         """
@@ -353,6 +444,7 @@ class Consumer:
             delay_ms=delay_ms,
             lease_ms=lease_ms,
             error=error,
+            traceback=traceback,
             result=result,
             progress=progress,
         )
@@ -375,6 +467,8 @@ class Consumer:
         self._record_contact()
         for token in tokens:
             if (lease := self.held.get(token)) is not None:
+                if lease.started is False:
+                    lease.started_us = self._context.builder.stamp_us()
                 lease.started, lease.last_contact_s = True, self._last_contact_s
                 half_us = lease.until_us - lease.length_us // 2
                 if half_us <= self._context.builder.stamp_us() and not lease.settling:
@@ -445,14 +539,14 @@ class Consumer:
     def adopt(self, lease: TaskLease) -> None:
         """Adopt a lease that the client holds from an earlier stream of its session."""
         lease.consumer, lease.sent_s = self, self._loop.time()
+        lease.timeout_ms, lease.companions = self.claim.timeout_ms, ()
         self.held[lease.token] = lease
 
     def leave(self, *, broken: bool = False) -> None:
         """Close the consumer, and immediately release its unsettled leases.
 
-        A task that was not sent does not use up an attempt. A task that was sent does, unless the consumer
-        left cleanly and is known not to have started it. This prevents a task that crashes its consumers from
-        being retried forever.
+        A task that was not sent does not use up an attempt. A task that was sent is lost (see
+        `LeaseTable.release`), unless the consumer left cleanly and is known not to have started it.
 
         Leases of sent tasks are retained if the client may still be working on them. That is the case after a
         unary call, and after a broken stream with a session.
@@ -465,6 +559,11 @@ class Consumer:
             self._cancel_renewal()
             self.credit = 0
             retained = []
+            companions = self._owner.find_leases_of_process(self) if self.held else ()
+            for lease in companions:
+                # The first consumer of a process to leave still sees the leases of all the others.
+                if not lease.companions or self.claim.is_unary:
+                    lease.companions = companions
             for lease in list(self.held.values()):
                 if lease.sent and (self.claim.is_unary or (broken and self.claim.session)):
                     retained.append(lease)

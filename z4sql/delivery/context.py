@@ -13,6 +13,7 @@ from z4sql.tasks.keys import SUFFIX_BYTES
 from z4sql.tasks.lifecycle import SettleOutcome
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.table import RevokedLeases
 
 Applied = Callable[[bytes | RaftError], None]
 """A callback that receives the result of a command, or the error that prevented a result."""
@@ -39,6 +40,9 @@ class ReplicatedState(Protocol):
 
     def clock(self) -> ClockSteps:
         """Return the conversion from cluster time to wall-clock time. Each clock change is a new object."""
+
+    def revoked(self) -> RevokedLeases:
+        """Return the leases whose tasks were taken from their consumers. The replica must exist."""
 
     def take_insertions(self) -> Mapping[bytes, bytes]:
         """Return, for each level of the due index, a cursor before all insertions since the last call."""
@@ -74,6 +78,8 @@ class DeliveryObserver(Protocol):
     def record_task_counts(
         self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float, due_tasks: int
     ) -> None: ...
+
+    def record_longest_attempt(self, namespace: str, age_s: float) -> None: ...
 
     def on_survey_complete(self) -> None: ...
 

@@ -20,6 +20,7 @@ from typing import Final
 import structlog
 
 from raftcore import Entry
+from z4sql.delivery.attempts import AttemptMonitor
 from z4sql.delivery.consumer import NO_SESSION, CloseReason, Consumer, ConsumerListener, SessionClaim
 from z4sql.delivery.context import (
     DeliveryContext,
@@ -151,6 +152,7 @@ class Dispatcher:
         )
         leadership.sessions.begin(consumer)
         leadership.queues.register(consumer)
+        consumer.notify_revoked(claim.held)
         consumer.add_credit(credit)
         return consumer
 
@@ -232,7 +234,11 @@ class _Leadership:
         self.on_credit = self.queues.on_credit
         self.sessions = Sessions(context, self.leases)
         self.sessions.start()
-        self._retention = Retention(context, self.leases, self.queues, DueCounter(context.state))
+        self._attempts = AttemptMonitor(context, self.leases)
+        self._attempts.start()
+        self._retention = Retention(
+            context, self.leases, self.queues, DueCounter(context.state), self._attempts
+        )
         self._clock_steps = context.state.clock()
         self.between_calls: set[Consumer] = set()
         """The consumers whose unary call has returned and that still hold leases."""
@@ -247,10 +253,19 @@ class _Leadership:
             self.context.due.clock_set()
             self.queues.reset()
             self._retention.reset()
+        self._attempts.notify(self.queues.consumers)
         self._retention.on_insert(self.queues.applied(entries))
         if levels := self.context.state.take_insertions():
             self.queues.on_level_insert(levels)
             self._retention.on_level_insert(levels)
+
+    def find_leases_of_process(self, consumer: Consumer) -> list[TaskLease]:
+        """Return the leases that were sent to a consumer or to another consumer of its process."""
+        consumers = {consumer: None}
+        if process_id := consumer.claim.process_id:
+            known = (*self.queues.consumers, *self.between_calls)
+            consumers |= {other: None for other in known if other.claim.process_id == process_id}
+        return [lease for holder in consumers for lease in holder.held.values() if lease.sent]
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """Remove a consumer from the queues, and retain ``leases`` in case it reconnects."""
@@ -273,6 +288,7 @@ class _Leadership:
         if self.context.ended:
             return
         self.context.ended = True
+        self._attempts.stop()
         self._retention.stop()
         self._scheduler.stop()
         self.sessions.stop()

@@ -533,6 +533,7 @@ class DueQueue:
             stored = Lane(self._ns_prefix, b"", self._context.store.get(LANE + self._ns_prefix)).next_start_us
             self._next_start_us = max(stored, self._next_start_us if self._leasing else 0)
         leased = self._context.reader.counts(self.namespace)[State.LEASED]
+        leased += self._context.state.revoked().counts.get(self._ns_prefix, 0)
         capacity = limits.capacity(leased + len(self._leasing), self._next_start_us, now_us)
         if capacity <= 0:
             from_us = limits.next_start_us(self._next_start_us, now_us) - limits.slack_us
@@ -647,6 +648,8 @@ class DueQueue:
                 lease_us,
                 consumer,
                 at_time_us=None if due_task.offset_us is None else due_task.next_attempt_at_us,
+                started_us=lease_until_us - lease_us,
+                timeout_ms=consumer.claim.timeout_ms,
             )
             for due_task, token in zip(selected, tokens, strict=True)
             if token

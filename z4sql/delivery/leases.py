@@ -11,7 +11,7 @@ import asyncio
 import random
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Container, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby, islice
 from typing import Final, NamedTuple, Protocol
@@ -40,14 +40,28 @@ from z4sql.tasks.lifecycle import (
 )
 from z4sql.tasks.namespaces import NamespaceSettings, backoff_ms
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FLAG_BY_CLOCK, Record, State, task_id_of, token_of
+from z4sql.tasks.record import (
+    FLAG_BY_CLOCK,
+    MAX_TRACEBACK_BYTES,
+    Interruptions,
+    Record,
+    State,
+    task_id_of,
+    token_of,
+)
 
 _EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"
 _DISCONNECTED_ERROR: Final = "the consumer disconnected before acknowledging the task"
 _V3_DISCONNECTED_ERROR: Final = "the consumer left without an answer"
+_REVOKED_END: Final = pb.AttemptEnd(is_revoked=True)
 _BUSY_PAUSE_S: Final = 0.1
 _ENDING_TIMEOUT_S: Final = 30.0
 """How long a release or an expiry may be in flight before it is considered lost, in seconds."""
+
+SUSPECT_LOSSES: Final = 2
+"""The number of lost workers after which a task is a *suspect*. A process runs one suspect at a time."""
+MAX_FREE_LOSSES: Final = 10
+"""The number of lost workers after which each further loss counts as an attempt, whatever its cause."""
 
 MAX_ITEMS_PER_COMMAND: Final = 500
 _RESULT_BYTES_PER_COMMAND: Final = 1 << 20
@@ -72,6 +86,8 @@ _READS_PER_SECOND: Final = 200
 
 class LeaseHolder(Protocol):
     """The holder of leases. `z4sql.delivery.consumer.Consumer` implements it."""
+
+    closed: bool
 
     @property
     def namespaces(self) -> Container[str]:
@@ -116,6 +132,30 @@ class TaskLease:
     """The event loop time at which the consumer last reported that it is working on the task."""
     acknowledged: bool = False
     """True if the task was already done when the lease was found in the log. Only a repeated ack applies."""
+    started_us: int = 0
+    """The time from which the attempt's timeout is counted."""
+    timeout_ms: int = 0
+    """The consumer's timeout, or 0 if it has none."""
+    losses: int = 0
+    """How often the task was lost with a worker before."""
+    companions: Sequence[TaskLease] = field(default=(), repr=False, compare=False)
+    """All leases of the consumer's process at the time when the leader lost contact with it."""
+
+    @property
+    def is_suspect(self) -> bool:
+        return self.losses >= SUSPECT_LOSSES
+
+    @property
+    def is_blameless(self) -> bool:
+        """True if the loss of this lease may have another cause than its task.
+
+        That cause is a change of leader, or another task of the process. Only another suspect excuses a
+        suspect.
+        """
+        return not self.sent_s or any(
+            other is not self and not other.settling and (other.is_suspect or not self.is_suspect)
+            for other in self.companions
+        )
 
 
 class SettleResult(NamedTuple):
@@ -136,6 +176,8 @@ class LeaseTable:
         self._settlements = SettlementBatcher(context.propose, context.commands, context.observer)
         self._log = LeaseLog(context.log, context.state, context.reader)
         self._releases = Pacer(RELEASES_PER_ITERATION)
+        self.reported_revocations: set[int] = set()
+        """The tokens of the revoked leases that were reported to a consumer."""
         self._acked_s: list[float] = []
         self._expiring: dict[bytes, int] = {}
         """The attempt times of expired tasks that are not in a command yet, by task key."""
@@ -180,7 +222,10 @@ class LeaseTable:
 
     def is_ending(self, due: Due) -> bool:
         """Return True if a command that releases or expires this due entry is in flight."""
-        started_s = self._ending.get((due.task_key, due.next_attempt_at_us))
+        return self._is_ending(due.task_key, due.next_attempt_at_us)
+
+    def _is_ending(self, task_key: bytes, due_us: int) -> bool:
+        started_s = self._ending.get((task_key, due_us))
         return started_s is not None and self._loop.time() - started_s < _ENDING_TIMEOUT_S
 
     def acknowledge(
@@ -220,6 +265,7 @@ class LeaseTable:
         delay_ms: int | None = None,
         lease_ms: int = 0,
         error: str = "",
+        traceback: str = "",
         result: bytes = b"",
         progress: bytes | None = None,
     ) -> None:
@@ -227,45 +273,112 @@ class LeaseTable:
 
         Tokens are easy to guess, so a lease outside ``namespaces`` is reported as stale.
         """
-        lease = self._leases.get(token) or self._log.find(token)
+        lease = self._leases.get(token) or self._find_revoked(token) or self._log.find(token)
         is_finished = lease is not None and lease.acknowledged and kind is not SettleKind.ACK
         if lease is None or is_finished or namespace_of(lease.task_key) not in namespaces:
             self._context.observer.record_settled(kind.name.lower(), SettleOutcome.STALE, "", 1)
             self._loop.call_soon(done, SettleResult(token, SettleOutcome.STALE))
             return
-        now_us = self._context.builder.stamp_us()
-        at_us = 0
-        match kind:
-            case SettleKind.NACK | SettleKind.SNOOZE:
-                settings = self._context.settings(namespace_of(lease.task_key))
-                if kind is SettleKind.NACK and lease.attempts >= settings.max_attempts:
-                    kind = SettleKind.DEAD
-                else:
-                    if delay_ms is None:
-                        share = random.random()  # noqa: S311 - spreads retries, hides nothing
-                        attempts = lease.attempts if kind is SettleKind.NACK else 1
-                        delay_ms = backoff_ms(settings, attempts, share)
-                    at_us = now_us + delay_ms * 1000
-            case SettleKind.EXTEND:
-                at_us = now_us + (lease_ms * 1000 or lease.length_us)
-            case SettleKind.RELEASE:
-                at_us = self._due_again_us(lease)
-            case _:
-                pass
+        item = Settlement(lease.task_key, token, kind, 0, error, result, progress)
+        if kind is SettleKind.EXTEND:
+            at_us = self._context.builder.stamp_us() + (lease_ms * 1000 or lease.length_us)
+            item = item._replace(at_us=at_us)
+            # Track the lease if it is from an earlier leader, so that it can time out.
+            self._leases.setdefault(token, lease)
+            lease.sent_s = lease.sent_s or self._loop.time()
+        elif kind is not SettleKind.ACK:
+            item = self._plan_retry(lease, item, delay_ms, traceback)
 
         def ended(_: Settlement, outcome: SettleOutcome) -> None:
             if kind is SettleKind.EXTEND and outcome is SettleOutcome.DONE:
-                lease.until_us = at_us
-                done(SettleResult(token, outcome, self._context.clock_us(at_us)))
+                lease.until_us = item.at_us
+                done(SettleResult(token, outcome, self._context.clock_us(item.at_us)))
                 return
-            self._remove(lease)
+            if token not in self._context.state.revoked().leases:
+                self._remove(lease)
             done(SettleResult(token, outcome))
 
-        lease.settling = lease.settling or kind is not SettleKind.EXTEND
-        self._settlements.add(Settlement(lease.task_key, token, kind, at_us, error, result, progress), ended)
+        if kind is not SettleKind.EXTEND:
+            # The companions include the lease itself, which would leave a reference cycle.
+            lease.settling, lease.companions = True, ()
+        self._settlements.add(item, ended)
+
+    def _find_revoked(self, token: int) -> TaskLease | None:
+        revoked = self._context.state.revoked().leases.get(token)
+        if revoked is None:
+            return None
+        return TaskLease(revoked.task_key, token, 0, revoked.until_us, 1, None, sent=True)
+
+    def _plan_retry(
+        self, lease: TaskLease, item: Settlement, delay_ms: int | None = None, traceback: str = ""
+    ) -> Settlement:
+        """Complete the settlement of an unsuccessful attempt: decide if and when to retry the task."""
+        settings = self._context.settings(namespace_of(lease.task_key))
+        kind, error, end = item.kind, item.error, None
+        if self._context.builder.cluster_version() >= 4:
+            tail = traceback.encode()[-MAX_TRACEBACK_BYTES:].decode(errors="ignore").encode()
+            end = pb.AttemptEnd(traceback=tail) if tail else item.end
+            if kind in (SettleKind.SNOOZE, SettleKind.RELEASE):
+                snoozes, losses = self._read_interruptions(lease)
+                end = pb.AttemptEnd(interruptions=Interruptions(snoozes + 1, losses).encode())
+                if snoozes >= settings.max_snoozes:
+                    kind = SettleKind.NACK
+                    limit = f"snoozed or released more often than max_snoozes ({settings.max_snoozes})"
+                    error = f"{limit}: {error}" if error else limit
+        if kind is SettleKind.NACK and lease.attempts >= settings.max_attempts:
+            kind = SettleKind.DEAD
+        at_us = self._due_again_us(lease) if kind is SettleKind.RELEASE else 0
+        if kind in (SettleKind.NACK, SettleKind.SNOOZE):
+            if delay_ms is None:
+                share = random.random()  # noqa: S311 - spreads retries, hides nothing
+                delay_ms = backoff_ms(settings, lease.attempts if kind is SettleKind.NACK else 1, share)
+            at_us = self._context.builder.stamp_us() + delay_ms * 1000
+        return item._replace(kind=kind, at_us=at_us, error=error, end=end)
+
+    def _read_interruptions(self, lease: TaskLease) -> Interruptions:
+        (record,) = self._context.reader.records_at([lease.task_key])
+        return Interruptions() if record is None else Interruptions.from_record(record)
+
+    def _count_loss(self, lease: TaskLease) -> pb.AttemptEnd | None:
+        """Return the effects of a lease's loss with its worker, or None below cluster version 4."""
+        if self._context.builder.cluster_version() < 4:
+            return None
+        snoozes, losses = self._read_interruptions(lease)
+        return pb.AttemptEnd(
+            interruptions=Interruptions(snoozes, losses + 1).encode(),
+            is_refunded=losses < MAX_FREE_LOSSES and lease.is_blameless,
+        )
+
+    def time_out(self, lease: TaskLease, timeout_ms: int) -> None:
+        """Fail an attempt that has exceeded its timeout, and revoke its lease. Needs cluster version 4."""
+        if lease not in self or self._is_ending(lease.task_key, lease.started_us):
+            return
+        error = f"the attempt timed out after {timeout_ms / 1000:g} s"
+        item = Settlement(lease.task_key, lease.token, SettleKind.NACK, 0, error, end=_REVOKED_END)
+        clear_mark = self._mark_ending(lease.task_key, lease.started_us)
+
+        def ended(item: Settlement, outcome: SettleOutcome) -> None:
+            clear_mark(item, outcome)
+            if lease.token not in self._context.state.revoked().leases and not lease.settling:
+                self._drop_unsettled(lease)
+
+        self._settlements.add(self._plan_retry(lease, item), ended)
+
+    def expire_revoked(self) -> None:
+        """Propose the end of the revoked leases whose deadlines have passed, which frees their slots."""
+        revoked, now_us = self._context.state.revoked().leases, self._context.builder.stamp_us()
+        self.reported_revocations &= revoked.keys()
+        for token, lease in revoked.items():
+            if lease.until_us <= now_us and not self._is_ending(lease.task_key, lease.until_us):
+                self._propose_expiry(
+                    Settlement(lease.task_key, token, SettleKind.LEASE_EXPIRED, now_us), lease.until_us
+                )
 
     def release(self, lease: TaskLease) -> None:
-        """Release a lease that its consumer will not settle. The attempt counts if the task was sent."""
+        """Release a lease that its consumer will not settle.
+
+        The attempt counts if the task was sent, unless the lease `TaskLease.is_blameless`.
+        """
         self._remove(lease)
         self._releases.submit(partial(self._release_task, lease))
 
@@ -273,6 +386,7 @@ class LeaseTable:
         if self._context.ended:
             return
         kind, at_us, error = SettleKind.RELEASE, self._due_again_us(lease), ""
+        end = None
         if lease.sent:
             kind, at_us = SettleKind.NACK, self._context.builder.stamp_us()
             error = (
@@ -280,10 +394,12 @@ class LeaseTable:
                 if self._context.builder.cluster_version() >= 4
                 else _V3_DISCONNECTED_ERROR
             )
-            if lease.attempts >= self._context.settings(namespace_of(lease.task_key)).max_attempts:
+            end = self._count_loss(lease)
+            is_last = lease.attempts >= self._context.settings(namespace_of(lease.task_key)).max_attempts
+            if is_last and not (end is not None and end.is_refunded):
                 kind = SettleKind.DEAD
         ended = self._mark_ending(lease.task_key, lease.until_us)
-        self._settlements.add(Settlement(lease.task_key, lease.token, kind, at_us, error), ended)
+        self._settlements.add(Settlement(lease.task_key, lease.token, kind, at_us, error, end=end), ended)
 
     def _due_again_us(self, lease: TaskLease) -> int:
         """Return the monotonic time at which a task is due after its lease is released."""
@@ -356,19 +472,29 @@ class LeaseTable:
             if consumer is not None:
                 consumer.missed(known)
             return
-        started = self._mark_ending(due.task_key, due.next_attempt_at_us)
-        dead = task.attempts >= settings.max_attempts
-        kind = SettleKind.LEASE_EXPIRED_DEAD if dead else SettleKind.LEASE_EXPIRED
-
-        def ended(item: Settlement, outcome: SettleOutcome) -> None:
-            started(item, outcome)
-            lease = self._leases.get(token)
-            if outcome is SettleOutcome.DONE and lease is not None:
-                self._drop_unsettled(lease)
-
+        lost = known or TaskLease(due.task_key, token, 0, due.next_attempt_at_us, 1, None)
+        # A consumer that is still connected has not crashed, so the attempt is an ordinary failure.
+        is_connected = lost.consumer is not None and not lost.consumer.closed
+        end = None if is_connected else self._count_loss(lost)
+        is_dead = task.attempts >= settings.max_attempts and not (end is not None and end.is_refunded)
+        kind = SettleKind.LEASE_EXPIRED_DEAD if is_dead else SettleKind.LEASE_EXPIRED
         # If the error is empty, the state machine stores the text that cluster version 3 uses.
         error = _EXPIRED_ERROR if self._context.builder.cluster_version() >= 4 else ""
-        self._settlements.add(Settlement(due.task_key, token, kind, now_us, error), ended)
+        self._propose_expiry(
+            Settlement(due.task_key, token, kind, now_us, error, end=end), due.next_attempt_at_us
+        )
+
+    def _propose_expiry(self, item: Settlement, until_us: int) -> None:
+        clear_mark = self._mark_ending(item.task_key, until_us)
+        was_revoked = item.token in self._context.state.revoked().leases
+
+        def ended(_: Settlement, outcome: SettleOutcome) -> None:
+            clear_mark(item, outcome)
+            lease = self._leases.get(item.token)
+            if (outcome is SettleOutcome.DONE or was_revoked) and lease is not None:
+                self._drop_unsettled(lease)
+
+        self._settlements.add(item, ended)
 
     def _expire(self, due: Due) -> None:
         """Add a task that is past its expire_at to the next `Retire` command."""
@@ -624,4 +750,6 @@ def _lease(logged: _LoggedLease, record: bytes) -> TaskLease:
         task_id=task_id_of(logged.task_key, record),
         sent=True,
         acknowledged=fields.state == State.DONE,
+        started_us=fields.last_attempt_at_us,
+        losses=Interruptions.from_record(record).losses,
     )

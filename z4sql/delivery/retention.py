@@ -14,6 +14,7 @@ from typing import Final
 import structlog
 
 from raftcore import NotAccepted, RaftError
+from z4sql.delivery.attempts import AttemptMonitor
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.due_counter import DueCounter
 from z4sql.delivery.due_queue import DueQueues, IndexInsertions
@@ -60,8 +61,14 @@ class Retention:
     """Ends leases, and expires and deletes tasks, during one leadership."""
 
     def __init__(
-        self, context: DeliveryContext, leases: LeaseTable, queues: DueQueues, due_counter: DueCounter
+        self,
+        context: DeliveryContext,
+        leases: LeaseTable,
+        queues: DueQueues,
+        due_counter: DueCounter,
+        attempts: AttemptMonitor,
     ) -> None:
+        self._attempts = attempts
         self._due_counter = due_counter
         self._context = context
         self._leases = leases
@@ -316,6 +323,8 @@ class Retention:
         counts = {STATE_NAMES[state]: count for state, count in context.reader.counts(name).items()}
         due_tasks = self._due_counter.estimate(name, now_us, self._scan_start(name))
         context.observer.record_task_counts(name, counts, age_us / 1e6, due_tasks)
+        if running_s := self._attempts.longest_s.get(namespace_prefix(name.encode())):
+            context.observer.record_longest_attempt(name, running_s)
         self._worked_s += self._loop.time() - started_s
 
     async def _delete_finished(self, name: str, settings: NamespaceSettings) -> bool:

@@ -187,6 +187,13 @@ def check_blocked_lanes(lanes: Iterable[BlockedLane]) -> list[Alert]:
     return alerts
 
 
+def create_long_attempt_alert(namespace: str, consumer: str, age: timedelta) -> Alert:
+    """Return the alert for an attempt that has run unusually long, and may hang."""
+    text = f"has a task that has been running for {format_duration(age)} on {consumer}. It may need a timeout"
+    search = {"ns": _join_namespaces([namespace]), "from": "-30d", "to": "+0s", "state": "leased"}
+    return Alert("late", namespace, text, 1, [namespace], search=search)
+
+
 def create_late_schedule_alert(namespace: str, name: str, lateness: timedelta, error: str) -> Alert:
     """Return the alert for a late schedule. `error` is empty if the schedule only has a backlog."""
     text = f"has a late schedule: {name!r} is {format_duration(lateness)} behind"

@@ -516,7 +516,7 @@ class WaitTaskRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., wait_ms: _Optional[int] = ..., unique_key: _Optional[str] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "progress", "batch", "after_batch", "batch_result")
+    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "progress", "batch", "after_batch", "batch_result", "traceback")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -552,6 +552,7 @@ class Task(_message.Message):
     BATCH_FIELD_NUMBER: _ClassVar[int]
     AFTER_BATCH_FIELD_NUMBER: _ClassVar[int]
     BATCH_RESULT_FIELD_NUMBER: _ClassVar[int]
+    TRACEBACK_FIELD_NUMBER: _ClassVar[int]
     id: str
     namespace: str
     metadata: _containers.ScalarMap[str, str]
@@ -580,7 +581,8 @@ class Task(_message.Message):
     batch: str
     after_batch: str
     batch_result: BatchResult
-    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., progress: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ...) -> None: ...
+    traceback: str
+    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., progress: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ..., traceback: _Optional[str] = ...) -> None: ...
 
 class BatchResult(_message.Message):
     __slots__ = ("done", "dead", "canceled", "expired")
@@ -782,7 +784,7 @@ class ListNamespacesResponse(_message.Message):
     def __init__(self, namespaces: _Optional[_Iterable[_Union[Namespace, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class Namespace(_message.Message):
-    __slots__ = ("id", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "created_at", "tasks", "due_since", "due_tasks", "dead_retention_seconds", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text", "archive", "archived_until")
+    __slots__ = ("id", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "created_at", "tasks", "due_since", "due_tasks", "dead_retention_seconds", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text", "archive", "archived_until", "attempt_timeout_ms", "max_snoozes")
     class TasksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -814,6 +816,8 @@ class Namespace(_message.Message):
     RATE_LIMIT_PER_KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     ARCHIVED_UNTIL_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_SNOOZES_FIELD_NUMBER: _ClassVar[int]
     id: str
     ack_deadline_seconds: int
     max_attempts: int
@@ -838,10 +842,12 @@ class Namespace(_message.Message):
     rate_limit_per_key_text: str
     archive: str
     archived_until: _timestamp_pb2.Timestamp
-    def __init__(self, id: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tasks: _Optional[_Mapping[str, int]] = ..., due_since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., due_tasks: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ..., archive: _Optional[str] = ..., archived_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    attempt_timeout_ms: int
+    max_snoozes: int
+    def __init__(self, id: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tasks: _Optional[_Mapping[str, int]] = ..., due_since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., due_tasks: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ..., archive: _Optional[str] = ..., archived_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., attempt_timeout_ms: _Optional[int] = ..., max_snoozes: _Optional[int] = ...) -> None: ...
 
 class UpdateNamespaceRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "dead_retention_seconds", "paused", "paused_until", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text")
+    __slots__ = ("request_id", "namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "dead_retention_seconds", "paused", "paused_until", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text", "attempt_timeout_ms", "max_snoozes")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -861,6 +867,8 @@ class UpdateNamespaceRequest(_message.Message):
     BURST_PER_KEY_FIELD_NUMBER: _ClassVar[int]
     RATE_LIMIT_TEXT_FIELD_NUMBER: _ClassVar[int]
     RATE_LIMIT_PER_KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_SNOOZES_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     namespace: str
     ack_deadline_seconds: int
@@ -880,7 +888,9 @@ class UpdateNamespaceRequest(_message.Message):
     burst_per_key: int
     rate_limit_text: str
     rate_limit_per_key_text: str
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ...) -> None: ...
+    attempt_timeout_ms: int
+    max_snoozes: int
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ..., attempt_timeout_ms: _Optional[int] = ..., max_snoozes: _Optional[int] = ...) -> None: ...
 
 class SetLimitRequest(_message.Message):
     __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit", "burst", "rate_limit_text")
@@ -1152,7 +1162,7 @@ class ConsumeRequest(_message.Message):
     def __init__(self, start: _Optional[_Union[ConsumeStart, _Mapping]] = ..., credit: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., extensions: _Optional[_Iterable[_Union[Extension, _Mapping]]] = ..., drain: _Optional[bool] = ..., started_tokens: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ConsumeStart(_message.Message):
-    __slots__ = ("namespaces", "consumer", "lease_ms", "session", "report_start", "session_stream", "held")
+    __slots__ = ("namespaces", "consumer", "lease_ms", "session", "report_start", "session_stream", "held", "timeout_ms", "process_id")
     NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -1160,6 +1170,8 @@ class ConsumeStart(_message.Message):
     REPORT_START_FIELD_NUMBER: _ClassVar[int]
     SESSION_STREAM_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_ID_FIELD_NUMBER: _ClassVar[int]
     namespaces: _containers.RepeatedScalarFieldContainer[str]
     consumer: str
     lease_ms: int
@@ -1167,7 +1179,9 @@ class ConsumeStart(_message.Message):
     report_start: bool
     session_stream: int
     held: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., report_start: _Optional[bool] = ..., session_stream: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ...) -> None: ...
+    timeout_ms: int
+    process_id: bytes
+    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., report_start: _Optional[bool] = ..., session_stream: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., timeout_ms: _Optional[int] = ..., process_id: _Optional[bytes] = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("lease_token", "result")
@@ -1178,20 +1192,22 @@ class Ack(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., result: _Optional[bytes] = ...) -> None: ...
 
 class Nack(_message.Message):
-    __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze")
+    __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze", "traceback")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     DEAD_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     SNOOZE_FIELD_NUMBER: _ClassVar[int]
+    TRACEBACK_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     error: str
     delay_ms: int
     dead: bool
     release: bool
     snooze: bool
-    def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ...) -> None: ...
+    traceback: str
+    def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ..., traceback: _Optional[str] = ...) -> None: ...
 
 class Extension(_message.Message):
     __slots__ = ("lease_token", "lease_ms", "progress")
@@ -1204,14 +1220,24 @@ class Extension(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., lease_ms: _Optional[int] = ..., progress: _Optional[str] = ...) -> None: ...
 
 class ConsumeResponse(_message.Message):
-    __slots__ = ("deliveries", "settled", "started")
+    __slots__ = ("deliveries", "settled", "started", "revoked")
     DELIVERIES_FIELD_NUMBER: _ClassVar[int]
     SETTLED_FIELD_NUMBER: _ClassVar[int]
     STARTED_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_FIELD_NUMBER: _ClassVar[int]
     deliveries: _containers.RepeatedCompositeFieldContainer[Delivery]
     settled: _containers.RepeatedCompositeFieldContainer[Settlement]
     started: ConsumeStarted
-    def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., started: _Optional[_Union[ConsumeStarted, _Mapping]] = ...) -> None: ...
+    revoked: _containers.RepeatedCompositeFieldContainer[Revocation]
+    def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., started: _Optional[_Union[ConsumeStarted, _Mapping]] = ..., revoked: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ...) -> None: ...
+
+class Revocation(_message.Message):
+    __slots__ = ("lease_token", "reason")
+    LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    lease_token: int
+    reason: str
+    def __init__(self, lease_token: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class ConsumeStarted(_message.Message):
     __slots__ = ("consumer", "leader_service_address")
@@ -1242,7 +1268,7 @@ class Settlement(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., status: _Optional[int] = ..., message: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class LeaseRequest(_message.Message):
-    __slots__ = ("namespaces", "consumer", "lease_ms", "max_tasks", "wait_ms", "session", "session_call", "held")
+    __slots__ = ("namespaces", "consumer", "lease_ms", "max_tasks", "wait_ms", "session", "session_call", "held", "timeout_ms", "process_id")
     NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -1251,6 +1277,8 @@ class LeaseRequest(_message.Message):
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SESSION_CALL_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_ID_FIELD_NUMBER: _ClassVar[int]
     namespaces: _containers.RepeatedScalarFieldContainer[str]
     consumer: str
     lease_ms: int
@@ -1259,13 +1287,17 @@ class LeaseRequest(_message.Message):
     session: bytes
     session_call: int
     held: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., max_tasks: _Optional[int] = ..., wait_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., session_call: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ...) -> None: ...
+    timeout_ms: int
+    process_id: bytes
+    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., max_tasks: _Optional[int] = ..., wait_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., session_call: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., timeout_ms: _Optional[int] = ..., process_id: _Optional[bytes] = ...) -> None: ...
 
 class LeaseResponse(_message.Message):
-    __slots__ = ("deliveries",)
+    __slots__ = ("deliveries", "revoked")
     DELIVERIES_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_FIELD_NUMBER: _ClassVar[int]
     deliveries: _containers.RepeatedCompositeFieldContainer[Delivery]
-    def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ...) -> None: ...
+    revoked: _containers.RepeatedCompositeFieldContainer[Revocation]
+    def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ...) -> None: ...
 
 class SettleRequest(_message.Message):
     __slots__ = ("namespaces", "acks", "nacks", "extensions")

@@ -29,6 +29,7 @@ from z4sql.tasks.record import (
     MAX_LEASE_OWNER_BYTES,
     MAX_PROGRESS_BYTES,
     MAX_RESULT_BYTES,
+    MAX_TRACEBACK_BYTES,
 )
 from z4sql.tasks.schedules import MAX_CRON_LENGTH
 
@@ -157,18 +158,20 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         "consumer": _CONSUMER,
         "session": _TOKEN,
         "held": _LEASE_TOKENS,
+        "process_id": _TOKEN,
     },
     "LeaseRequest": {
         "namespaces": _NAMESPACES,
         "consumer": _CONSUMER,
         "session": _TOKEN,
         "held": _LEASE_TOKENS,
+        "process_id": _TOKEN,
     },
     "SettleRequest": {"namespaces": _NAMESPACES, **_SETTLEMENTS},
     "Ack": _per_item(result=Limit(MAX_RESULT_BYTES)),
     "Extension": _per_item(progress=Limit(MAX_PROGRESS_BYTES)),
     # A longer error is truncated: rejecting it would lose the nack.
-    "Nack": _per_item(error=Limit(MAX_LAST_ERROR_BYTES)),
+    "Nack": _per_item(error=Limit(MAX_LAST_ERROR_BYTES), traceback=Limit(MAX_TRACEBACK_BYTES)),
     # The original Go API
     "StreamTasksRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE},
     "AckReference": {"namespace": _NAMESPACE, "task_id": _TOKEN},

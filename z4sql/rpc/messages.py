@@ -7,7 +7,7 @@ manual, "Encoding".
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache
 from json import JSONDecoder
@@ -85,6 +85,7 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
         attempts=task.attempts,
         lease_owner=task.lease_owner,
         last_error=task.last_error,
+        traceback=task.traceback,
         etag=task.etag,
         request_id=task.request_id,
         priority=task.priority,
@@ -130,6 +131,8 @@ def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps)
         retention_seconds=settings.retention_seconds,
         dead_retention_seconds=settings.effective_dead_retention_seconds,
         paused=settings.paused,
+        attempt_timeout_ms=settings.attempt_timeout_ms,
+        max_snoozes=settings.max_snoozes,
         max_concurrency=settings.max_concurrency,
         rate_limit=settings.rate_limit,
         max_concurrency_per_key=settings.max_concurrency_per_key,
@@ -283,6 +286,12 @@ def encode_deliveries(deliveries: Sequence[Delivery]) -> list[bytes]:
     return parts
 
 
+def encode_revocations(reasons: Mapping[int, str]) -> bytes:
+    """Encode revocations, given by lease token, as fields of a ConsumeResponse or a LeaseResponse."""
+    revoked = [pb.Revocation(lease_token=token, reason=reason) for token, reason in reasons.items()]
+    return pb.ConsumeResponse(revoked=revoked).SerializeToString()
+
+
 def encode_settled(token: int) -> bytes:
     """Encode the ConsumeResponse field that confirms the settlement of the lease `token`."""
     number = encode_large_varint(token)
@@ -366,6 +375,7 @@ _TEXT_EXTRAS: Final = (
     (Extra.UNIQUE_KEY, b"\xe2\x0d"),
     (Extra.BATCH, b"\xd2\x23"),
     (Extra.AFTER_BATCH, b"\xda\x23"),
+    (Extra.TRACEBACK, b"\xa2\x1f"),
     (Extra.RESULT, b"\x82\x0f"),
     (Extra.PROGRESS, b"\xb2\x22"),
 )

@@ -244,6 +244,10 @@ class Metrics:
         """Record a namespace's task counts by state, the age of its oldest due task and its due count."""
         self._survey.add(namespace, counts, oldest_due_age_s, due_tasks)
 
+    def record_longest_attempt(self, namespace: str, age_s: float) -> None:
+        """Record how long the oldest running attempt of a namespace has run."""
+        self._survey.add_attempt(namespace, age_s)
+
     def on_survey_complete(self) -> None:
         """Publish the gauges after `record_task_counts` has been called for every namespace."""
         self._survey.publish()

@@ -55,6 +55,8 @@ class _Round:
     """Task counts by label and state."""
     due_tasks: Counter[str] = field(default_factory=Counter)
     ages_s: dict[str, float] = field(default_factory=dict)
+    attempts_s: dict[str, float] = field(default_factory=dict)
+    """The age of the oldest running attempt by label."""
     overdue: list[tuple[float, str]] = field(default_factory=list)
     """Min-heap of the age and name of the most overdue namespaces that have no dedicated label."""
 
@@ -82,6 +84,11 @@ class NamespaceSurvey(Collector):
                 return
             age_s, _ = heappushpop(pending.overdue, (age_s, namespace))
         pending.ages_s[label] = max(pending.ages_s.get(label, 0.0), age_s)
+
+    def add_attempt(self, namespace: str, age_s: float) -> None:
+        """Add the age of a namespace's oldest running attempt to the current pass."""
+        label, ages_s = self._labels.assign(namespace), self._pending.attempts_s
+        ages_s[label] = max(ages_s.get(label, 0.0), age_s)
 
     def publish(self) -> None:
         """Replace the gauges with the current pass, which drops the series of deleted namespaces."""
@@ -112,3 +119,11 @@ class NamespaceSurvey(Collector):
         for label, age_s in (published.ages_s | {name: age_s for age_s, name in published.overdue}).items():
             ages.add_metric([label], age_s)
         yield ages
+        attempts = GaugeMetricFamily(
+            "z4_longest_attempt_seconds",
+            "how long the oldest running attempt has run",
+            labels=["task_namespace"],
+        )
+        for label in published.ages_s | published.attempts_s:
+            attempts.add_metric([label], published.attempts_s.get(label, 0.0))
+        yield attempts

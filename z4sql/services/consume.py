@@ -28,7 +28,7 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid, upgrade_incomplete
 from z4sql.rpc.forwarding import leadership_moved
 from z4sql.rpc.limits import MAX_SETTLEMENTS
-from z4sql.rpc.messages import encode_deliveries, encode_settled, parse, set_timestamp
+from z4sql.rpc.messages import encode_deliveries, encode_revocations, encode_settled, parse, set_timestamp
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
@@ -239,7 +239,9 @@ class ConsumeStream:
             self._reject(nack.lease_token, f"delay_ms: must not exceed {_MAX_DELAY_MS}")
             return
         error = nack.error[:MAX_LAST_ERROR_BYTES]
-        self._settle(consumer, nack.lease_token, kind, delay_ms=delay_ms, error=error)
+        self._settle(
+            consumer, nack.lease_token, kind, delay_ms=delay_ms, error=error, traceback=nack.traceback
+        )
 
     def _settle(
         self,
@@ -250,6 +252,7 @@ class ConsumeStream:
         delay_ms: int | None = None,
         lease_ms: int = 0,
         error: str = "",
+        traceback: str = "",
         result: bytes = b"",
         progress: bytes | None = None,
     ) -> None:
@@ -266,6 +269,7 @@ class ConsumeStream:
             delay_ms=delay_ms,
             lease_ms=lease_ms,
             error=error,
+            traceback=traceback,
             result=result,
             progress=progress,
         )
@@ -309,11 +313,13 @@ class ConsumeStream:
         """Send deliveries and settlement results until the client has finished and no result is pending."""
         while True:
             self._end.wake.clear()
-            while consumer.has_ready or self._settled:
+            while consumer.has_ready or self._settled or consumer.has_new_revocation:
                 async with self._dispatcher.time_slice:
                     deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
                     results = min(len(self._settled), MAX_OUTCOMES_PER_MESSAGE)
                     parts = encode_deliveries(deliveries)
+                    if consumer.has_new_revocation:
+                        parts.append(encode_revocations(consumer.take_revocations()))
                     parts += [self._settled.popleft() for _ in range(results)]
                     data = b"".join(parts)
                 if data:
@@ -385,7 +391,12 @@ def _claim(start: pb.ConsumeStart) -> SessionClaim:
             "start.session_stream", "must be at least 1, and must increase with each stream of the session"
         )
     return SessionClaim(
-        start.session, start.session_stream, frozenset(start.held), report_start=start.report_start
+        start.session,
+        start.session_stream,
+        frozenset(start.held),
+        report_start=start.report_start,
+        timeout_ms=start.timeout_ms,
+        process_id=start.process_id,
     )
 
 

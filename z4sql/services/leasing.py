@@ -21,7 +21,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
 from z4sql.rpc.forwarding import TIMEOUT_S, broken_stream, time_left_s
-from z4sql.rpc.messages import encode_deliveries, parse
+from z4sql.rpc.messages import encode_deliveries, encode_revocations, parse
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.consume import MESSAGE_BYTES, ConsumeStream, StreamEnd, check_session, register_consumer
 from z4sql.services.context import ServiceContext
@@ -72,24 +72,35 @@ class Leasing:
         start = pb.ConsumeStart(
             namespaces=request.namespaces, consumer=request.consumer, lease_ms=request.lease_ms
         )
-        claim = SessionClaim(request.session, request.session_call, frozenset(request.held), is_unary=True)
+        claim = SessionClaim(
+            request.session,
+            request.session_call,
+            frozenset(request.held),
+            is_unary=True,
+            timeout_ms=request.timeout_ms,
+            process_id=request.process_id,
+        )
         end = StreamEnd()
         consumer = register_consumer(self._dispatcher, start, claim, end, "")
         try:
             consumer.add_credit(count)
-            deliveries = await self._wait_for_deliveries(consumer, end, max(wait_s, _POLL_S)) if count else ()
+            # A worker without a free slot can still wait for revocations.
+            should_wait = count or (request.held and request.wait_ms)
+            deliveries = (
+                await self._wait_for_deliveries(consumer, end, max(wait_s, _POLL_S)) if should_wait else ()
+            )
         finally:
             consumer.leave()
         for namespace, count in Counter([item.namespace for item in deliveries]).items():
             self._metrics.record_streamed("Lease", namespace, count)
-        return b"".join(encode_deliveries(deliveries))
+        return b"".join([*encode_deliveries(deliveries), encode_revocations(consumer.take_revocations())])
 
     async def _wait_for_deliveries(
         self, consumer: Consumer, end: StreamEnd, wait_s: float
     ) -> Sequence[Delivery]:
         """Wait up to `wait_s` for tasks to be leased to `consumer`, and return them.
 
-        A lease that is being committed when the time runs out is still awaited.
+        A revocation ends the wait early. A lease that is being committed at that time is still awaited.
 
         Raises:
             CallError: If the dispatcher closes the consumer.
@@ -104,7 +115,7 @@ class Leasing:
                     deliveries = consumer.take(MAX_TASKS, MESSAGE_BYTES)
                 if deliveries:
                     return deliveries
-            left_s = until_s - loop.time()
+            left_s = 0.0 if consumer.has_new_revocation else until_s - loop.time()
             if left_s <= 0 and not consumer.leasing:
                 return ()
             with suppress(TimeoutError):

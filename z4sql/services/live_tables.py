@@ -187,8 +187,10 @@ class LiveTables:
                 "credit": consumer.credit,
                 "leases": len(consumer.held),
                 "draining": consumer.draining,
+                "long_attempt_seconds": long_attempts_s.get(namespace),
             }
             for consumer in sorted(self._dispatcher.consumers, key=lambda item: len(item.served))
+            for long_attempts_s in (consumer.find_long_attempts(),)
             for namespace in consumer.namespaces.select(wanted)
         )
 

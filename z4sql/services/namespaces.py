@@ -33,7 +33,7 @@ from z4sql.tasks.commands import settings_outcome
 from z4sql.tasks.errors import InvalidTask, RequestIdReused
 from z4sql.tasks.lanes import group_lane, limit_key_lane
 from z4sql.tasks.model import validate_name
-from z4sql.tasks.namespaces import ANY, NamespaceSettings, SettingsChange
+from z4sql.tasks.namespaces import ANY, VERSION_4_DEFAULTS, NamespaceSettings, SettingsChange
 from z4sql.tasks.quotas import NO_LIMIT, Quota
 from z4sql.tasks.reader import PAGE_BYTES
 from z4sql.times import format_rate, parse_rate
@@ -107,6 +107,8 @@ class Namespaces:
             return forwarded_response.data
         if change.dead_retention_seconds is not None and self._builder.cluster_version() < 4:
             raise upgrade_incomplete("cannot set dead_retention_seconds")
+        if self._builder.cluster_version() < 4 and (names := change.given().keys() & VERSION_4_DEFAULTS):
+            raise upgrade_incomplete(f"{min(names)} cannot be set")
         needs_steps = (
             is_pattern
             and self._builder.cluster_version() >= 4

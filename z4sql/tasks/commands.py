@@ -858,6 +858,7 @@ class LifecycleCommands:
                 position: item.progress for position, item in enumerate(items) if item.progress is not None
             },
             at_us=[item.at_us for item in items],
+            ends={position: item.end for position, item in enumerate(items) if item.end is not None},
             errors={
                 position: truncate_utf8(item.error.encode(errors="replace"), MAX_LAST_ERROR_BYTES)
                 for position, item in enumerate(items)

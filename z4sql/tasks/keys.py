@@ -22,6 +22,7 @@ A key consists of one byte for its kind, a length-prefixed name, and big-endian 
 ``q``  quota:      namespace or pattern, without its length -> limits and usage (`z4sql.tasks.quotas`)
 ``k``  kept:       like ``f`` -> finished record of a task that was redriven before it was archived
 ``j``  kept payload: like ``k`` -> payload of that task, unless it is stored in the record
+``z``  revoked:    lease token -> lease whose handler may still be running (`z4sql.tasks.table.RevokedLeases`)
 ``x``  expiry:     stamp | request key or unique key -> empty
 ``m``  meta:       name -> applied index, leader clock, members
 0xff   columns:    number -> decoded columns (SQL process only; not part of the state or its hash)
@@ -72,6 +73,7 @@ QUOTA = b"q"
 RETAINED = b"k"
 RETAINED_PAYLOAD = b"j"
 EXPIRY = b"x"
+REVOKED = b"z"
 META = b"m"
 COLUMNS = b"\xff"
 

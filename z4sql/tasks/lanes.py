@@ -675,7 +675,7 @@ class LaneTable:
         Args:
             store: The task store.
             limited: The settings of the namespaces that have limits.
-            leased: Returns the number of leased tasks in a namespace.
+            leased: Returns the number of a namespace's leases, including revoked ones.
             indexed: False for a copy of the state that has no due index.
         """
         self._store, self.limited, self._leased, self._indexed = store, limited, leased, indexed
@@ -786,6 +786,11 @@ class LaneTable:
             task_key, order, record.was_at_us, record.was_flags & FLAG_BY_CLOCK != 0, record.expire_at_us
         )
 
+    def occupy(self, task_key: bytes, order: Order) -> None:
+        """Take one more slot in a running task's lane, regardless of its limit. `ended` releases it."""
+        if name := order[1:]:
+            self._mark_changed(task_key[:-SUFFIX_BYTES], name).running += 1
+
     def ended(self, task_key: bytes, order: Order) -> None:
         """Release a task's concurrency slot in its lane because its lease has ended."""
         if name := order[1:]:
@@ -797,7 +802,7 @@ class LaneTable:
             if not lane.is_group:
                 if ns_prefix in self.limited or lane.has_own_limits or lane.next_start_us:
                     self._touched[lane] = None
-            elif (queue := lane.queues.get(0)) is not None and queue.head is not None:
+            elif not lane.running and (queue := lane.queues.get(0)) is not None and queue.head is not None:
                 # Index the next task. `reindex` corrects this if the command inserts an earlier one.
                 self._index_head(lane, queue, queue.head, _SERIAL_LIMITS)
 

@@ -62,6 +62,7 @@ _DEFAULT_EXPIRY_ERROR: Final = b"the lease ended without an answer"
 """The error for an expired lease if the command has none. It is replicated state and must not change."""
 _SCHEDULED, _LEASED, _DONE = int(State.SCHEDULED), int(State.LEASED), int(State.DONE)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_PLAIN_END: Final = pb.AttemptEnd()
 _EMPTY_CHANGE: Final = pb.ChangeTask()
 OVER_QUOTA_RESULT: Final = b"\xff"
 """The first byte of the result of a change that exceeded a quota. The figures follow as JSON."""
@@ -103,6 +104,8 @@ class Settlement(NamedTuple):
     """The result to store in the task when it is acknowledged."""
     progress: bytes | None = None
     """The progress to store in the task when its lease is extended, or None to leave it unchanged."""
+    end: pb.AttemptEnd | None = None
+    """Further effects of an unsuccessful attempt. They require cluster version 4."""
 
 
 class SettleOutcome(IntEnum):
@@ -389,7 +392,7 @@ def _release_if_due(table: TaskTable, task_key: bytes, next_attempt_at_us: int, 
 def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     """Apply a settle command, and return one `SettleOutcome` byte per item.
 
-    An item has no effect unless its token matches the task's current lease.
+    An item is stale unless its token matches the task's current lease. A stale item can end a revoked lease.
     """
     task_keys, finished = list(command.task_keys), time_bytes(stamp_us)
     outcomes = bytearray([SettleOutcome.STALE]) * len(task_keys)
@@ -397,12 +400,18 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     done: list[bytes] = []
     errors, results = dict(command.errors), dict(command.results)
     loops = accelerator.loops
+    revoked = table.revoked.leases
     items = zip(
         task_keys, table.find_many(task_keys), command.tokens, command.kinds, command.at_us, strict=True
     )
     for position, (task_key, found, token, number, at_us) in enumerate(items):
         data = table.find(task_key) if task_key in seen else found
         seen.add(task_key)
+        if token in revoked:
+            _settle_revoked(
+                table, token, known_kind(SettleKind, number), command.ends.get(position), stamp_us
+            )
+            continue
         if data is None:
             continue
         if number == _ACK and data[STATE_AT] == _DONE and token_of(data) == token:
@@ -425,10 +434,14 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         if position in results:
             record.result = results[position]
             table.quotas.count(task_key, 0, len(record.large_result))
+        end = command.ends.get(position, _PLAIN_END)
+        if end.is_revoked:
+            table.revoked.add(task_key, record, error.decode())
         if position in command.progress:
             _report_progress(record, command.progress[position], at_us)
         elif not _settle(record, known_kind(SettleKind, number), stamp_us, at_us, error):
             continue
+        _record_end(record, end)
         table.put(task_key, record)
         outcomes[position] = _OUTCOME_DONE
     table.count(done, State.LEASED, State.DONE)
@@ -442,6 +455,27 @@ def _report_progress(record: Record, progress: bytes, lease_until_us: int) -> No
         record.extras[Extra.PROGRESS] = progress
     else:
         record.extras.pop(Extra.PROGRESS, None)
+
+
+def _settle_revoked(
+    table: TaskTable, token: int, kind: SettleKind, end: pb.AttemptEnd | None, stamp_us: int
+) -> None:
+    """End a revoked lease if a settlement shows that its handler has stopped or that it has expired."""
+    if kind in (SettleKind.LEASE_EXPIRED, SettleKind.LEASE_EXPIRED_DEAD):
+        has_ended = table.revoked.leases[token].until_us <= stamp_us
+    else:
+        has_ended = kind is not SettleKind.EXTEND and not (end is not None and end.is_revoked)
+    if has_ended:
+        table.revoked.end(token)
+
+
+def _record_end(record: Record, end: pb.AttemptEnd) -> None:
+    if end.traceback:
+        record.extras[Extra.TRACEBACK] = end.traceback
+    if end.interruptions:
+        record.extras[Extra.INTERRUPTIONS] = end.interruptions
+    if end.is_refunded:
+        record.attempts = max(record.attempts - 1, 0)
 
 
 def end_lease(record: Record) -> None:
@@ -506,11 +540,13 @@ def _schedule_retry(record: Record, at_us: int, error: bytes) -> None:
     record.state = _SCHEDULED
     record.wait_until(at_us)
     record.last_error = error
+    record.extras.pop(Extra.TRACEBACK, None)
 
 
 def _mark_dead(record: Record, stamp_us: int, error: bytes) -> None:
     finish(record, State.DEAD, stamp_us)
     record.last_error = error
+    record.extras.pop(Extra.TRACEBACK, None)
 
 
 def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *, by_clock: bool) -> bytes:
@@ -615,6 +651,7 @@ def _change(
             table.remove(task_key, record)
             return task_key
         case ChangeKind.CANCEL:
+            table.revoked.add(task_key, record, "the task was canceled")
             record.add_event(EventKind.CANCELED, stamp_us)
             finish(record, State.CANCELED, stamp_us)
         case ChangeKind.RESCHEDULE:
@@ -637,6 +674,7 @@ def _change(
         case ChangeKind.REDRIVE:
             table.retain_for_archive(task_key, record)
             record.attempts = 0
+            record.extras.pop(Extra.INTERRUPTIONS, None)
             record.add_event(EventKind.REDRIVEN, stamp_us)
             record.state = int(State.SCHEDULED)
             record.finished_at_us = NONE

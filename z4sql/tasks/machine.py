@@ -101,7 +101,7 @@ from z4sql.tasks.record import (
 )
 from z4sql.tasks.requests import KnownRequest, RequestTable
 from z4sql.tasks.schedules import ScheduleTable
-from z4sql.tasks.table import CounterTable, TaskTable, initial_index_key
+from z4sql.tasks.table import CounterTable, RevokedLeases, TaskTable, initial_index_key
 from z4sql.tasks.unique_keys import OnExisting, UniqueKeys
 from z4sql.versions import NEWEST, OLDEST, OLDEST_REPLAYED, describe_required_release
 
@@ -167,6 +167,7 @@ class TaskMachine:
         self.namespaces = NamespaceTable()
         self.requests = RequestTable()
         self.lanes = LaneTable()
+        self.revoked = RevokedLeases(self.lanes)
         self.schedules = ScheduleTable()
         self.counters = CounterTable()
         self.quotas = QuotaTable()
@@ -320,10 +321,12 @@ class TaskMachine:
         self.schedules.open(self.store)
         self.archives.open(self.store)
         self.counters.open(self.store)
+        self.revoked.open(self.store)
         self.quotas.open(self.store)
-        self.lanes.open(
-            self.store, self.namespaces.limited, self.counters.leased, indexed=self.with_due_index
-        )
+        self.lanes.open(self.store, self.namespaces.limited, self._count_leases, indexed=self.with_due_index)
+
+    def _count_leases(self, ns_prefix: bytes) -> int:
+        return self.counters.leased(ns_prefix) + self.revoked.counts.get(ns_prefix, 0)
 
     def _read_format_version(self) -> int:
         """Return the cluster version that is recorded in the store.
@@ -382,6 +385,7 @@ class _ApplyBatch:
             UniqueKeys(machine.requests),
             machine.archives,
             quotas=machine.quotas,
+            revoked=machine.revoked,
             indexed=machine.with_due_index,
         )
         self._index = machine.applied_index
@@ -485,7 +489,7 @@ class _ApplyBatch:
         clock_us = self._clock_us = max(self._clock_us, command.stamp_us)
         self._cluster_version = max(self._cluster_version, command.version)
         self._namespaces.applies_patterns = self._cluster_version >= 3
-        self._tasks.archives.counts_copies = self._cluster_version >= 4
+        self._tasks.archives.counts_copies = self._tasks.revoked.is_enabled = self._cluster_version >= 4
         if self._requests.due(clock_us):
             self._expire_requests(command)
         now = self._lanes.now = ClusterMoment(clock_us, clock_us + self._clock.offset_us)

@@ -333,6 +333,7 @@ class Task:
     """The result that the worker reported when it acknowledged the task."""
     progress: str = ""
     """The progress that a worker reported most recently."""
+    traceback: str = ""
     blocked_by: str = ""
     """The reason why the task cannot start when it is due. It is set only when a single task is read."""
     batch: str = ""
@@ -383,6 +384,7 @@ class Task:
             batch=record.extras.get(Extra.BATCH, b"").decode(),
             after_batch=record.extras.get(Extra.AFTER_BATCH, b"").decode(),
             batch_result=BatchResult.from_extras(record.extras),
+            traceback=record.extras.get(Extra.TRACEBACK, b"").decode(),
         )
 
 

@@ -49,6 +49,10 @@ class NamespaceSettings:
     burst: int | None = None
     """The number of tasks that the rate limit lets start together after an idle period. None means 1."""
     burst_per_key: int | None = None
+    attempt_timeout_ms: int = 0
+    """The time after which an attempt fails, or 0 if there is no timeout."""
+    max_snoozes: int = 1_000
+    """How often consumers may snooze or release a task before that counts as a failed attempt."""
 
     @property
     def effective_dead_retention_seconds(self) -> int:
@@ -76,6 +80,10 @@ _NO_LIMIT: Final[Mapping[str, int]] = {
     "burst_per_key": 0,
 }
 """The value that removes each limit in a `SettingsChange`."""
+VERSION_4_DEFAULTS: Final[Mapping[str, object]] = {
+    name: getattr(NamespaceSettings(), name) for name in ("attempt_timeout_ms", "max_snoozes")
+}
+"""The settings that require cluster version 4. They are stored only if they differ from these defaults."""
 _WEEK_SECONDS: Final = 7 * 86_400
 LIMITS: Final[Mapping[str, tuple[float, float]]] = {
     "ack_deadline_seconds": (1, _WEEK_SECONDS),
@@ -91,6 +99,8 @@ LIMITS: Final[Mapping[str, tuple[float, float]]] = {
     "rate_limit_per_key": (0, 1_000_000),
     "burst": (0, 100_000),
     "burst_per_key": (0, 100_000),
+    "attempt_timeout_ms": (0, _WEEK_SECONDS * 1000),
+    "max_snoozes": (0, 1_000_000_000),
 }
 """The minimum and maximum of each setting. The leader checks them, and the state machine does not."""
 _MIN_RATE: Final = 1e-7
@@ -123,6 +133,8 @@ class SettingsChange:
     burst: int | None = None
     """The burst size of the rate limit, or 0 to remove it."""
     burst_per_key: int | None = None
+    attempt_timeout_ms: int | None = None
+    max_snoozes: int | None = None
 
     @property
     def limits(self) -> list[str]:
@@ -226,7 +238,7 @@ def encode_settings(settings: NamespaceSettings) -> bytes:
     fields = {
         STORED_NAMES.get(name, name): value
         for name in settings.__slots__
-        if (value := getattr(settings, name)) is not None or name == "paused_until_us"
+        if (value := getattr(settings, name)) != VERSION_4_DEFAULTS.get(name) or name == "paused_until_us"
     }
     return json.dumps(fields, separators=(",", ":")).encode()
 

@@ -27,7 +27,7 @@ from ctypes import LittleEndianStructure, c_int64, c_uint8, c_uint16, c_uint32, 
 from enum import IntEnum, unique
 from hashlib import blake2b
 from json.encoder import encode_basestring as _quote
-from typing import Annotated, Final, Self, get_type_hints
+from typing import Annotated, Final, NamedTuple, Self, get_type_hints
 
 from raftcore import require
 from z4sql.tasks.events import EVENT, MIN_FULL_HISTORY_BYTES, EventKind, append_event
@@ -60,6 +60,7 @@ MAX_RESULT_BYTES: Final = 64 << 10
 MAX_SMALL_RESULT_BYTES: Final = 4096
 """The size up to which a result is stored in ``extras``. It is the limit in cluster version 3."""
 MAX_PROGRESS_BYTES: Final = 1024
+MAX_TRACEBACK_BYTES: Final = 4096
 ETAG_BYTES: Final = 8
 _MAX_ATTEMPTS: Final = (1 << 32) - 1
 
@@ -107,8 +108,30 @@ class Extra(IntEnum):
     """The name of the batch that the task is a callback of."""
     BATCH_RESULT = 22
     """The `z4sql.tasks.model.BatchResult` with which that batch released the callback."""
+    TRACEBACK = 30
+    """The end of the stack trace that belongs to the last error."""
+    INTERRUPTIONS = 31
+    """The encoded `Interruptions`."""
 
 
+class Interruptions(NamedTuple):
+    """How often a task's attempts ended without a verdict on the task, since it was created or redriven."""
+
+    snoozes: int = 0
+    """The number of times that a consumer snoozed or released it."""
+    losses: int = 0
+    """The number of times that it was lost together with its worker."""
+
+    @classmethod
+    def from_record(cls, record: bytes) -> Interruptions:
+        value = Record(record).extras.get(Extra.INTERRUPTIONS) if record[FLAGS_AT] & FLAG_EXTRAS else None
+        return cls(*_INTERRUPTIONS.unpack(value)) if value else cls()
+
+    def encode(self) -> bytes:
+        return _INTERRUPTIONS.pack(*self)
+
+
+_INTERRUPTIONS: Final = struct.Struct("<II")
 _MAX_PLANS: Final = 1024
 _MAX_PLAN_NAMES: Final = 64
 _MAX_PLAN_CHARACTERS: Final = 1024

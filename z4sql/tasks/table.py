@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Final
 
 from raftcore import Batch, Store, require
+from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import ArchiveTable
 from z4sql.tasks.keys import (
     AT_TIME,
@@ -23,6 +24,7 @@ from z4sql.tasks.keys import (
     FINISH,
     MOVED,
     PAYLOAD,
+    REVOKED,
     SUFFIX_BYTES,
     TASK,
     TIME_BYTES,
@@ -137,6 +139,64 @@ def index_of(state: int, flags: int) -> bytes:
     return (_INDEXES_BY_CLOCK if flags & FLAG_BY_CLOCK else _INDEXES)[state]
 
 
+class RevokedLeases:
+    """The leases of tasks that were canceled, deleted or timed out while they were running.
+
+    The handler of such a task may still be running. Its lease therefore retains its slot in the task's lane
+    and namespace until the consumer settles it or it expires. The task itself no longer refers to the lease.
+    """
+
+    def __init__(self, lanes: LaneTable) -> None:
+        self.leases: dict[int, pb.RevokedLease] = {}
+        """The revoked leases by token."""
+        self.counts: Counter[bytes] = Counter()
+        """The number of revoked leases by length-prefixed namespace."""
+        self.is_enabled = False
+        """False below cluster version 4, at which a lease ends together with its task."""
+        self._lanes = lanes
+        self._new: set[int] = set()
+        self._batch: Batch
+
+    def open(self, store: Store) -> None:
+        """Load the revoked leases from ``store``."""
+        found = store.scan(REVOKED, bytes([REVOKED[0] + 1]))
+        self.leases = {int.from_bytes(key[1:]): pb.RevokedLease.FromString(value) for key, value in found}
+        self.counts = Counter(lease.task_key[:-SUFFIX_BYTES] for lease in self.leases.values())
+        self._new &= self.leases.keys()
+
+    def begin(self, batch: Batch) -> None:
+        """Direct further changes to ``batch``."""
+        self._batch = batch
+
+    def add(self, task_key: bytes, record: Record, reason: str) -> None:
+        """Revoke the lease of a task, if it has one. Call this before ``record`` loses the lease."""
+        if record.state != State.LEASED or not self.is_enabled:
+            return
+        lease = self.leases[record.lease_token] = pb.RevokedLease(
+            task_key=task_key, order=record.order, until_us=record.lease_until_us, reason=reason
+        )
+        self._batch.put(REVOKED + record.lease_token.to_bytes(8), lease.SerializeToString())
+        self._new.add(record.lease_token)
+        self.counts[task_key[:-SUFFIX_BYTES]] += 1
+        self._lanes.occupy(task_key, lease.order)
+
+    def end(self, token: int) -> None:
+        """Delete a revoked lease, and release its slots."""
+        lease = self.leases.pop(token)
+        self._batch.delete(REVOKED + token.to_bytes(8))
+        self._new.discard(token)
+        ns_prefix = lease.task_key[:-SUFFIX_BYTES]
+        self.counts[ns_prefix] -= 1
+        if not self.counts[ns_prefix]:
+            del self.counts[ns_prefix]
+        self._lanes.ended(lease.task_key, lease.order)
+
+    def take_new(self) -> set[int]:
+        """Return the tokens of the leases that were revoked since the last call and have not ended."""
+        new, self._new = self._new, set()
+        return new
+
+
 class TaskTable:
     """The tasks of a state machine, including changes that are not written yet.
 
@@ -153,9 +213,11 @@ class TaskTable:
         archives: ArchiveTable,
         *,
         quotas: QuotaTable,
+        revoked: RevokedLeases,
         indexed: bool,
     ) -> None:
         self.quotas = quotas
+        self.revoked = revoked
         self.lanes = lanes
         self.unique_keys = unique_keys
         self.archives = archives
@@ -173,6 +235,7 @@ class TaskTable:
         """Direct further changes to ``batch``. The previous batch must already be written."""
         self._batch = batch
         self.archives.begin(batch)
+        self.revoked.begin(batch)
         self.unique_keys.begin(batch, lambda id_key: self.find(self.resolve_key(id_key)))
         self._records.clear()
         self._moved.clear()
@@ -417,6 +480,7 @@ class TaskTable:
         ``is_retired`` means that its retention period has ended. A done or dead task then holds its unique
         key for the rest of the requested period. ``is_replaced`` means that another task takes over its ID.
         """
+        self.revoked.add(task_key, record, "the task was deleted")
         delete = self._batch.delete
         delete(TASK + task_key)
         self._records[task_key] = None

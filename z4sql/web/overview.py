@@ -35,6 +35,7 @@ from z4sql.diagnostics.alerts import (
     check_errors,
     check_overdue,
     create_late_schedule_alert,
+    create_long_attempt_alert,
     create_skipping_schedule_alert,
 )
 from z4sql.rpc.auth import OVERVIEW, Guard
@@ -267,6 +268,7 @@ class Overview:
         list_alerts = (
             check_overdue(waiting, now)
             + check_blocked_lanes(blocked)
+            + _check_long_attempts(consumers or {})
             + check_errors(charts.errors, charts.attempted)
         )
         list_alerts += await asyncio.to_thread(_check_schedules, reader, grant, self._clock.now_us())
@@ -411,6 +413,18 @@ class Overview:
         where = f"namespace IN ({placeholders}) AND deliver_at >= ? AND deliver_at < ?"
         params = [before, *names, _to_sql(begin), _to_sql(end), after]
         return await self._queries.rows(user, query.format(where=where), [entry for entry in params if entry])
+
+
+def _check_long_attempts(consumers: Mapping[str, Sequence[Row]]) -> list[Alert]:
+    """Return an alert for each namespace in which an attempt has run unusually long."""
+    alerts = []
+    for namespace, rows in consumers.items():
+        age_s, name = max(
+            ((row.get("long_attempt_seconds") or 0, row["name"]) for row in rows), default=(0, "")
+        )
+        if age_s:
+            alerts.append(create_long_attempt_alert(namespace, name, timedelta(seconds=age_s)))
+    return alerts
 
 
 class _FirstDue(NamedTuple):

@@ -15,6 +15,7 @@ export interface LeaseChange {
   result?: string;
   progress?: string;
   error?: string;
+  traceback?: string;
   delayMs?: string;
   dead?: boolean;
   snooze?: boolean;

@@ -19,6 +19,10 @@ const LONG_POLL_MS = 10_000,
   /** The fraction of a lease after which it is extended. This leaves time for two retries. */
   EXTEND_AT = 1 / 3,
   RETRY_MS = 20,
+  /** How often a worker without a free slot asks whether its tasks were canceled. */
+  REVOCATION_POLL_MS = 500,
+  MAX_TIMEOUT_MS = 2 ** 31 - 1,
+  MAX_TRACEBACK_CHARACTERS = 4_000,
   ABORT_TIMEOUT_MS = 1_000;
 
 const INTERRUPTED = {
@@ -28,7 +32,13 @@ const INTERRUPTED = {
   error: "the handler was stopped because its lease could not be confirmed",
 } as const;
 
-/** A function that processes a task. `signal` aborts when the lease may have ended or the worker must stop. */
+const STOPPING = new DOMException("the worker is stopping", "AbortError");
+const STOPPED = { ...INTERRUPTED, error: "the worker stopped before the handler finished" } as const;
+
+/**
+ * A function that processes a task. `signal` aborts when the task is canceled or deleted, the attempt times out,
+ * the lease may have ended, or the worker must stop.
+ */
 export type Handler = (task: Task, signal: AbortSignal) => Result | Promise<Result>;
 
 /** A function that wraps each attempt. It calls `next` to run the handler, and returns the result. */
@@ -41,6 +51,8 @@ export interface HandlerOptions {
   concurrency?: number;
   /** The lease duration, which the worker renews while the handler runs (default: the namespace's ack deadline). */
   leaseMs?: number;
+  /** The time after which an attempt fails (default: none). If the namespace has one too, the shorter applies. */
+  timeoutMs?: number;
 }
 
 export interface WorkerOptions {
@@ -60,6 +72,7 @@ export class Worker {
   private readonly cluster: Cluster;
   private readonly runners: HandlerRunner[] = [];
   private readonly options: Required<Omit<WorkerOptions, "token">>;
+  private readonly processId = toBase64(crypto.getRandomValues(new Uint8Array(16)));
   private readonly stopping = new AbortController();
 
   /** Create a worker. Each endpoint is the address of a peer: `HOST:PORT`, or `https://HOST:PORT` for TLS. */
@@ -75,14 +88,17 @@ export class Worker {
    * If the handler returns, the task is done. If it throws, the attempt fails.
    */
   handler(namespace: string | string[], handler: Handler, options: HandlerOptions = {}): this {
-    const { concurrency = 10, leaseMs = 0, middleware = [] } = options;
+    const { concurrency = 10, leaseMs = 0, timeoutMs = 0, middleware = [] } = options;
     if (!(concurrency >= 1 && concurrency <= MAX_CONCURRENCY))
       throw new RangeError(`concurrency: must be between 1 and ${MAX_CONCURRENCY}, got ${concurrency}`);
+    if (!(Number.isInteger(timeoutMs) && timeoutMs >= 0 && timeoutMs <= MAX_TIMEOUT_MS))
+      throw new RangeError(`timeoutMs: must be an integer between 0 and ${MAX_TIMEOUT_MS}, got ${timeoutMs}`);
+    const shared = { ...this.options, processId: this.processId, timeoutMs };
     const wrapped = [...this.options.middleware, ...middleware].reduceRight<Handler>(
       (inner, wrap) => (task, signal) => wrap(task, async () => inner(task, signal)),
       handler,
     );
-    this.runners.push(new HandlerRunner(this.cluster, [namespace].flat(), wrapped, concurrency, leaseMs, this.options));
+    this.runners.push(new HandlerRunner(this.cluster, [namespace].flat(), wrapped, concurrency, leaseMs, shared));
     return this;
   }
 
@@ -126,6 +142,11 @@ interface Delivery {
   clusterId: string;
 }
 
+interface LeaseResponse {
+  deliveries: Delivery[];
+  revoked?: { leaseToken: string; reason: string }[];
+}
+
 /** A leased task whose handler is running or whose ack or nack is in flight. */
 interface HeldTask {
   settled: Promise<void>;
@@ -151,7 +172,7 @@ class HandlerRunner {
     private readonly handler: Handler,
     private readonly concurrency: number,
     private readonly leaseMs: number,
-    private readonly options: Required<Omit<WorkerOptions, "token">>,
+    private readonly options: Required<Omit<WorkerOptions, "token">> & { processId: string; timeoutMs: number },
   ) {
     this.leases = new Leases(cluster, namespaces);
   }
@@ -160,29 +181,29 @@ class HandlerRunner {
   async consume(signal: AbortSignal): Promise<void> {
     signal.addEventListener("abort", () => this.onSlotFreed(), { once: true });
     while (!signal.aborted) {
-      const free = this.concurrency - this.running;
-      if (!free) {
-        await new Promise<void>((resolve) => (this.onSlotFreed = resolve));
-        continue;
+      if (this.running === this.concurrency) {
+        const freed = new AbortController();
+        this.onSlotFreed = () => freed.abort();
+        await sleep(REVOCATION_POLL_MS, freed.signal);
+        if (signal.aborted) return;
       }
       try {
-        for (const delivery of await this.lease(free, signal)) this.start(delivery);
+        for (const delivery of await this.lease(this.concurrency - this.running, signal)) this.start(delivery);
       } catch (error) {
         if (!signal.aborted) throw error;
       }
     }
   }
 
-  /** Release the tasks that were in transit, wait for the running handlers, and nack the unfinished tasks. */
+  /** Release the tasks that were in transit, wait for the running handlers, and return the unfinished tasks. */
   async finish(): Promise<void> {
     await this.lease(0).catch((error) => this.options.log(`release_failed: ${formatError(error)}`));
     await this.waitUntilSettled(this.options.graceMs);
-    for (const { interruption } of this.held.values()) interruption.abort();
+    for (const { interruption } of this.held.values()) interruption.abort(STOPPING);
     await this.waitUntilSettled(ABORT_TIMEOUT_MS);
     for (const [{ leaseToken, clusterId }, { renewal }] of this.held) {
       renewal.abort();
-      const error = "the worker stopped before the handler finished";
-      await this.leases.submit({ kind: "nacks", leaseToken, delayMs: "0", error }, clusterId).catch(() => undefined);
+      await this.leases.submit({ leaseToken, ...STOPPED }, clusterId).catch(() => undefined);
     }
   }
 
@@ -202,6 +223,8 @@ class HandlerRunner {
         namespaces: this.namespaces,
         consumer: this.options.name,
         leaseMs: this.leaseMs,
+        timeoutMs: this.options.timeoutMs,
+        processId: this.options.processId,
         maxTasks,
         waitMs: maxTasks ? LONG_POLL_MS : 0,
         session: this.session,
@@ -209,13 +232,19 @@ class HandlerRunner {
         ...(held.length && { held: held.map((item) => item.leaseToken) }),
       };
     };
-    const { deliveries } = await this.cluster.call<{ deliveries: Delivery[] }>("Queue/Lease", request, {
+    const { deliveries, revoked = [] } = await this.cluster.call<LeaseResponse>("Queue/Lease", request, {
       timeoutMs: LONG_POLL_MS + RESPONSE_GRACE_MS,
       // After the first successful call, retry indefinitely, so that the worker survives an outage.
       ...(!(signal && this.hasConnected) && { deadlineMs: performance.now() + CONNECT_TIMEOUT_MS }),
       ...(signal && { signal }),
     });
     this.hasConnected = true;
+    for (const { leaseToken, reason } of revoked)
+      for (const [delivery, { interruption, renewal }] of this.held) {
+        if (delivery.leaseToken !== leaseToken) continue;
+        renewal.abort();
+        interruption.abort(new DOMException(reason, "AbortError"));
+      }
     return deliveries.map((delivery) => ({ ...delivery, clusterId }));
   }
 
@@ -229,15 +258,21 @@ class HandlerRunner {
       this.options.log(`lease_unconfirmed task=${task.id}: the lease may have expired`);
       interruption.abort();
     });
+    const { timeoutMs } = this.options,
+      timeout = new DOMException(`the attempt timed out after ${timeoutMs / 1000} s`, "TimeoutError"),
+      timer = timeoutMs ? setTimeout(() => interruption.abort(timeout), timeoutMs) : undefined;
     void this.renew(delivery, deadline, interruption, renewal.signal);
     const settled = this.handle(delivery, interruption.signal)
       .then((change) => {
+        clearTimeout(timer);
         renewal.abort();
         this.running--;
         this.onSlotFreed();
+        const { aborted, reason } = interruption.signal;
+        if (reason === timeout) change = { kind: "nacks", error: timeout.message };
         // If the lease is still valid, the interruption must not cost the task an attempt.
-        const isInterrupted = deadline.signal.aborted && change.kind === "nacks";
-        return this.leases.submit({ leaseToken, ...(isInterrupted ? INTERRUPTED : change) }, clusterId);
+        else if (aborted && change.kind === "nacks") change = reason === STOPPING ? STOPPED : INTERRUPTED;
+        return this.leases.submit({ leaseToken, ...change }, clusterId);
       })
       .then(({ status, message }) => {
         if (status) this.options.log(`settlement_rejected task=${task.id}: ${message}`);
@@ -302,8 +337,10 @@ function encodeResult(result: Result): Uint8Array {
 
 function buildNack(error: unknown): Omit<LeaseChange, "kind" | "leaseToken"> {
   const text = formatError(error).slice(0, MAX_ERROR_CHARACTERS);
-  if (error instanceof Dead) return { dead: true, error: text };
-  if (!(error instanceof Retry || error instanceof Snooze)) return { error: text };
+  // The innermost frames come first in a JavaScript stack, so its start is the part to store.
+  const traceback = (error instanceof Error && error.stack?.slice(0, MAX_TRACEBACK_CHARACTERS)) || "";
+  if (error instanceof Dead) return { dead: true, error: text, traceback };
+  if (!(error instanceof Retry || error instanceof Snooze)) return { error: text, traceback };
   const delay = error.afterMs === undefined ? {} : { delayMs: String(Math.ceil(error.afterMs)) };
   return { error: error.message, ...delay, ...(error instanceof Snooze && { snooze: true }) };
 }

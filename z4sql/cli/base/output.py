@@ -58,6 +58,7 @@ def task_json(task: Task, *, with_payload: bool = True, with_events: bool = Fals
         "lease_owner",
         "last_error",
         "progress",
+        "traceback",
         "request_id",
         "etag",
     ):
@@ -170,8 +171,11 @@ def namespace_json(namespace: Namespace) -> dict[str, object]:
         "backoff_multiplier": namespace.backoff_multiplier,
         "retention_seconds": namespace.retention // timedelta(seconds=1),
         "dead_retention_seconds": namespace.dead_retention // timedelta(seconds=1),
+        "max_snoozes": namespace.max_snoozes,
         "created_at": format_timestamp(namespace.created_at),
     }
+    if namespace.attempt_timeout is not None:
+        fields["attempt_timeout_ms"] = namespace.attempt_timeout // timedelta(milliseconds=1)
     fields["tasks"] = dict(namespace.tasks)
     if namespace.due_since is not None:
         fields["due_since"] = format_timestamp(namespace.due_since)
@@ -222,6 +226,8 @@ def namespace_pairs(namespace: Namespace, now: datetime) -> list[tuple[str, str]
         ("due tasks", str(namespace.due_tasks)),
         ("due since", "no tasks are due" if since is None else describe_time(since, now)),
         ("max attempts", str(namespace.max_attempts)),
+        ("max snoozes", str(namespace.max_snoozes)),
+        ("attempt timeout", _format_seconds(namespace.attempt_timeout) if namespace.attempt_timeout else ""),
         ("ack deadline", _format_seconds(namespace.ack_deadline)),
         ("backoff", _format_backoff(namespace)),
         ("retention", _format_seconds(namespace.retention)),

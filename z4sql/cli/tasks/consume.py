@@ -93,6 +93,12 @@ def add(commands: Commands) -> None:
         help="time for running programs to finish after SIGTERM or SIGINT (default: 30s)",
     )
     parser.add_argument(
+        "--attempt-timeout",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="time after which an attempt fails and its program is stopped (default: the namespace's)",
+    )
+    parser.add_argument(
         "--consumer",
         default="",
         metavar="NAME",
@@ -165,6 +171,7 @@ async def _handle_deliveries(
         lease=options.lease,
         limit=options.count,
         name=options.consumer,
+        timeout=options.attempt_timeout or None,
     ) as deliveries:
 
         async def watch() -> None:

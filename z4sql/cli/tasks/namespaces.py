@@ -102,6 +102,18 @@ def add(commands: Commands) -> None:
         help="number of attempts after which a task is dead (default: unchanged)",
     )
     set_parser.add_argument(
+        "--attempt-timeout",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="time after which an attempt fails, or 0s for no timeout (default: unchanged)",
+    )
+    set_parser.add_argument(
+        "--max-snoozes",
+        type=int,
+        metavar="N",
+        help="number of snoozes and releases after which each one counts as an attempt (default: unchanged)",
+    )
+    set_parser.add_argument(
         "--min-backoff",
         type=parse_duration_argument,
         metavar="DURATION",
@@ -293,6 +305,8 @@ def _set(options: argparse.Namespace) -> None:
     given = {
         "ack_deadline": options.ack_deadline,
         "max_attempts": options.max_attempts,
+        "attempt_timeout": options.attempt_timeout,
+        "max_snoozes": options.max_snoozes,
         "min_backoff": options.min_backoff,
         "max_backoff": options.max_backoff,
         "backoff_multiplier": options.backoff_multiplier,

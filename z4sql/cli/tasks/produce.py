@@ -62,7 +62,7 @@ _OUTPUT_ONLY_FIELDS: Final = frozenset(
         "batch_result",
         *("id", "state", "created_at", "attempts", "last_attempt_at", "next_attempt_at", "lease_owner"),
         *("lease_until", "finished_at", "last_error", "etag", "result", "result_base64", "events"),
-        "progress",
+        *("progress", "traceback"),
     }
 )
 """Output-only fields that ``task get`` prints. They are accepted so that its output can be imported."""

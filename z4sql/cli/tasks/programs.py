@@ -55,6 +55,9 @@ class Programs:
         """Run the command for one task, renewing its lease, and settle the task according to the exit
         code.
         """
+        if delivery.revocation:
+            await delivery.release()
+            return
         running = asyncio.create_task(self._run(delivery.task))
         renewer = LeaseRenewer(delivery, _ProgramRun(running))
         try:
@@ -62,6 +65,7 @@ class Programs:
         except asyncio.CancelledError:
             running.cancel()
             await asyncio.wait([running])
+            await delivery.snooze(timedelta(0), "z4t stopped before the program finished")
             raise
         finally:
             renewer.stop()

@@ -353,6 +353,8 @@ def _get(options: argparse.Namespace) -> None:
                 print()
             print_pairs(task_pairs(task, now))
             print()
+            if task.traceback:
+                print(task.traceback)
             print_table(EVENT_TITLES, event_rows(task, now))
 
 

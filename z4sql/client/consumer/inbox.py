@@ -6,6 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Sequence
 from datetime import timedelta
+from itertools import chain
 
 from z4sql.client.consumer.leases import Delivery, LeaseTable
 from z4sql.client.consumer.outbox import Outcome
@@ -48,6 +49,14 @@ class Inbox:
             self._leases.drop(delivery)
         return None
 
+    def revoke(self, revocations: Sequence[pb.Revocation]) -> None:
+        """Mark deliveries as revoked, and release those that are still buffered."""
+        for revocation in revocations:
+            self._leases.revoke(revocation.lease_token, revocation.reason)
+        queues, self.queues = self.queues, {}
+        for delivery in chain(*queues.values()):
+            self._append(delivery)
+
     def verify_all(self) -> None:
         """Withhold all buffered deliveries until an extension has confirmed their leases."""
         while self.queues:
@@ -59,7 +68,10 @@ class Inbox:
             self._leases.drop(self._pop())
 
     def _append(self, delivery: Delivery) -> None:
-        self.queues.setdefault(delivery.task.namespace, deque()).append(delivery)
+        if delivery.revocation:
+            self._leases.drop(delivery)
+        else:
+            self.queues.setdefault(delivery.task.namespace, deque()).append(delivery)
 
     def _pop(self) -> Delivery:
         namespace = next(iter(self.queues))

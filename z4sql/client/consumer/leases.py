@@ -20,6 +20,7 @@ MAX_RESULT_BYTES: Final = 64 << 10
 MAX_PROGRESS_BYTES: Final = 1024
 INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
 """The reason with which a worker snoozes such a task."""
+_MAX_TRACEBACK_BYTES: Final = 4096
 _ENDED: Final = "the lease has ended"
 _FIRST_SAFE_FRACTION: Final = 0.8
 """Replaces `SAFE_FRACTION` until the first extension, because a lease starts before its task is received."""
@@ -39,7 +40,7 @@ class Delivery:
 
     __slots__ = (
         *("extension_sent_s", "first_lease_s", "is_settled", "lease_s", "leases"),
-        *("lost", "received_s", "renewer", "task", "token"),
+        *("lost", "received_s", "renewer", "revocation", "task", "token"),
     )
 
     def __init__(self, leases: LeaseTable, task: Task, token: int, received_s: float) -> None:
@@ -63,6 +64,12 @@ class Delivery:
 
         A confirmed `extend` clears it.
         """
+        self.revocation = ""
+        """Why the task was taken from this consumer, such as a cancellation or a timeout. Otherwise empty.
+
+        Stop the work, and then settle the delivery. The outcome is `Outcome.STALE`, but the settlement frees
+        the task's slot in its group and its limits.
+        """
         self.extension_sent_s = math.inf
         """When the oldest extension without a response was sent, by `lease_clock_s`."""
         self.renewer: LeaseRenewer | None = None
@@ -83,7 +90,8 @@ class Delivery:
             return False
         await self.leases.outbox.report_start(self.token)
         # If this process has stalled, only an extension can show whether the lease is still valid.
-        if not self.lost.is_set() or await self.extend() is not Outcome.STALE:
+        is_valid = not self.lost.is_set() or await self.extend() is not Outcome.STALE
+        if is_valid and not self.revocation:
             return True
         self.leases.drop(self)
         return False
@@ -105,12 +113,13 @@ class Delivery:
         """
         return await self._settle(pb.Ack(lease_token=self.token, result=encode_result(result)))
 
-    async def nack(self, error: str = "", *, delay: timedelta | None = None) -> Outcome:
+    async def nack(self, error: str = "", *, delay: timedelta | None = None, traceback: str = "") -> Outcome:
         """Fail this attempt. The task is retried unless it has used all of its attempts.
 
         Args:
             error: The text to store as the task's last error, truncated to 2,000 characters (default: empty).
             delay: The time until the retry (default: the namespace's backoff).
+            traceback: The error's stack trace. Its last 4,096 bytes are stored (default: empty).
 
         Returns:
             Whether the change was applied. See `Outcome`.
@@ -119,13 +128,14 @@ class Delivery:
             InvalidArgument: `delay` is negative or longer than 366 days.
             RuntimeError: The task is already settled.
         """
-        return await self._settle(self._build_nack(error, delay))
+        return await self._settle(self._build_nack(error, delay, traceback))
 
-    async def dead(self, error: str) -> Outcome:
+    async def dead(self, error: str, *, traceback: str = "") -> Outcome:
         """Fail the task permanently. It is stored in the state ``dead`` and is not retried.
 
         Args:
             error: The text to store as the task's last error, truncated to 2,000 characters.
+            traceback: The error's stack trace. Its last 4,096 bytes are stored (default: empty).
 
         Returns:
             Whether the change was applied. See `Outcome`.
@@ -133,7 +143,7 @@ class Delivery:
         Raises:
             RuntimeError: The task is already settled.
         """
-        return await self._settle(self._build_nack(error, None, dead=True))
+        return await self._settle(self._build_nack(error, None, traceback, dead=True))
 
     async def release(self) -> Outcome:
         """Return the task unprocessed. Its due time is unchanged, and the attempt does not count.
@@ -216,11 +226,20 @@ class Delivery:
         return outcome
 
     def _build_nack(
-        self, error: str, delay: timedelta | None, *, dead: bool = False, snooze: bool = False
+        self,
+        error: str,
+        delay: timedelta | None,
+        traceback: str = "",
+        *,
+        dead: bool = False,
+        snooze: bool = False,
     ) -> pb.Nack:
         delay_ms = None if delay is None else to_ms(delay, "delay", MAX_DELAY_S * 1_000)
         text = format_error(error)
-        return pb.Nack(lease_token=self.token, error=text, delay_ms=delay_ms, dead=dead, snooze=snooze)
+        tail = traceback.encode(errors="replace")[-_MAX_TRACEBACK_BYTES:].decode(errors="ignore")
+        return pb.Nack(
+            lease_token=self.token, error=text, traceback=tail, delay_ms=delay_ms, dead=dead, snooze=snooze
+        )
 
     def _check_unsettled(self) -> None:
         if self.is_settled:
@@ -298,8 +317,17 @@ class LeaseTable:
     def drop(self, delivery: Delivery) -> None:
         """Remove a delivery whose lease ended before work started. It does not count toward the limit."""
         self.outbox.credit.remaining += 1
-        self.remove(delivery)
+        if self.remove(delivery) and delivery.revocation:
+            self.outbox.submit(pb.Nack(lease_token=delivery.token, release=True))
         self.changed.set()
+
+    def revoke(self, token: int, reason: str) -> None:
+        """Record that the leader has revoked a lease, and stop the work that depends on it."""
+        if (delivery := self.open.get(token)) is not None:
+            delivery.revocation = reason
+            delivery.lost.set()
+            if delivery.renewer is not None:
+                delivery.renewer.end()
 
     def check(self) -> None:
         """Report the automatically renewed leases that may be lost."""
@@ -345,6 +373,13 @@ class LeaseRenewer:
         self._delivery.renewer = None
         self._timer.cancel()
 
+    def end(self) -> None:
+        """Stop extending the lease, and report that it has certainly ended."""
+        self.stop()
+        reason = self._delivery.revocation or _ENDED
+        log.warning("lease_lost task=%s: %s", self._delivery.task.id, reason)
+        self._holder.on_lease_lost(reason)
+
     def check(self) -> None:
         """Report the loss if the deadline has passed. The consumer also calls this periodically."""
         if self._delivery.renewer is not self:
@@ -384,9 +419,7 @@ class LeaseRenewer:
             if self._delivery.renewer is not self:
                 return
             if outcome is Outcome.STALE:
-                self.stop()
-                log.warning("lease_lost task=%s", self._delivery.task.id)
-                self._holder.on_lease_lost(_ENDED)
+                self.end()
             elif outcome is Outcome.UNKNOWN:
                 await asyncio.sleep(_RETRY_S)
             elif self._delivery.lost.deadline_s > lease_clock_s():

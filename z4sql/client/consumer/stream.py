@@ -33,6 +33,8 @@ _FIRST_CONTACT_S: Final = 7.0
 """Replaces `_CONTACT_S` after an idle period, when the peer may already be waiting 5 s for a ping's reply."""
 _PING_S: Final = 2.0
 _SESSION_BYTES: Final = 16
+_PROGRAM_ID: Final = os.urandom(16)
+"""The part of a consumer's process ID that distinguishes machines. Forked processes share it."""
 
 
 class ConsumeStream:
@@ -47,6 +49,7 @@ class ConsumeStream:
             leases: The table that receives the deliveries.
         """
         start.session = os.urandom(_SESSION_BYTES)
+        start.process_id = _PROGRAM_ID + os.getpid().to_bytes(8)
         self.start = start
         self.inbox = Inbox(leases)
         self.started = asyncio.Event()
@@ -180,6 +183,8 @@ class ConsumeStream:
             if not self._leases.open:
                 session_loss.deadline_s = max(session_loss.deadline_s, lease_clock_s() + _FIRST_CONTACT_S)
             self.inbox.receive(response.deliveries)
+        if response.revoked:
+            self.inbox.revoke(response.revoked)
 
     async def monitor(self) -> None:
         """Enforce timeouts and lease deadlines, and search for another leader if this one is unresponsive."""

@@ -124,7 +124,7 @@ class Lease(_message.Message):
     def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., next_attempt_at_us: _Optional[_Iterable[int]] = ..., lease_until_us: _Optional[int] = ..., owner: _Optional[bytes] = ..., session: _Optional[bytes] = ..., session_stream: _Optional[int] = ..., is_unary: _Optional[bool] = ...) -> None: ...
 
 class Settle(_message.Message):
-    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results", "progress")
+    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results", "progress", "ends")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACK: _ClassVar[Settle.Kind]
@@ -164,6 +164,13 @@ class Settle(_message.Message):
         key: int
         value: bytes
         def __init__(self, key: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
+    class EndsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: AttemptEnd
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[AttemptEnd, _Mapping]] = ...) -> None: ...
     TASK_KEYS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     KINDS_FIELD_NUMBER: _ClassVar[int]
@@ -171,6 +178,7 @@ class Settle(_message.Message):
     ERRORS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    ENDS_FIELD_NUMBER: _ClassVar[int]
     task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     kinds: bytes
@@ -178,7 +186,32 @@ class Settle(_message.Message):
     errors: _containers.ScalarMap[int, bytes]
     results: _containers.ScalarMap[int, bytes]
     progress: _containers.ScalarMap[int, bytes]
-    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ..., progress: _Optional[_Mapping[int, bytes]] = ...) -> None: ...
+    ends: _containers.MessageMap[int, AttemptEnd]
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ..., progress: _Optional[_Mapping[int, bytes]] = ..., ends: _Optional[_Mapping[int, AttemptEnd]] = ...) -> None: ...
+
+class AttemptEnd(_message.Message):
+    __slots__ = ("traceback", "interruptions", "is_refunded", "is_revoked")
+    TRACEBACK_FIELD_NUMBER: _ClassVar[int]
+    INTERRUPTIONS_FIELD_NUMBER: _ClassVar[int]
+    IS_REFUNDED_FIELD_NUMBER: _ClassVar[int]
+    IS_REVOKED_FIELD_NUMBER: _ClassVar[int]
+    traceback: bytes
+    interruptions: bytes
+    is_refunded: bool
+    is_revoked: bool
+    def __init__(self, traceback: _Optional[bytes] = ..., interruptions: _Optional[bytes] = ..., is_refunded: _Optional[bool] = ..., is_revoked: _Optional[bool] = ...) -> None: ...
+
+class RevokedLease(_message.Message):
+    __slots__ = ("task_key", "order", "until_us", "reason")
+    TASK_KEY_FIELD_NUMBER: _ClassVar[int]
+    ORDER_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_US_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    task_key: bytes
+    order: bytes
+    until_us: int
+    reason: str
+    def __init__(self, task_key: _Optional[bytes] = ..., order: _Optional[bytes] = ..., until_us: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class ChangeTask(_message.Message):
     __slots__ = ("id_key", "kind", "etag", "deliver_at_us", "metadata", "payload", "unique_key")
@@ -446,7 +479,7 @@ class RegisterMember(_message.Message):
     def __init__(self, name: _Optional[str] = ..., peer_address: _Optional[str] = ..., service_address: _Optional[str] = ..., sql_address: _Optional[str] = ..., metrics_address: _Optional[str] = ..., version: _Optional[str] = ...) -> None: ...
 
 class SetNamespace(_message.Message):
-    __slots__ = ("namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "dead_retention_seconds", "paused", "paused_until_us", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "targets")
+    __slots__ = ("namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "dead_retention_seconds", "paused", "paused_until_us", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "targets", "attempt_timeout_ms", "max_snoozes")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
@@ -464,6 +497,8 @@ class SetNamespace(_message.Message):
     BURST_FIELD_NUMBER: _ClassVar[int]
     BURST_PER_KEY_FIELD_NUMBER: _ClassVar[int]
     TARGETS_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_SNOOZES_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     ack_deadline_seconds: int
     max_attempts: int
@@ -481,7 +516,9 @@ class SetNamespace(_message.Message):
     burst: int
     burst_per_key: int
     targets: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., targets: _Optional[_Iterable[str]] = ...) -> None: ...
+    attempt_timeout_ms: int
+    max_snoozes: int
+    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., targets: _Optional[_Iterable[str]] = ..., attempt_timeout_ms: _Optional[int] = ..., max_snoozes: _Optional[int] = ...) -> None: ...
 
 class DeleteNamespace(_message.Message):
     __slots__ = ("namespace",)

@@ -155,6 +155,8 @@ export async function namespaceListView({ query }) {
 const SETTINGS = [
   ["maxAttempts", "Max attempts", "before a task is marked dead"],
   ["ackDeadlineSeconds", "Lease duration", "seconds; a consumer can override it"],
+  ["attemptTimeoutMs", "Attempt timeout", "milliseconds; 0 means no timeout"],
+  ["maxSnoozes", "Max snoozes", "before each snooze counts as an attempt"],
   ["minBackoffMs", "Min backoff", "milliseconds before the first retry"],
   ["backoffMultiplier", "Backoff multiplier", "applied after each retry"],
   ["maxBackoffMs", "Max backoff", "milliseconds"],
@@ -480,6 +482,7 @@ export async function namespaceView({ names: [name] }, context) {
             { class: "facts" },
             fact("Lease", formatDuration(settings.ackDeadlineSeconds * 1000)),
             fact("Max attempts", settings.maxAttempts),
+            fact("Attempt timeout", settings.attemptTimeoutMs ? formatDuration(settings.attemptTimeoutMs) : "none"),
             fact(
               "Backoff",
               `${formatDuration(settings.minBackoffMs)} to ${formatDuration(settings.maxBackoffMs)}, multiplier ${settings.backoffMultiplier}`,

@@ -464,6 +464,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
           {},
           h("h1", {}, title),
           details.map((line) => h("p", {}, line)),
+          task.traceback && h("details", {}, h("summary", {}, "Traceback"), h("pre", {}, task.traceback)),
           sameErrorCount(task),
           h(
             "div",

@@ -1,0 +1,216 @@
+"""Tests for what happens around a handler: timeouts, cancellation, middleware and error reports."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from tests.client.test_worker import cluster, running, wait_for
+from z4sql.client import AsyncClient, Attempt, Dead, Task, Worker, current_attempt
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.testing import TestCluster
+
+__all__ = ["cluster"]
+
+TIMEOUT = timedelta(milliseconds=300)
+
+
+@pytest.mark.parametrize(
+    ("kind", "cause"),
+    [
+        ("async", "cancel"),
+        ("thread", "handler_timeout"),
+        pytest.param("thread", "cancel", marks=pytest.mark.long),
+        pytest.param("async", "handler_timeout", marks=pytest.mark.long),
+        pytest.param("async", "namespace_timeout", marks=pytest.mark.long),
+        pytest.param("thread", "namespace_timeout", marks=pytest.mark.long),
+    ],
+)
+def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
+    cluster: TestCluster, kind: str, cause: str
+) -> None:
+    """The lease lasts five minutes, so only a notification can stop the handler in time."""
+    client, namespace, events = cluster.client, f"{kind}.{cause}", []
+    client.namespaces.set(
+        namespace, max_attempts=1, attempt_timeout=TIMEOUT if cause == "namespace_timeout" else None
+    )
+
+    async def handle_async(task: Task) -> None:
+        events.append(task.payload)
+        if task.payload == b"first":
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(1)
+                events.append(current_attempt().cancel_reason)
+
+    def handle_in_thread(task: Task) -> None:
+        events.append(task.payload)
+        if task.payload == b"first":
+            current_attempt().wait_canceled()
+            time.sleep(1)
+            events.append(current_attempt().cancel_reason)
+
+    worker = Worker(cluster.address)
+    worker.handler(namespace, timeout=TIMEOUT if cause == "handler_timeout" else None)(
+        handle_async if kind == "async" else handle_in_thread
+    )
+    first, _ = (client.create(namespace, payload=name, group="g") for name in (b"first", b"second"))
+    with running(worker):
+        wait_for(lambda: bool(events))
+        if cause == "cancel":
+            client.cancel(namespace, first)
+        wait_for(lambda: len(events) == 3)
+    reason = "the task was canceled" if cause == "cancel" else "the attempt timed out after 0.3 s"
+    assert events == [b"first", reason, b"second"]
+    task = client.get(namespace, first)
+    assert (task.state, task.last_error) == (("canceled", "") if cause == "cancel" else ("dead", reason))
+
+
+async def test_prefetched_task_is_skipped_when_it_is_canceled(cluster: TestCluster) -> None:
+    async with AsyncClient(cluster.address) as client:
+        marker = await client.create("prefetched")
+        async with client.consume("prefetched") as consumer:
+            held = await anext(consumer)
+            first, second = [await client.create("prefetched", group="g") for _ in range(2)]
+            while (await client.get("prefetched", first)).state != "leased":
+                await asyncio.sleep(0.02)
+            await client.cancel("prefetched", first)
+            await client.cancel("prefetched", marker)
+            await held.lost.wait()
+            assert held.revocation == "the task was canceled"
+            assert (await anext(consumer)).task.id == second
+
+
+async def test_lease_call_returns_when_a_held_task_is_canceled(cluster: TestCluster) -> None:
+    async with AsyncClient(cluster.address) as client:
+
+        async def lease(**fields: object) -> pb.LeaseResponse:
+            request = pb.LeaseRequest(namespaces=["polled"], wait_ms=60_000, **fields)
+            return await client._connection.call(Rpc.LEASE, request, pb.LeaseResponse, 50)
+
+        task_id = await client.create("polled")
+        token = (await lease()).deliveries[0].lease_token
+        waiting = asyncio.create_task(lease(held=[token], max_tasks=0))
+        await client.cancel("polled", task_id)
+        async with asyncio.timeout(30):
+            assert [item.lease_token for item in (await waiting).revoked] == [token]
+
+
+def test_namespaces_of_one_handler_share_its_concurrency(cluster: TestCluster) -> None:
+    worker, lock, overlaps = Worker(cluster.address), threading.Lock(), []
+
+    @worker.handler(["shared.a", "shared.b"], concurrency=1)
+    def handle(_: Task) -> None:
+        overlaps.append(lock.locked())
+        with lock:
+            time.sleep(0.05)
+
+    for namespace in ["shared.a", "shared.b"] * 2:
+        cluster.client.create(namespace)
+    with running(worker):
+        wait_for(lambda: len(overlaps) == 4)
+    assert not any(overlaps)
+
+
+def test_middleware_wraps_the_attempt_and_can_replace_its_exception(cluster: TestCluster) -> None:
+    events = []
+
+    @contextmanager
+    def outer(attempt: Attempt) -> Iterator[None]:
+        events.append(attempt.task.payload)
+        try:
+            yield
+        except KeyError as error:
+            raise Dead("translated") from error
+
+    @asynccontextmanager
+    async def inner(_: Attempt) -> AsyncIterator[None]:
+        events.append("enter")
+        try:
+            yield
+        finally:
+            events.append("exit")
+
+    worker = Worker(cluster.address, middleware=[outer])
+
+    @worker.handler("wrapped", middleware=[inner])
+    async def handle(_: Task) -> None:
+        raise KeyError("order")
+
+    task_id = cluster.client.create("wrapped", payload=b"outer")
+    with running(worker):
+        wait_for(lambda: cluster.client.get("wrapped", task_id).state == "dead")
+    assert events == [b"outer", "enter", "exit"]
+    task = cluster.client.get("wrapped", task_id)
+    assert task.last_error == "translated" and 'raise KeyError("order")' in task.traceback
+
+
+SENTRY_WORKER = """
+import json, logging, sys, time
+from datetime import timedelta
+import sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.transport import Transport
+from z4sql.client import Worker
+
+class FileTransport(Transport):
+    def capture_envelope(self, envelope):
+        if (event := envelope.get_event()) and "exception" in event:
+            with open("events", "a") as file:
+                file.write(json.dumps([event.get("tags"), event["exception"]["values"][-1]["value"]]) + "\\n")
+
+integrations = [LoggingIntegration(event_level=logging.ERROR)]
+sentry_sdk.init(
+    dsn="http://key@localhost/1",
+    transport=FileTransport,
+    integrations=integrations,
+    auto_enabling_integrations=False
+)
+worker = Worker(sys.argv[1])
+
+def fail(task):
+    sentry_sdk.set_tag(task.namespace, "set")
+    raise ValueError(task.namespace)
+
+async def fail_async(task):
+    fail(task)
+
+worker.handler("sentry.thread")(fail)
+worker.handler("sentry.async")(fail_async)
+worker.handler("sentry.process", process=True)(fail)
+worker.handler("sentry.hung", process=True, timeout=timedelta(seconds=1))(lambda _: time.sleep(600))
+worker.run()
+"""
+
+
+def test_sentry_reports_each_failure_with_the_tags_of_its_handler(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
+    client, events = cluster.client, tmp_path / "events"
+    client.namespaces.set("sentry.*", max_attempts=1)
+    ids = {name: client.create(name) for name in ("sentry.async", "sentry.process", "sentry.thread")}
+    hung = client.create("sentry.hung")
+    events.touch()
+    with subprocess.Popen([sys.executable, "-c", SENTRY_WORKER, cluster.address], cwd=tmp_path) as process:
+        try:
+            wait_for(lambda: events.read_text().count("\n") >= 3)
+            wait_for(lambda: "timed out" in client.get("sentry.hung", hung).last_error)
+        finally:
+            process.terminate()
+    reported = sorted(map(json.loads, events.read_text().splitlines()), key=lambda event: event[1])
+    assert reported == [[{name: "set"}, name] for name in ids]
+    for name, task_id in ids.items():
+        traceback = client.get(name, task_id).traceback
+        assert "in fail\n" in traceback and traceback.endswith(f"ValueError: {name}\n")

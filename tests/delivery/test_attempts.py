@@ -1,0 +1,222 @@
+"""Tests for revoked leases, timeouts and the counting of attempts, under a virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.delivery.world import Listener, World, run
+from tests.tasks.audit import audit
+from z4sql.delivery.consumer import Delivery, SessionClaim
+from z4sql.delivery.leases import MAX_FREE_LOSSES
+from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
+from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
+from z4sql.tasks.namespaces import SettingsChange
+from z4sql.tasks.record import State
+
+LEASE_S = 60
+
+
+class Stream:
+    """A consumer that collects its deliveries and revocations."""
+
+    def __init__(self, world: World, namespace: str = "n", credit: int = 10, **claim: Any) -> None:
+        self.deliveries: list[Delivery] = []
+        self.revocations: dict[int, str] = {}
+        self._loop = world.loop
+        self.consumer = world.dispatcher.register(
+            [namespace],
+            "worker",
+            Listener(on_ready=lambda: world.loop.call_soon(self._read)),
+            lease_ms=LEASE_S * 1000,
+            credit=credit,
+            claim=SessionClaim(**claim),
+        )
+
+    def _read(self) -> None:
+        self.deliveries += self.consumer.take(1_000, 1 << 30)
+        self.revocations |= self.consumer.take_revocations()
+
+    async def settle(self, delivery: Delivery, kind: SettleKind, **options: Any) -> SettleOutcome:
+        result = self._loop.create_future()
+        self.consumer.settle(delivery.token, kind, result.set_result, **options)
+        return (await result).outcome
+
+
+def play(path: Path, scenario: Callable[[World], Awaitable[None]]) -> None:
+    async def main() -> None:
+        world = World(path / "state", 1)
+        await scenario(world)
+        assert audit(world.machine.store) == []
+
+    run(main())
+
+
+def read(world: World, delivery: Delivery) -> Task:
+    return world.reader.task_at(delivery.task_key, with_payload=False)
+
+
+async def take_away(world: World, delivery: Delivery, how: str) -> None:
+    if how == "timeout":
+        await world.configure("n", SettingsChange(attempt_timeout_ms=100, max_attempts=1))
+        await asyncio.sleep(0.5)
+        await world.configure("n", SettingsChange(attempt_timeout_ms=0))
+    elif how.startswith("bulk"):
+        kind = RangeKind.PURGE if how == "bulk purge" else RangeKind.CANCEL
+        change = RangeChange(*task_key_range("n", 0, MAX_DELIVER_AT_US), kind, frozenset({State.LEASED}))
+        await world.carry_out(world.commands.change_tasks(change))
+    else:
+        await world.change("n", delivery.task_id, ChangeKind[how.upper()])
+
+
+@pytest.mark.parametrize("how", ["cancel", "remove", "bulk cancel", "bulk purge", "timeout"])
+@pytest.mark.parametrize("limit", ["group", "limit_key", "namespace"])
+@pytest.mark.parametrize("end", ["settlement", "failover", "expiry", "disconnect"])
+def test_slot_is_freed_only_when_the_handler_has_stopped(
+    tmp_path: Path, how: str, limit: str, end: str
+) -> None:
+    async def scenario(world: World) -> None:
+        is_namespace = limit == "namespace"
+        setting = "max_concurrency" if is_namespace else "max_concurrency_per_key"
+        await world.configure("n", SettingsChange(**{setting: 1}))
+        await world.create([NewTask("n", **({} if is_namespace else {limit: "a"})) for _ in range(2)])
+        stream = Stream(world, credit=1)
+        await asyncio.sleep(1)
+        (first,) = stream.deliveries
+        await take_away(world, first, how)
+        await asyncio.sleep(0.1)
+        assert stream.revocations.keys() == {first.token}
+        if end == "failover":
+            world.depose()
+            world.machine.close()
+            world.machine.open()
+            world.reader = type(world.reader)(world.machine.store)
+            world.depose()
+            stream = Stream(world, credit=0, held=frozenset({first.token}))
+        rival = Stream(world)
+        assert await stream.settle(first, SettleKind.EXTEND) is SettleOutcome.STALE
+        await asyncio.sleep(LEASE_S / 2)
+        assert stream.revocations.keys() == {first.token}
+        assert not rival.deliveries
+        assert audit(world.machine.store) == []
+        if end == "expiry":
+            await asyncio.sleep(LEASE_S / 2)
+        elif end == "disconnect":
+            stream.consumer.leave(broken=True)
+        else:
+            assert await stream.settle(first, SettleKind.ACK) is SettleOutcome.STALE
+        await asyncio.sleep(0.2)
+        assert len(rival.deliveries) == 1
+        assert not world.machine.revoked.leases
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(("namespace_s", "consumer_s"), [(100, 0), (0, 100), (100, 900), (900, 100)])
+@pytest.mark.parametrize("has_failover", [False, True])
+def test_attempt_times_out_although_its_lease_is_extended(
+    tmp_path: Path, namespace_s: int, consumer_s: int, has_failover: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        await world.configure("n", SettingsChange(attempt_timeout_ms=namespace_s * 1000))
+        await world.create([NewTask("n")])
+        await world.dispatcher.wait_for_session_recovery()
+        claim = {"session": b"s" * 16, "timeout_ms": consumer_s * 1000}
+        stream = Stream(world, credit=1, stream=1, **claim)
+        await asyncio.sleep(1)
+        (delivery,) = stream.deliveries
+        if has_failover:
+            world.depose()
+            await world.dispatcher.wait_for_session_recovery()
+            stream = Stream(world, credit=0, stream=2, held=frozenset({delivery.token}), **claim)
+        for _ in range(7):
+            await asyncio.sleep(14)
+            assert await stream.settle(delivery, SettleKind.EXTEND) is SettleOutcome.DONE
+        await asyncio.sleep(2)
+        task = read(world, delivery)
+        assert (task.state, task.attempts) == (State.SCHEDULED, 1)
+        assert task.last_error == stream.revocations[delivery.token] == "the attempt timed out after 100 s"
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("namespaces", [["n"], ["n", "m"]])
+@pytest.mark.parametrize("poison_count", [1, 3])
+def test_only_poison_tasks_are_dead_after_worker_crashes(
+    tmp_path: Path, namespaces: list[str], poison_count: int
+) -> None:
+    """The worker has one consumer per namespace, and restarts so slowly that every backoff has passed."""
+
+    async def scenario(world: World) -> None:
+        for namespace in namespaces:
+            await world.configure(namespace, SettingsChange(max_attempts=1))
+        await world.create([NewTask("n", payload=b"poison")] * poison_count + [NewTask(namespaces[-1])] * 7)
+        seen: dict[str, Delivery] = {}
+        for _ in range(20):
+            streams = [Stream(world, namespace, process_id=b"p") for namespace in namespaces]
+            for _ in range(20):
+                await asyncio.sleep(1)
+                running = [(stream, item) for stream in streams for item in stream.deliveries]
+                seen |= {item.task_id: item for _, item in running}
+                if any(item.payload for _, item in running):
+                    break
+                for stream, item in running:
+                    stream.deliveries.remove(item)
+                    await stream.settle(item, SettleKind.ACK)
+            for stream in streams:
+                stream.consumer.leave(broken=True)
+            await asyncio.sleep(30)
+        states = sorted((item.payload, read(world, item).state) for item in seen.values())
+        assert states == [(b"", State.DONE)] * 7 + [(b"poison", State.DEAD)] * poison_count
+
+    play(tmp_path, scenario)
+
+
+def test_leader_changes_use_attempts_only_after_many_losses(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        await world.configure("n", SettingsChange(max_attempts=1))
+        await world.create([NewTask("n")])
+        for _ in range(MAX_FREE_LOSSES + 1):
+            stream = Stream(world, credit=1)
+            await asyncio.sleep(1)
+            (delivery,) = stream.deliveries
+            world.depose()
+            await asyncio.sleep(LEASE_S + 5)
+        assert read(world, delivery).state is State.DEAD
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("kind", [SettleKind.SNOOZE, SettleKind.RELEASE])
+def test_task_is_not_snoozed_or_released_forever(tmp_path: Path, kind: SettleKind) -> None:
+    async def scenario(world: World) -> None:
+        await world.configure("n", SettingsChange(max_attempts=2, max_snoozes=3))
+        (task_id,) = await world.create([NewTask("n")])
+        stream = Stream(world, credit=100)
+        for _ in range(2):
+            for _ in range(3 + 2):
+                await asyncio.sleep(5)
+                delivery = stream.deliveries.pop()
+                await stream.settle(delivery, kind)
+            task = read(world, delivery)
+            assert task.state is State.DEAD and "max_snoozes" in task.last_error
+            await world.change("n", task_id, ChangeKind.REDRIVE)
+
+    play(tmp_path, scenario)
+
+
+def test_traceback_belongs_to_the_last_error(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        await world.create([NewTask("n")])
+        stream = Stream(world)
+        for traceback, stored in (("é" * 5_000 + "!", "é" * 2_047 + "!"), ("", "")):
+            await asyncio.sleep(5)
+            delivery = stream.deliveries.pop()
+            await stream.settle(delivery, SettleKind.NACK, error="failed", traceback=traceback)
+            assert read(world, delivery).traceback == stored
+
+    play(tmp_path, scenario)

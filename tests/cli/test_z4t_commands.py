@@ -206,6 +206,11 @@ def test_explain_cites_a_rate_limit_only_when_it_is_exhausted(run: Run, client: 
 
 
 def query(cluster: TestCluster, sql: str) -> tuple[tuple[object, ...], ...]:
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", cluster.sql_port)) == 0
+
+    wait_for(is_listening, 60, "the SQL port")
     with (
         pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection,
         connection.cursor() as cursor,

@@ -23,6 +23,7 @@ _EXTRAS: list[dict[int, bytes]] = [
     {Extra.LIMIT_KEY: b"k" * 255},
     {Extra.UNIQUE_KEY: b"u", Extra.GROUP: b"g"},
     {Extra.RESULT: b"\xff" * 4096},
+    {Extra.PROGRESS: "schön".encode()},
 ]
 _PAYLOADS = st.binary(max_size=40) | st.integers(100, 20_000).map(bytes)
 

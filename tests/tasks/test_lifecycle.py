@@ -96,6 +96,21 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
     made.machine.close()
 
 
+@pytest.mark.parametrize("payload", [b"", b"inline", b"p" * 5_000])
+def test_progress_and_large_result_are_stored_and_pass_the_audit(bench: Bench, payload: bytes) -> None:
+    bench.carry_out(bench.log.builder.set_quota("n", max_bytes=10_000))
+    task_id, result = bench.create(payload=payload, unique_key="k"), b"r" * 65_536
+    (token,) = bench.lease()
+    for lease_token, progress in ((token, b"half"), (token + 1, b"stale"), (token, None)):
+        bench.settle(
+            task_id, lease_token, SettleKind.EXTEND, at_us=bench.now_us + MINUTE_US, progress=progress
+        )
+    for outcome in (SettleOutcome.DONE, SettleOutcome.REPEATED):
+        assert bench.settle(task_id, token, SettleKind.ACK, result=result) is outcome
+    task = bench.get(task_id)
+    assert (task.payload, task.progress, task.result) == (payload, "half", result)
+
+
 class TestLeases:
     def test_task_is_never_leased_early_or_twice(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=1)

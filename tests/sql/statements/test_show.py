@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sql.front_driver import FrontDriver, rows_of
-from z4sql.sql.catalog.z4_tables import TABLES, VIEWS
+from z4sql.sql.catalog.z4_tables import TABLES, TASKS, VIEWS
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.session import SSL_CIPHER, SSL_VERSION
@@ -91,7 +91,7 @@ async def test_sqlalchemy_understands_create_table() -> None:
     dialect = base.MySQLDialect()
     parser = mysql.MySQLTableDefinitionParser(dialect, dialect.identifier_preparer)
     state = parser.parse(text, "utf8mb4")
-    assert len(state.columns) == 23
+    assert len(state.columns) == len(TASKS.columns)
     assert [key["columns"] for key in state.keys][0] == [("namespace", None, ""), ("id", None, "")]
 
 

@@ -86,7 +86,7 @@ LAYERS = {
     "grpc_defaults runtime delivery sql rpc cluster backup services web",
     "testing": "proto grpc_defaults raftcore runtime client server",
     "cli.base": "h2rpc versions times urls proto client rpc",
-    "cli.tasks": "times urls client diagnostics archive server cli.base",
+    "cli.tasks": "versions times urls client diagnostics archive server cli.base",
     "cli.cluster": "raftcore.kv times proto access client rpc backup server cli.base",
     "cli.z4t": "cli.base cli.tasks cli.cluster",
     "cli.dev": "proto client server testing cli.base cli.z4t",

@@ -26,6 +26,7 @@ _CSV_COLUMNS: Final = (
     *("next_attempt_at", "lease_until", "finished_at", "expire_at", "priority", "group", "limit_key"),
     *("unique_key", "lease_owner", "last_error", "request_id", "etag", "metadata", "payload"),
     *("payload_base64", "result", "result_base64", "progress", "batch", "after_batch", "batch_result"),
+    "traceback",
 )
 """The CSV columns, which are the keys that `task_json` produces."""
 _FORMULA: Final = re.compile(r"[\t\r\n]|\s*[=+@]|\s*-(?!\d*\.?\d+\Z)", re.ASCII)

@@ -1,0 +1,126 @@
+"""Tests that every interface offers the options of `create` and of the Python worker.
+
+If an option is added, these tests fail until each interface supports it or lists it below with a reason.
+"""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import inspect
+import re
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import pytest
+
+from z4sql.archive.parquet import SCHEMA
+from z4sql.cli.base.output import task_json
+from z4sql.cli.tasks import export, produce
+from z4sql.cli.z4t import make_parser
+from z4sql.client import AsyncClient, NewTask, Task, Worker
+from z4sql.proto import z4_pb2 as pb
+
+pytestmark = pytest.mark.fast
+
+ROOT = Path(__file__).resolve().parents[1]
+
+
+def list_parameters(*functions: Callable[..., object]) -> set[str]:
+    return {name for function in functions for name in inspect.signature(function).parameters} - {"self"}
+
+
+def list_flags(*command: str) -> set[str]:
+    """Return the destinations of the arguments of a ``z4t`` command."""
+    parser = make_parser()
+    for name in command:
+        (commands,) = (item for item in parser._actions if isinstance(item, argparse._SubParsersAction))
+        parser = commands.choices[name]
+    return {action.dest for action in parser._actions}
+
+
+def list_typescript_fields(module: str, *interfaces: str) -> set[str]:
+    """Return the fields of TypeScript interfaces in snake case."""
+    source = (ROOT / "clients/typescript/src" / module).read_text()
+    bodies = "".join(source.partition(f"interface {name} {{")[2].partition("\n}")[0] for name in interfaces)
+    return {re.sub("([A-Z])", r"_\1", name).lower() for name in re.findall(r"\n  (\w+)\??:", bodies)}
+
+
+def list_outbox_columns() -> set[str]:
+    """Return the names under which the relay selects the columns of the outbox."""
+    selected = re.search(r"SELECT (.*?)FROM", (ROOT / "examples/outbox/relay.py").read_text(), re.DOTALL)[1]
+    return set(re.findall(r"\w+", selected))
+
+
+CREATE = list_parameters(AsyncClient.create) | {field.name for field in dataclasses.fields(NewTask)}
+WORKER = list_parameters(Worker.__init__, Worker.handler)
+NOT_STORED = dict.fromkeys(("delay", "unique_for", "on_existing"), "is not stored in the task")
+SCHEDULE_NAMES = {"expire_at": "expire_after"}
+NOT_FOR_SCHEDULES = {
+    **dict.fromkeys(("deliver_at", "delay"), "the schedule determines the time"),
+    **dict.fromkeys(("request_id", "unique_key", "unique_for", "on_existing"), "overlap replaces it"),
+    **dict.fromkeys(("batch", "after_batch"), "a batch is a finite set of tasks"),
+}
+
+
+def check(
+    options: set[str], offered: Iterable[str], renamed: dict[str, str], omitted: dict[str, str]
+) -> None:
+    """Assert that each option is offered under its own or its `renamed` name, or `omitted` for a reason."""
+    assert {renamed.get(name, name) for name in options - omitted.keys()} - set(offered) == set()
+    assert (renamed.keys() | omitted.keys()) - options == set(), "these options no longer exist"
+
+
+def test_ways_to_create_tasks_offer_every_option() -> None:
+    check(CREATE, list_parameters(AsyncClient.create), {}, {})
+    check(CREATE, list_parameters(NewTask), {}, {})
+    check(CREATE, list_outbox_columns(), {}, {})
+    check(CREATE, produce.FIELDS, {}, {})
+    check(CREATE, list_flags("task", "create"), {"deliver_at": "at", "expire_at": "expire"}, {})
+
+
+def test_schedules_offer_every_option() -> None:
+    check(CREATE, list_parameters(AsyncClient.schedule), SCHEDULE_NAMES, NOT_FOR_SCHEDULES)
+    check(list_parameters(AsyncClient.schedule), list_flags("schedule", "create"), {"name": "references"}, {})
+
+
+def test_exported_and_delivered_tasks_show_every_option() -> None:
+    check(CREATE, export._CSV_COLUMNS, {}, NOT_STORED)
+    check(CREATE, SCHEMA.names, {"group": "group_name"}, NOT_STORED)
+    omitted = NOT_STORED | {"request_id": "matters only to the producer"}
+    check(CREATE, list_typescript_fields("task.ts", "Task"), {}, omitted)
+
+
+def test_other_workers_offer_every_option() -> None:
+    check(
+        WORKER,
+        list_flags("consume"),
+        {
+            "name": "consumer",
+            "grace_s": "grace",
+            "token": "token_file",
+            "tls": "ca_file",
+            "timeout": "attempt_timeout",
+            "namespace": "names",
+        },
+        {"process": "programs are always processes", "middleware": "a shell command can wrap the program"},
+    )
+    check(
+        WORKER,
+        list_typescript_fields("worker.ts", "WorkerOptions", "HandlerOptions"),
+        {"grace_s": "grace_ms", "lease": "lease_ms", "timeout": "timeout_ms"},
+        {
+            **dict.fromkeys(("endpoints", "namespace"), "is a positional argument"),
+            "tls": "https:// endpoints and NODE_EXTRA_CA_CERTS configure it",
+            "process": "JavaScript cannot fork a running program",
+            "timeout_s": "the worker makes no calls for the application",
+        },
+    )
+
+
+def test_every_printed_field_can_be_exported_and_produced_again() -> None:
+    fields = pb.Task.DESCRIPTOR.fields
+    texts = {field.name: "x" for field in fields if field.type == field.TYPE_STRING}
+    printed = task_json(Task.from_message(pb.Task(**texts, batch_result=pb.BatchResult(done=1)))).keys()
+    assert printed - set(export._CSV_COLUMNS) == set()
+    assert printed - {*produce.FIELDS, *produce._OUTPUT_ONLY_FIELDS} == set()

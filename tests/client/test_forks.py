@@ -161,63 +161,68 @@ with client.consume("eaten") as tasks:
     )
 
 
-def test_client_raises_in_a_child_forked_from_a_running_event_loop(cluster: TestCluster) -> None:
-    """An `AsyncClient` cannot disconnect before the fork, because its event loop is the one forking."""
+def test_async_client_works_in_a_child_forked_from_a_running_event_loop(cluster: TestCluster) -> None:
     _run(
         cluster,
         """
+async def use(clients):
+    for client in clients:
+        await asyncio.gather(*(client.create("looped") for _ in range(5)))
+        try:
+            await anext(client.keys.watch())
+        except Z4Error as problem:
+            assert "fork" in str(problem)
+        else:
+            raise AssertionError("gRPC worked")
+        await client.close()
+
 async def main():
-    async with AsyncClient(sys.argv[1], timeout_s=5) as client:
+    async with AsyncClient(sys.argv[1], timeout_s=30) as client:
         await client.create("looped")
-
-        def use():
-            for make in (lambda: client.create("looped"), AsyncClient(sys.argv[1]).cluster_info):
-                try:
-                    asyncio.run(waited(make))
-                except Z4Error as problem:
-                    assert "fork" in str(problem)
-                else:
-                    raise AssertionError("gRPC worked")
-
-        forked(use)
+        forked(lambda: asyncio.run(use([client, AsyncClient(sys.argv[1], timeout_s=30)])))
         await client.create("looped")
-
-async def waited(make):
-    return await make()
+        assert len([task async for task in client.list("looped")]) == 12
 
 asyncio.run(main())
 """,
     )
 
 
-def test_client_raises_in_a_child_forked_with_another_grpc_channel_open(cluster: TestCluster) -> None:
-    """The client cannot close another library's gRPC channel before the fork."""
+def test_client_works_in_a_child_forked_with_another_grpc_channel_open(cluster: TestCluster) -> None:
+    """Only streams need gRPC. They fail instead of hanging."""
     _run(
         cluster,
         """
 import grpc
 
-def call():
-    return channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
-
 channel = grpc.insecure_channel(sys.argv[1])
-call()
+channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
+client = Client(sys.argv[1], timeout_s=30)
+client.create("shared")
 
 def use():
-    for client in clients + [Client(sys.argv[1])]:
-        try:
-            client.create("shared")
-        except Z4Error as problem:
-            assert "fork" in str(problem)
-        else:
-            raise AssertionError("gRPC worked")
+    client.create("shared")
+    try:
+        next(client.keys.watch())
+    except Z4Error as problem:
+        assert "fork" in str(problem)
+    else:
+        raise AssertionError("gRPC worked")
 
-clients = [Client(sys.argv[1], timeout_s=10)]
-for _ in range(2):
-    forked(use)
-    call()
-    clients[0].create("shared")
-clients[0].close()
+forked(use)
+client.create("shared")
+""",
+    )
+
+
+def test_child_opens_streams_if_the_parent_made_only_unary_calls(cluster: TestCluster) -> None:
+    _run(
+        cluster,
+        """
+client = Client(sys.argv[1], timeout_s=30)
+client.create("unary")
+assert len(os.listdir("/proc/self/task")) == 1
+forked(lambda: next(client.keys.watch()))
 """,
     )
 
@@ -248,7 +253,7 @@ assert "another event loop" in asyncio.run(create_in_both_loops())
 
 # These clients are never closed.
 for _ in range(3):
-    Client(sys.argv[1], timeout_s=10).create("loops")
+    next(Client(sys.argv[1], timeout_s=10).keys.watch())
 deadline = time.monotonic() + 30
 while any(thread.name == "z4-client" for thread in threading.enumerate()):
     assert time.monotonic() < deadline, threading.enumerate()
@@ -260,6 +265,7 @@ errors = []
 def follow(key, value):
     try:
         client.keys.get(key)
+        next(client.keys.watch())
     except RuntimeError as problem:
         errors.append(str(problem))
 
@@ -275,7 +281,7 @@ class Owner:
 
 def opened():
     with Client(sys.argv[1], timeout_s=10) as own:
-        own.create("loops")
+        next(own.keys.watch())
         yield own
 
 # This object is closed during interpreter shutdown, when no other thread runs.

@@ -2,8 +2,8 @@
 
 `AsyncClient` and its blocking counterpart `Client` create, read and change tasks. `Consumer` receives due
 tasks as `Delivery` objects, and `Worker` runs handler functions on top of it. Errors that the cluster reports
-derive from `Z4Error`. Internally, every call goes through `connection.ClusterConnection`, which finds the
-leader and retries.
+derive from `Z4Error`. Internally, every call goes through `connection.ClusterConnection` (gRPC) or
+`http_connection.HttpConnection`, which find the leader and retry.
 
 This package is also distributed without the server, as ``z4sql-client``. It may therefore import only
 `z4sql.proto`, `z4sql.urls`, grpcio, protobuf and, if it is installed, OpenTelemetry.
@@ -14,7 +14,7 @@ Importing this package sets ``GRPC_ENABLE_FORK_SUPPORT=0`` in the environment un
 import os
 
 # gRPC reads this variable when it is imported. Its fork handlers start threads in the child process, which
-# can abort it, so `z4sql.client.forks` replaces them.
+# can abort it, so the clients use HTTP there instead (see `z4sql.client.forks`).
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 from z4sql.client.async_client import AsyncClient

@@ -1,25 +1,30 @@
-"""The asyncio client, which creates, reads, changes and consumes tasks."""
+"""The asyncio client, which creates, reads, changes and consumes tasks.
+
+The blocking client runs the same methods without an event loop. A method that makes only unary calls must
+therefore await nothing but `ClusterConnection.call`.
+"""
 
 from __future__ import annotations
 
-import asyncio
 import math
+import time
 import uuid
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from datetime import date, datetime, timedelta
 from numbers import Real
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, Literal, Self
 
 from z4sql.client.batcher import Batcher, BatchSender, Created
-from z4sql.client.connection import Access, BulkCall, ClusterConnection, Tls, TokenFile
+from z4sql.client.connection import Access, BulkCall, Tls, TokenFile, resolve_endpoints
 from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.credit import Credit
 from z4sql.client.errors import (
-    InvalidArgument,
     TaskFailed,
     WaitTimeout,
+    invalid,
 )
+from z4sql.client.http_connection import AdaptiveConnection
 from z4sql.client.keys import AsyncKeys
 from z4sql.client.model import (
     UINT32_MAX,
@@ -55,34 +60,33 @@ class AsyncClient:
 
     def __init__(
         self,
-        endpoints: str | Sequence[str] = "127.0.0.1:6355",
+        endpoints: str | Sequence[str] | None = None,
         *,
         timeout_s: float = 10.0,
-        token: str | TokenFile = "",
-        tls: Tls | None = None,
+        token: str | TokenFile | None = None,
+        tls: Tls | Literal[False] | None = None,
     ) -> None:
         """Create a client. It connects on the first call.
 
         Args:
-            endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``127.0.0.1:6355``).
+            endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``Z4_ENDPOINT``, or else
+                ``127.0.0.1:6355``).
             timeout_s: The timeout of each call in seconds, including its retries (default: 10).
-            token: The access token (default: none). It requires `tls` unless the endpoints are loopback
-                addresses.
-            tls: The TLS configuration (default: plaintext connections).
+            token: The access token (default: ``Z4_TOKEN``, or else the file ``Z4_TOKEN_FILE``, or else none).
+                It requires `tls` unless the endpoints are loopback addresses.
+            tls: The TLS configuration, or False for plaintext (default: TLS with the CA certificate in
+                ``Z4_TLS_CA_FILE``, or else plaintext).
 
         Raises:
             ValueError: An endpoint, the timeout or a TLS file is invalid, or a token would be sent in
                 plaintext.
             OSError: A TLS file cannot be read.
-            RuntimeError: Threads or `select` are monkey-patched, for example by gevent.
         """
         value: object = timeout_s
         if not isinstance(value, Real) or not timeout_s > 0:
             raise ValueError(f"timeout_s: must be a positive number of seconds, got {timeout_s!r}")
-        self._connection = ClusterConnection(
-            [endpoints] if isinstance(endpoints, str) else endpoints, Access(token, tls)
-        )
         self._timeout_s = timeout_s
+        self._connection = self._create_connection(resolve_endpoints(endpoints), Access.resolve(token, tls))
         self._sender = BatchSender(self._connection, timeout_s)
         self._batcher = Batcher(self._sender)
         self.namespaces = AsyncNamespaces(self._connection, timeout_s)
@@ -110,14 +114,12 @@ class AsyncClient:
         await self._batcher.drain()
         await self._connection.close()
 
-    async def _close_channels(self) -> None:
-        """Close the channels before a fork. Calls in flight are retried on new channels."""
-        await self._connection.close_channels()
+    def _create_connection(self, endpoints: Sequence[str], access: Access) -> AdaptiveConnection:
+        return AdaptiveConnection(endpoints, access)
 
-    def _reset_after_fork(self) -> None:
-        """Reset the client in the child of a fork, and discard the parent's queued creates."""
-        self._connection.reset_after_fork()
-        self._batcher = Batcher(self._sender)
+    def _add_to_batch(self, request: pb.CreateTaskRequest) -> Awaitable[str]:
+        self._connection.bind_loop()
+        return self._batcher.add(request)
 
     async def create(
         self,
@@ -186,8 +188,7 @@ class AsyncClient:
             after_batch=after_batch,
         )
         request = task.to_request()
-        self._connection.bind_loop()
-        return await self._batcher.add(request)
+        return await self._add_to_batch(request)
 
     async def schedule(
         self,
@@ -334,10 +335,9 @@ class AsyncClient:
             WaitTimeout: The task did not finish within `timeout_s`.
             NotFound: The task does not exist, for example because its retention has expired.
         """
-        loop = asyncio.get_running_loop()
-        deadline_s = math.inf if timeout_s is None else loop.time() + timeout_s
+        deadline_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
         while True:
-            wait_s = min(max(deadline_s - loop.time(), 0.001), _LONG_POLL_S)
+            wait_s = min(max(deadline_s - time.monotonic(), 0.001), _LONG_POLL_S)
             request = build_message(
                 pb.WaitTaskRequest,
                 namespace=namespace,
@@ -352,7 +352,7 @@ class AsyncClient:
                 raise TaskFailed(task.state, task.last_error)
             # Continue with the same task, even if another one takes over the key.
             task_id, unique_key = task.id, ""
-            if loop.time() >= deadline_s:
+            if time.monotonic() >= deadline_s:
                 raise WaitTimeout(
                     f"timed out after {timeout_s} s waiting for task {task_id}, which is still {task.state}"
                 )
@@ -690,7 +690,7 @@ def _encode_selection(field: str, value: Sequence[str]) -> Sequence[str]:
     if not isinstance(value, Sequence) or isinstance(value, str | bytes):
         raise TypeError(f"{field}: must be a sequence, got {type(value).__name__}")
     if not value:
-        raise InvalidArgument(f"{field}: must not be empty; omit the argument to select all tasks")
+        raise invalid(field, "must not be empty; omit the argument to select all tasks")
     return value
 
 

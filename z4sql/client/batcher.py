@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import threading
 import uuid
 from collections import deque
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.errors import (
     AccessDenied,
     InvalidArgument,
+    OutcomeUnknown,
     Overloaded,
     UniqueKeyHeld,
     UnknownToken,
     Z4Error,
     error_from_status,
+    invalid,
 )
+from z4sql.client.http_connection import has_cooperative_sockets
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -32,6 +39,7 @@ MAX_COMMAND_TASKS = 1_000
 """The maximum number of tasks that the cluster accepts in one command."""
 MAX_BATCHES_IN_FLIGHT = 2
 MAX_QUEUED_TASKS = 100_000
+_INTERRUPTED = "the thread that sent this task's batch was interrupted, so the task may have been created"
 
 
 def split_requests(requests: Sequence[pb.CreateTaskRequest]) -> Iterator[Sequence[pb.CreateTaskRequest]]:
@@ -50,8 +58,8 @@ def _find_size_error(request: pb.CreateTaskRequest, size: int) -> InvalidArgumen
     """Return the error for a task that is too large to send. A peer might misreport it as overload."""
     if size <= MAX_BATCH_BYTES:
         return None
-    field = "payload" if len(request.payload) > size // 2 else "metadata"
-    return InvalidArgument(f"{field}: is too large; the task would have {size} bytes")
+    name = "payload" if len(request.payload) > size // 2 else "metadata"
+    return invalid(name, f"is too large; the task would have {size} bytes")
 
 
 class BatchSender:
@@ -215,3 +223,93 @@ class Batcher:
             for _, _, future in batch:
                 if not future.done():
                     future.set_exception(error)
+
+
+@dataclass(slots=True, eq=False)
+class _WaitingTask:
+    request: pb.CreateTaskRequest
+    size: int
+    result: str | Z4Error | None = None
+
+
+@dataclass(slots=True)
+class _SendQueue:
+    changed: threading.Condition = field(default_factory=threading.Condition)
+    tasks: deque[_WaitingTask] = field(default_factory=deque)
+    in_flight: int = 0
+
+
+class ThreadBatcher:
+    """The `Batcher` of the blocking client. The thread whose task is first in the queue sends the batch.
+
+    Its coroutines block instead of suspending.
+    """
+
+    def __init__(self, sender: BatchSender) -> None:
+        self._sender = sender
+        self._queues: dict[int, _SendQueue] = {}
+        """The queue by process ID. The child of a fork must not send its parent's tasks."""
+
+    async def add(self, request: pb.CreateTaskRequest) -> str:
+        """Create a task together with those of other threads. Return its ID, or raise its `Z4Error`."""
+        task = _WaitingTask(request, request.ByteSize())
+        if (size_error := _find_size_error(request, task.size)) is not None:
+            raise size_error
+        queue = self._get_queue()
+        if batch := _wait_for_turn(queue, task):
+            results: Created = []
+            try:
+                results = await self._sender.send([item.request for item in batch])
+            except Z4Error as error:
+                results = [error] * len(batch)
+            finally:
+                # A signal or a gevent timeout may have interrupted this thread.
+                results = results or [OutcomeUnknown(_INTERRUPTED, reason="OUTCOME_UNKNOWN")] * len(batch)
+                with queue.changed:
+                    for item, result in zip(batch, results, strict=True):
+                        item.result = result
+                    queue.in_flight -= 1
+                    queue.changed.notify_all()
+        if isinstance(task.result, Z4Error):
+            raise task.result
+        return str(task.result)
+
+    def drain(self, timeout_s: float) -> None:
+        """Wait at most `timeout_s` until no task is queued or in flight."""
+        queue = self._get_queue()
+        with queue.changed:
+            queue.changed.wait_for(
+                lambda: not (queue.tasks or queue.in_flight), min(timeout_s, threading.TIMEOUT_MAX)
+            )
+
+    def _get_queue(self) -> _SendQueue:
+        if has_cooperative_sockets() and threading.Lock.__module__ == "_thread":
+            # Waiting for a native lock would also block the greenlets whose batches are in flight.
+            return _SendQueue()
+        pid = os.getpid()
+        return self._queues.get(pid) or self._queues.setdefault(pid, _SendQueue())
+
+
+def _wait_for_turn(queue: _SendQueue, task: _WaitingTask) -> list[_WaitingTask]:
+    """Queue `task`. Return the batch that the caller must send, or nothing once another thread sent it."""
+    batch: list[_WaitingTask] = []
+    with queue.changed:
+        queue.tasks.append(task)
+        try:
+            while task.result is None:
+                if queue.tasks and queue.tasks[0] is task and queue.in_flight < MAX_BATCHES_IN_FLIGHT:
+                    size = 0
+                    while queue.tasks and len(batch) < MAX_BATCH_TASKS and size < MAX_BATCH_BYTES:
+                        batch.append(queue.tasks.popleft())
+                        size += batch[-1].size
+                    queue.in_flight += 1
+                    if queue.tasks:
+                        queue.changed.notify_all()
+                    break
+                queue.changed.wait()
+        except BaseException:
+            with suppress(ValueError):
+                queue.tasks.remove(task)
+            queue.changed.notify_all()
+            raise
+    return batch

@@ -1,4 +1,8 @@
-"""The blocking client, which runs the asyncio client on an event loop in a background thread."""
+"""The blocking client, which runs the methods of the asyncio client.
+
+Unary calls run in the caller's thread and use HTTP, so they work after any fork and under gevent. Streams
+need gRPC and an event loop, which a background thread starts when the first stream is opened.
+"""
 
 from __future__ import annotations
 
@@ -6,38 +10,64 @@ import asyncio
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import wraps
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Final, Generic, Literal, NoReturn, ParamSpec, Self, TypeVar, cast
 from weakref import finalize
 
+from google.protobuf.message import Message
+
 from z4sql.client.async_client import AsyncClient
-from z4sql.client.batcher import Created
-from z4sql.client.connection import Tls, TokenFile, check_threads
+from z4sql.client.batcher import ThreadBatcher
+from z4sql.client.connection import Access, Tls, TokenFile
 from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.leases import Delivery
 from z4sql.client.errors import Closed
-from z4sql.client.forks import has_channel, register_fork_participant
-from z4sql.client.keys import AsyncKeys, KeyLease, Mirror
-from z4sql.client.model import NewTask
+from z4sql.client.forks import can_use_grpc, check_threads
+from z4sql.client.http_connection import AdaptiveConnection, HttpUnsupported
+from z4sql.client.keys import AsyncKeys, KeyChange, KeyLease, Mirror
 from z4sql.client.namespaces import AsyncNamespaces
 from z4sql.client.quotas import AsyncQuotas
 from z4sql.client.schedules import AsyncSchedules
+from z4sql.proto import z4_pb2 as pb
 
 A = TypeVar("A")
 P = ParamSpec("P")
+R = TypeVar("R", bound=Message)
 T = TypeVar("T")
 
 
-_CHANNEL_CLOSE_TIMEOUT_S: Final = 0.5
-_POLL_S: Final = 0.001
+_GRPC_FALLBACK_S: Final = 30.0
+"""How long unary calls use gRPC after the peers turned out to be too old for HTTP."""
 
 
-class _LoopThread:
+class _Runner:
+    """Runs coroutines that never suspend, in the caller's thread."""
+
+    def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Return the result of `coroutine`."""
+        try:
+            coroutine.send(None)
+        except StopIteration as stop:
+            return cast(T, stop.value)
+        coroutine.close()
+        raise RuntimeError("cannot run a coroutine that suspends without an event loop")
+
+    def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
+        """Convert an async iterator to a blocking one."""
+        while True:
+            try:
+                yield self.wait(_next(items))
+            except StopAsyncIteration:
+                return
+
+
+class _LoopThread(_Runner):
     """An event loop in a dedicated thread, which runs from first use until `stop` or garbage collection."""
 
     def __init__(self) -> None:
@@ -48,7 +78,6 @@ class _LoopThread:
         self._is_open = True
         self._thread = threading.Thread(target=_run_loop, args=(self._loop,), name="z4-client", daemon=True)
         self._pid = os.getpid()
-        self._resumed = threading.Event()
         finalize(self, _abandon, self._loop, self._pid).atexit = False
 
     def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -86,44 +115,6 @@ class _LoopThread:
             future.cancel()
             raise
 
-    def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
-        """Convert an async iterator to a blocking one by fetching each item on the loop."""
-        while True:
-            try:
-                yield self.wait(_next(items))
-            except StopAsyncIteration:
-                return
-
-    def suspend(self, close_channels: Callable[[], Coroutine[Any, Any, None]]) -> threading.Event:
-        """Call `close_channels` before a fork, and block the loop until `resume` is called.
-
-        Returns:
-            An event that is set once all gRPC channels are gone, or waiting for that has timed out.
-        """
-        suspended = threading.Event()
-
-        async def block() -> None:
-            deadline = self._loop.time() + _CHANNEL_CLOSE_TIMEOUT_S
-            await close_channels()
-            while has_channel() and self._loop.time() < deadline:
-                await asyncio.sleep(_POLL_S)
-                await close_channels()
-            suspended.set()
-            self._resumed.wait()
-
-        self._lock.acquire()
-        self._resumed.clear()
-        if self._is_open and self._thread.ident is not None:
-            asyncio.run_coroutine_threadsafe(block(), self._loop)
-        else:
-            suspended.set()
-        return suspended
-
-    def resume(self) -> None:
-        """Unblock the loop after `suspend`."""
-        self._resumed.set()
-        self._lock.release()
-
     def stop(self, cleanup: Callable[[], Coroutine[Any, Any, None]] | None = None) -> None:
         """Await ``cleanup()``, cancel all other work and stop the loop. This is idempotent."""
         with self._lock:
@@ -149,16 +140,85 @@ class _LoopThread:
             self._thread.join()
 
 
-_inherited_threads: list[_LoopThread] = []
-"""The loops inherited from the parent of a fork. Closing them would unregister the parent's sockets."""
+class _BlockingConnection(AdaptiveConnection):
+    """A connection whose `call` blocks instead of suspending. It also owns the client for streams."""
+
+    def __init__(self, endpoints: Sequence[str], access: Access, timeout_s: float) -> None:
+        super().__init__(endpoints, access)
+        self._timeout_s = timeout_s
+        self._streaming: dict[int, tuple[AsyncClient, _LoopThread]] = {}
+        """The gRPC client and its loop by process ID. The child of a fork must not close its parent's."""
+        self._grpc_until_s = 0.0
+
+    async def call(
+        self,
+        path: str,
+        request: Message | bytes,
+        response: type[R],
+        timeout_s: float,
+        *,
+        is_long_running: bool = False,
+    ) -> R:
+        if time.monotonic() >= self._grpc_until_s or not can_use_grpc():
+            try:
+                return self.http.call(path, request, response, timeout_s, is_long_running=is_long_running)
+            except HttpUnsupported:
+                if not can_use_grpc():
+                    raise
+                self._grpc_until_s = time.monotonic() + _GRPC_FALLBACK_S
+        client, thread = self.get_streaming()
+        return thread.wait(
+            client._connection.call(path, request, response, timeout_s, is_long_running=is_long_running)
+        )
+
+    def get_streaming(self) -> tuple[AsyncClient, _LoopThread]:
+        """Return this process's gRPC client and the thread in which it must be used."""
+        if self._is_closed:
+            raise Closed
+        if (pid := os.getpid()) not in self._streaming:
+            token, tls = self._access.token, self._access.tls
+            client = AsyncClient(
+                self._discovery.endpoints, timeout_s=self._timeout_s, token=token, tls=tls or False
+            )
+            client._connection._discovery.cluster_id = self.http.cluster_id
+            self._streaming.setdefault(pid, (client, _LoopThread()))
+        return self._streaming[pid]
+
+    async def close(self) -> None:
+        self._is_closed = True
+        self.http.close()
+        if (streaming := self._streaming.get(os.getpid())) is not None:
+            client, thread = streaming
+            thread.stop(client.close)
+
+
+class _InlineClient(AsyncClient):
+    """An `AsyncClient` whose unary methods never suspend, so that `_Runner` can run them."""
+
+    _connection: _BlockingConnection
+
+    def __init__(self, endpoints: str | Sequence[str] | None, **settings: Any) -> None:
+        super().__init__(endpoints, **settings)
+        self._thread_batcher = ThreadBatcher(self._sender)
+
+    def _create_connection(self, endpoints: Sequence[str], access: Access) -> _BlockingConnection:
+        return _BlockingConnection(endpoints, access, self._timeout_s)
+
+    def _add_to_batch(self, request: pb.CreateTaskRequest) -> Awaitable[str]:
+        return self._thread_batcher.add(request)
+
+    async def close(self) -> None:
+        if not sys.is_finalizing():
+            self._thread_batcher.drain(2 * self._timeout_s)
+        await self._connection.close()
 
 
 class _Blocking(Generic[A]):
-    """A base class for blocking wrappers that run the methods of an asyncio object on a `_LoopThread`."""
+    """A base class for blocking wrappers that run the methods of an asyncio object."""
 
-    def __init__(self, inner: A, thread: _LoopThread) -> None:
+    def __init__(self, inner: A, runner: _Runner) -> None:
         self._inner = inner
-        self._thread = thread
+        self._runner = runner
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(f"cannot pickle a {type(self).__name__}; create a separate client in each process")
@@ -171,7 +231,7 @@ def _blocking_call(
 
     @wraps(method)
     def wait(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._thread.wait(method(self._inner, *args, **kwargs))
+        return self._runner.wait(method(self._inner, *args, **kwargs))
 
     return wait
 
@@ -183,7 +243,7 @@ def _blocking_iterator(
 
     @wraps(method)
     def iterate(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        return self._thread.iterate(method(self._inner, *args, **kwargs))
+        return self._runner.iterate(method(self._inner, *args, **kwargs))
 
     return iterate
 
@@ -191,77 +251,47 @@ def _blocking_iterator(
 class Client(_Blocking[AsyncClient]):
     """A blocking client with the same methods as `AsyncClient`. It is safe to share between threads.
 
+    It also works in the child of any fork, and cooperates with gevent. Only `consume` and the watches,
+    mirrors and self-renewing leases of `keys` need gRPC and a background thread.
+
     Use the client as a context manager, or call `close`.
     """
 
     def __init__(
         self,
-        endpoints: str | Sequence[str] = "127.0.0.1:6355",
+        endpoints: str | Sequence[str] | None = None,
         *,
         timeout_s: float = 10.0,
-        token: str | TokenFile = "",
-        tls: Tls | None = None,
+        token: str | TokenFile | None = None,
+        tls: Tls | Literal[False] | None = None,
     ) -> None:
-        """Create a client and start its background thread. It connects on the first call.
+        """Create a client. It connects on the first call.
 
         Args:
-            endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``127.0.0.1:6355``).
+            endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``Z4_ENDPOINT``, or else
+                ``127.0.0.1:6355``).
             timeout_s: The timeout of each call in seconds, including its retries (default: 10).
-            token: The access token (default: none). It requires `tls` unless the endpoints are loopback
-                addresses.
-            tls: The TLS configuration (default: plaintext connections).
+            token: The access token (default: ``Z4_TOKEN``, or else the file ``Z4_TOKEN_FILE``, or else none).
+                It requires `tls` unless the endpoints are loopback addresses.
+            tls: The TLS configuration, or False for plaintext (default: TLS with the CA certificate in
+                ``Z4_TLS_CA_FILE``, or else plaintext).
 
         Raises:
             ValueError: An endpoint, the timeout or a TLS file is invalid, or a token would be sent in
                 plaintext.
             OSError: A TLS file cannot be read.
-            RuntimeError: Threads or `select` are monkey-patched, for example by gevent.
         """
-
-        async def create_inner() -> AsyncClient:
-            return AsyncClient(endpoints, timeout_s=timeout_s, token=token, tls=tls)
-
-        thread = _LoopThread()
-        try:
-            super().__init__(thread.wait(create_inner()), thread)
-        except BaseException:
-            thread.stop()
-            raise
-        self.namespaces = BlockingNamespaces(self._inner.namespaces, thread)
+        inner, runner = _InlineClient(endpoints, timeout_s=timeout_s, token=token, tls=tls), _Runner()
+        super().__init__(inner, runner)
+        self._connection = inner._connection
+        self.namespaces = BlockingNamespaces(self._inner.namespaces, runner)
         """The calls for namespace settings and limits."""
-        self.quotas = BlockingQuotas(self._inner.quotas, thread)
+        self.quotas = BlockingQuotas(self._inner.quotas, runner)
         """The calls for quotas of namespaces and patterns."""
-        self.schedules = BlockingSchedules(self._inner.schedules, thread)
+        self.schedules = BlockingSchedules(self._inner.schedules, runner)
         """The calls for existing schedules. Use `schedule` to create one."""
-        self.keys = BlockingKeys(self._inner.keys, thread)
+        self.keys = BlockingKeys(self._inner.keys, self._connection)
         """The calls for the key-value store."""
-        register_fork_participant(self)
-
-    def _suspend_for_fork(self) -> threading.Event:
-        """Close the connections before a fork, and suspend all calls until `_resume_after_fork`.
-
-        Returns:
-            An event that is set once the client is ready for the fork.
-        """
-        return self._thread.suspend(self._inner._close_channels)
-
-    def _resume_after_fork(self) -> None:
-        """Resume calls in the parent process after a fork. The client reconnects on the next call."""
-        self._thread.resume()
-
-    def _reset_after_fork(self) -> None:
-        """Reset the client in the child of a fork, so that it uses a new thread and new connections."""
-        _inherited_threads.append(self._thread)
-        self._inner._reset_after_fork()
-        self._thread = _LoopThread()
-        parts: tuple[_Blocking[Any], ...] = (
-            self.namespaces,
-            self.quotas,
-            self.schedules,
-            *self.keys._walk_stores(),
-        )
-        for part in parts:
-            part._thread = self._thread
 
     def __enter__(self) -> Self:
         return self
@@ -276,9 +306,10 @@ class Client(_Blocking[AsyncClient]):
 
     def close(self) -> None:
         """Send the queued creates, then close the client. Calls waiting in other threads raise `Z4Error`."""
-        self._thread.stop(self._inner.close)
+        self._runner.wait(self._inner.close())
 
     create = _blocking_call(AsyncClient.create)
+    create_many = _blocking_call(AsyncClient.create_many)
     schedule = _blocking_call(AsyncClient.schedule)
     get = _blocking_call(AsyncClient.get)
     wait = _blocking_call(AsyncClient.wait)
@@ -291,22 +322,6 @@ class Client(_Blocking[AsyncClient]):
     delete = _blocking_call(AsyncClient.delete)
     change_tasks = _blocking_call(AsyncClient.change_tasks)
     cluster_info = _blocking_call(AsyncClient.cluster_info)
-
-    def create_many(self, tasks: Iterable[NewTask]) -> Created:
-        """Create a batch of tasks. See `AsyncClient.create_many` for details.
-
-        Args:
-            tasks: The tasks to create. They may belong to different namespaces.
-
-        Returns:
-            The ID or the error of each task, in the order of `tasks`.
-
-        Raises:
-            Z4Error: A task cannot be encoded, or the first call failed as a whole.
-            ValueError: A task has both a due time and a delay, or a time without a time zone.
-        """
-        # Iterate in the caller's thread, because `tasks` may be a generator that runs arbitrary code.
-        return self._thread.wait(self._inner.create_many(tuple(tasks)))
 
     def consume(
         self,
@@ -341,9 +356,10 @@ class Client(_Blocking[AsyncClient]):
             ValueError: `prefetch` or `limit` is out of range.
             InvalidArgument: `lease` is negative or too long.
         """
+        client, thread = self._connection.get_streaming()
 
         async def create_inner() -> Consumer:
-            return self._inner.consume(
+            return client.consume(
                 namespaces,
                 prefetch=prefetch,
                 lease=lease,
@@ -353,7 +369,7 @@ class Client(_Blocking[AsyncClient]):
                 timeout=timeout,
             )
 
-        return BlockingConsumer(self._thread.wait(create_inner()), self._thread)
+        return BlockingConsumer(thread.wait(create_inner()), thread)
 
 
 class BlockingNamespaces(_Blocking[AsyncNamespaces]):
@@ -393,9 +409,9 @@ class BlockingSchedules(_Blocking[AsyncSchedules]):
 class BlockingKeys(_Blocking[AsyncKeys]):
     """The blocking version of `AsyncKeys`, available as ``client.keys``."""
 
-    def __init__(self, inner: AsyncKeys, thread: _LoopThread) -> None:
-        super().__init__(inner, thread)
-        self._shard_stores: dict[str, BlockingKeys] = {}
+    def __init__(self, inner: AsyncKeys, connection: _BlockingConnection) -> None:
+        super().__init__(inner, _Runner())
+        self._connection = connection
 
     get = _blocking_call(AsyncKeys.get)
     set = _blocking_call(AsyncKeys.set)
@@ -404,7 +420,14 @@ class BlockingKeys(_Blocking[AsyncKeys]):
     renew_lease = _blocking_call(AsyncKeys.renew_lease)
     revoke_lease = _blocking_call(AsyncKeys.revoke_lease)
     list = _blocking_iterator(AsyncKeys.list)
-    watch = _blocking_iterator(AsyncKeys.watch)
+
+    def watch(self, prefix: str = "") -> Iterator[KeyChange]:
+        """Return an iterator over a snapshot of the keys with `prefix` and their changes.
+
+        See `AsyncKeys.watch` for details.
+        """
+        keys, thread = self._get_streaming()
+        return thread.iterate(keys.watch(prefix))
 
     def in_shard(self, name: str) -> BlockingKeys:
         """Return the calls for a separate key-value store.
@@ -412,13 +435,11 @@ class BlockingKeys(_Blocking[AsyncKeys]):
         Args:
             name: The name of a shard that was created with ``z4t shard create``.
         """
-        return self._shard_stores.setdefault(name, BlockingKeys(self._inner.in_shard(name), self._thread))
+        return BlockingKeys(self._inner.in_shard(name), self._connection)
 
-    def _walk_stores(self) -> Iterator[BlockingKeys]:
-        """Yield this object and, recursively, every object that its `in_shard` has returned."""
-        yield self
-        for store in self._shard_stores.values():
-            yield from store._walk_stores()
+    def _get_streaming(self) -> tuple[AsyncKeys, _LoopThread]:
+        client, thread = self._connection.get_streaming()
+        return client.keys.in_shard(self._inner._shard), thread
 
     def lease(
         self, name: str = "", *, ttl: timedelta = timedelta(seconds=10)
@@ -432,7 +453,7 @@ class BlockingKeys(_Blocking[AsyncKeys]):
         Returns:
             A context manager that yields the `KeyLease`, and revokes the lease when it exits.
         """
-        return self._enter_context(lambda: self._inner.lease(name, ttl=ttl))
+        return self._enter_context(lambda keys: keys.lease(name, ttl=ttl))
 
     def mirror(
         self, prefix: str = "", on_change: Callable[[str, bytes | None], None] = lambda _key, _value: None
@@ -450,22 +471,25 @@ class BlockingKeys(_Blocking[AsyncKeys]):
             A context manager that yields the `Mirror`. It calls `on_change` in the client's background
             thread.
         """
-        return self._enter_context(lambda: self._inner.mirror(prefix, on_change))
+        return self._enter_context(lambda keys: keys.mirror(prefix, on_change))
 
     @contextmanager
-    def _enter_context(self, create_inner: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator[T]:
+    def _enter_context(
+        self, create_inner: Callable[[AsyncKeys], AbstractAsyncContextManager[T]]
+    ) -> Iterator[T]:
         """Enter a new async context manager on the loop, and yield its value to the calling thread."""
+        keys, thread = self._get_streaming()
 
         async def enter() -> tuple[AbstractAsyncContextManager[T], T]:
-            manager = create_inner()
+            manager = create_inner(keys)
             return manager, await manager.__aenter__()
 
-        manager, value = self._thread.wait(enter())
+        manager, value = thread.wait(enter())
         try:
             yield value
         finally:
             with suppress(Closed):
-                self._thread.wait(_exit_context(manager))
+                thread.wait(_exit_context(manager))
 
 
 class BlockingDelivery(_Blocking[Delivery]):

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import _thread
 import asyncio
 import ipaddress
 import json
 import math
 import os
-import select
 import ssl
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from inspect import isbuiltin
 from pathlib import Path
 from stat import S_ISREG
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 from weakref import WeakSet
 
 import grpc
@@ -38,7 +35,7 @@ from z4sql.client.errors import (
     Z4Error,
     error_from_status,
 )
-from z4sql.client.forks import check_process
+from z4sql.client.forks import claim_grpc
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Idempotency, Rpc
 from z4sql.urls import Redactor
@@ -88,6 +85,9 @@ _PROBE_GRACE_S = 1.0
 _FIRST_ATTEMPT_TIMEOUT_S = 3.0
 _INITIAL_BACKOFF_S = 0.02
 _MAX_BACKOFF_S = 0.5
+_DEFAULT_ENDPOINT = "127.0.0.1:6355"
+_inherited: list[object] = []
+"""The gRPC objects that this process inherited from a fork. Destroying them could hang."""
 
 
 @dataclass(eq=False)
@@ -243,19 +243,6 @@ class BulkCall:
         return error
 
 
-def check_threads() -> None:
-    """Check that threads are not monkey-patched into greenlets, which would make gRPC hang.
-
-    Raises:
-        RuntimeError: Threads or `select` are monkey-patched.
-    """
-    if not (isbuiltin(_thread.start_new_thread) and isbuiltin(select.select)):
-        raise RuntimeError(
-            "cannot use gRPC because threads or select are monkey-patched; call "
-            "gevent.monkey.patch_all(thread=False, select=False), or use the HTTP API instead of this client"
-        )
-
-
 def _check_endpoint(endpoint: str) -> None:
     host, _, port = endpoint.rpartition(":") if isinstance(endpoint, str) else ("", "", "")
     bracketed = host.startswith("[") and host.endswith("]")
@@ -265,6 +252,14 @@ def _check_endpoint(endpoint: str) -> None:
             f"endpoints: invalid address {redacted} (expected HOST:PORT, such as 127.0.0.1:6355); "
             "pass multiple endpoints as a list"
         )
+
+
+def resolve_endpoints(endpoints: str | Sequence[str] | None) -> Sequence[str]:
+    """Return the given addresses, or else those in ``Z4_ENDPOINT``, or else that of a local server."""
+    if endpoints is None:
+        text = os.environ.get("Z4_ENDPOINT") or _DEFAULT_ENDPOINT
+        return [item.strip() for item in text.split(",") if item.strip()]
+    return [endpoints] if isinstance(endpoints, str) else endpoints
 
 
 class ClusterConnection:
@@ -281,13 +276,11 @@ class ClusterConnection:
             ValueError: An endpoint, the token or a TLS file is invalid, or the token would be sent in
                 plaintext.
             OSError: A TLS file cannot be read.
-            RuntimeError: Threads are monkey-patched. See `check_threads`.
         """
-        check_threads()
         access.check_all(endpoints)
         self._access = access
         self._tls_fingerprint = None if access.tls is None else access.tls.fingerprint()
-        self._credentials = None if access.tls is None else access.tls.credentials()
+        self._pems = None if access.tls is None else access.tls.read_files()
         self._discovery = Discovery(endpoints)
         self._probes: dict[str, asyncio.Task[ProbeResult | Z4Error]] = {}
         """The probes in flight by address. A slow probe outlives the search that started it."""
@@ -312,6 +305,7 @@ class ClusterConnection:
     @property
     def current(self) -> str | None:
         """Return the address that calls are sent to, or None if the next call has to search for one."""
+        self._leave_parent()
         channel = self._channels.get(self._current or "")
         # gRPC reconnects silently, and another cluster may be listening at the address by then.
         if channel is None or channel.get_state() is not grpc.ChannelConnectivity.READY:
@@ -335,6 +329,7 @@ class ClusterConnection:
 
     async def close_channels(self) -> None:
         """Close all channels. Calls in flight are retried on new channels."""
+        self._leave_parent()
         # Older releases of grpcio leave streams open when their channel is closed.
         while self._streams:
             self._streams.pop().cancel()
@@ -342,17 +337,19 @@ class ClusterConnection:
             _, channel = self._channels.popitem()
             await channel.close()
 
-    def reset_after_fork(self) -> None:
-        """Bind the connection to the child of a fork. The parent must have called `close_channels`."""
-        self._pid, self._loop = os.getpid(), None
+    def _leave_parent(self) -> None:
+        """In the child of a fork, stop using the parent's channels and event loop."""
+        if self._pid != os.getpid():
+            _inherited.append((self._channels, self._probes, self._search_task))
+            self._pid, self._loop, self._channels, self._streams = os.getpid(), None, {}, WeakSet()
 
     def bind_loop(self) -> None:
         """Bind the connection to the running event loop, and discard the channels of a loop that has stopped.
 
         Raises:
-            Closed: Another running loop uses this connection, or another process created it.
+            Closed: Another running loop uses this connection.
         """
-        check_process(self._pid)
+        self._leave_parent()
         loop = asyncio.get_running_loop()
         if loop is self._loop:
             return
@@ -497,10 +494,12 @@ class ClusterConnection:
         self.bind_loop()
         channel = self._channels.get(endpoint)
         if channel is None:
-            if self._credentials is None:
+            claim_grpc()
+            if self._pems is None:
                 channel = grpc.aio.insecure_channel(endpoint, options=OPTIONS)
             else:
-                channel = grpc.aio.secure_channel(endpoint, self._credentials, options=OPTIONS)
+                credentials = grpc.ssl_channel_credentials(*self._pems)
+                channel = grpc.aio.secure_channel(endpoint, credentials, options=OPTIONS)
             self._channels[endpoint] = channel
         return channel
 
@@ -516,6 +515,7 @@ class ClusterConnection:
         """
         if self._is_closed:
             raise Closed
+        claim_grpc()
         self.bind_loop()
         if self._search_task is None or self._search_task.done() or self._search_done.is_set():
             if self._search_task is not None:
@@ -622,7 +622,7 @@ class ClusterConnection:
         try:
             fingerprint = tls.fingerprint()
             if fingerprint != self._tls_fingerprint:
-                self._credentials, self._tls_fingerprint = tls.credentials(), fingerprint
+                self._pems, self._tls_fingerprint = tls.read_files(), fingerprint
                 # An existing channel would reconnect with the credentials that it was created with.
                 await self.close_channels()
         except (OSError, ValueError):
@@ -660,7 +660,7 @@ class Tls:
 
     def ssl_context(self) -> ssl.SSLContext:
         """Return an `ssl` context with the contents of the files. The errors are those of `credentials`."""
-        ca, _, _ = self._read_files()
+        ca, _, _ = self.read_files()
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if ca is None:
             context.load_default_certs()
@@ -677,9 +677,10 @@ class Tls:
             OSError: A file cannot be read.
             ValueError: A file is not in PEM format, or only one of `certificate_file` and `key_file` is set.
         """
-        return grpc.ssl_channel_credentials(*self._read_files())
+        return grpc.ssl_channel_credentials(*self.read_files())
 
-    def _read_files(self) -> tuple[bytes | None, bytes | None, bytes | None]:
+    def read_files(self) -> tuple[bytes | None, bytes | None, bytes | None]:
+        """Return the CA certificates, the key and the certificate. The errors are those of `credentials`."""
         if (self.certificate_file is None) != (self.key_file is None):
             raise ValueError("certificate_file and key_file must be set together")
         return (
@@ -731,6 +732,17 @@ class Access:
 
     token: str | TokenFile = field(default="", repr=False)
     tls: Tls | None = None
+
+    @classmethod
+    def resolve(cls, token: str | TokenFile | None, tls: Tls | Literal[False] | None) -> Access:
+        """Return the given settings. Take each one that is None from the environment, as ``z4t`` does."""
+        if token is None:
+            token = os.environ.get("Z4_TOKEN", "")
+            if not token and (token_file := os.environ.get("Z4_TOKEN_FILE")):
+                token = TokenFile(token_file)
+        if tls is None and (ca_file := os.environ.get("Z4_TLS_CA_FILE")):
+            tls = Tls(ca_file)
+        return cls(token, tls or None)
 
     def check_all(self, endpoints: Sequence[str]) -> None:
         """Raise `ValueError` unless there are endpoints, and all are valid and may receive the token."""

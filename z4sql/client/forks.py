@@ -1,21 +1,21 @@
-"""Keeps blocking clients usable across ``os.fork()``, with separate connections in parent and child.
+"""Determines whether gRPC can run in this process.
 
-gRPC works in the child only if none of its threads was running at the time of the fork. Blocking clients
-therefore close their channels first, and the fork waits until those threads have exited. If the threads keep
-running, because the application's event loop or another library uses gRPC, calls in the child fail
-immediately.
+gRPC hangs if gevent has replaced threads, and in the child of a fork during which its threads were running.
+Clients then make their unary calls over HTTP, and streams fail immediately.
 """
 
 from __future__ import annotations
 
+import _thread
 import gc
 import os
+import select
 import threading
 import time
 from contextlib import suppress
+from inspect import isbuiltin
 from pathlib import Path
-from typing import Final, Protocol
-from weakref import WeakSet
+from typing import Final
 
 from z4sql.client.errors import Closed
 
@@ -34,29 +34,12 @@ _NATIVE_THREAD_NAMES: Final = frozenset(
 )
 """The names of gRPC's native threads, cut to Linux's 15 characters. They exit soon after the last channel."""
 _THREADS_DIRECTORY: Final = Path("/proc/self/task")
-_SUSPEND_TIMEOUT_S: Final = 2.0
 _THREAD_EXIT_TIMEOUT_S: Final = 1.0
 _GC_TIMEOUT_S: Final = 0.1
 _POLL_S: Final = 0.001
 
 
-class ForkParticipant(Protocol):
-    """A client that remains usable after a fork."""
-
-    def _suspend_for_fork(self) -> threading.Event:
-        """Close the channels and suspend calls. Return an event that signals completion."""
-        ...
-
-    def _resume_after_fork(self) -> None:
-        """Resume calls in the parent process."""
-        ...
-
-    def _reset_after_fork(self) -> None:
-        """Reset the client for use in the child process."""
-        ...
-
-
-def has_channel() -> bool:
+def _has_channel() -> bool:
     """Return True if this process has an asyncio gRPC channel."""
     return any(_POLLER_THREAD_NAME in thread.name for thread in threading.enumerate())
 
@@ -71,41 +54,32 @@ def _has_native_threads() -> bool:
 
 
 class _ForkHooks:
-    """The fork hooks of this process, and the state that it inherited from its own fork."""
+    """Tracks the process in which gRPC's threads were started."""
 
     def __init__(self) -> None:
-        self.clients: WeakSet[ForkParticipant] = WeakSet()
-        self.lock = threading.RLock()
-        """The lock that is held during a fork, so that creating a client waits until the fork is complete."""
-        self.is_used = False
-        """Whether a client of this process has ever had a channel."""
-        self.is_grpc_unusable = False
-        """Whether gRPC was running when this process was forked, which makes it unusable here."""
-        self._suspended: list[ForkParticipant] = []
-        self._was_grpc_running = False
+        self.grpc_pid = 0
+        """The process that has used gRPC, or 0 if there is none. A fork that runs no hooks preserves it."""
+        self._child_grpc_pid: int | None = None
 
     def before_fork(self) -> None:
-        """Suspend all clients before a fork, and record whether gRPC's threads are still running."""
-        self.lock.acquire()
-        self._suspended = list(self.clients)
-        for ready in [client._suspend_for_fork() for client in self._suspended]:
-            ready.wait(_SUSPEND_TIMEOUT_S)
-        self._was_grpc_running = self._is_grpc_still_running()
+        """Record whether the child will inherit a running gRPC."""
+        if self.grpc_pid in (0, os.getpid()):
+            self._child_grpc_pid = os.getpid() if self._is_grpc_still_running() else 0
 
     def _is_grpc_still_running(self) -> bool:
         """Wait briefly for gRPC's threads to exit, and return True if some may still be running."""
         if not _THREADS_DIRECTORY.is_dir():
             # Threads can be listed only on Linux. Elsewhere, assume that they run if gRPC was ever used.
-            return self.is_used or has_channel()
+            return bool(self.grpc_pid) or _has_channel()
         # Wait only if a z4 client started the threads. Those of another library will not exit.
-        deadline = time.monotonic() + (_THREAD_EXIT_TIMEOUT_S if self.is_used else 0.0)
-        if has_channel():
+        deadline = time.monotonic() + (_THREAD_EXIT_TIMEOUT_S if self.grpc_pid else 0.0)
+        if _has_channel():
             # The channel may belong to a finished event loop and be kept alive only by reference cycles.
             gc.collect()
             gc_deadline_s = time.monotonic() + _GC_TIMEOUT_S
-            while has_channel() and time.monotonic() < gc_deadline_s:
+            while _has_channel() and time.monotonic() < gc_deadline_s:
                 time.sleep(_POLL_S)
-        while not has_channel():
+        while not _has_channel():
             if not _has_native_threads():
                 return False
             if time.monotonic() >= deadline:
@@ -114,19 +88,13 @@ class _ForkHooks:
         return True
 
     def after_fork_in_parent(self) -> None:
-        """Resume the clients in the parent after a fork."""
-        for client in self._suspended:
-            client._resume_after_fork()
-        self._suspended = []
-        self.lock.release()
+        """Discard the result of `before_fork`, which is valid for one fork only."""
+        self._child_grpc_pid = None
 
     def after_fork_in_child(self) -> None:
-        """Reset the clients in the child after a fork."""
-        self.is_grpc_unusable = self.is_grpc_unusable or self._was_grpc_running
-        for client in self._suspended:
-            client._reset_after_fork()
-        self._suspended = []
-        self.lock = threading.RLock()
+        """Adopt the result of `before_fork`. Some servers run this hook without that one."""
+        if self._child_grpc_pid is not None:
+            self.grpc_pid, self._child_grpc_pid = self._child_grpc_pid, None
 
 
 _hooks = _ForkHooks()
@@ -138,24 +106,37 @@ if hasattr(os, "register_at_fork"):
     )
 
 
-def register_fork_participant(client: ForkParticipant) -> None:
-    """Register `client` to be suspended before every fork, until it is garbage-collected."""
-    with _hooks.lock:
-        _hooks.clients.add(client)
+def has_native_threading() -> bool:
+    """Return False if gevent or a similar library has replaced threads or `select`."""
+    return isbuiltin(_thread.start_new_thread) and isbuiltin(select.select)
 
 
-def check_process(creator_pid: int) -> None:
-    """Check that this process can use a connection that the process with the ID `creator_pid` created.
+def can_use_grpc() -> bool:
+    """Return True if gRPC can run in this process."""
+    return _hooks.grpc_pid in (0, os.getpid()) and has_native_threading()
+
+
+def check_threads() -> None:
+    """Raise `RuntimeError` if threads are monkey-patched into greenlets, which would make gRPC hang."""
+    if not has_native_threading():
+        raise RuntimeError(
+            "cannot open a gRPC stream because threads or select are monkey-patched; call "
+            "gevent.monkey.patch_all(thread=False, select=False), or run this part in another process"
+        )
+
+
+def claim_grpc() -> None:
+    """Record that this process is about to use gRPC.
 
     Raises:
-        Closed: `creator_pid` is another process, or this process was forked while gRPC was running.
+        RuntimeError: Threads are monkey-patched.
+        Closed: This process was forked while gRPC was running.
     """
-    if _hooks.is_grpc_unusable:
+    check_threads()
+    if not can_use_grpc():
         raise Closed(
-            "cannot use gRPC in this process because it was forked while gRPC threads were running; "
-            "close AsyncClient and other gRPC channels before the fork, or use the 'spawn' start method "
+            "cannot open a gRPC stream because this process was forked while gRPC threads were running; "
+            "close the clients and other gRPC channels before the fork, or use the 'spawn' start method "
             "of multiprocessing"
         )
-    if creator_pid != os.getpid():
-        raise Closed("cannot use a client that was created before a fork; create one in the child process")
-    _hooks.is_used = True
+    _hooks.grpc_pid = os.getpid()

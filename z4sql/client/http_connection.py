@@ -7,6 +7,7 @@ the same rules as `ClusterConnection`.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import socket
@@ -24,9 +25,10 @@ from urllib.parse import urlencode
 from google.protobuf.message import DecodeError, Message
 from grpc import StatusCode
 
-from z4sql.client.connection import Access, AttemptFailed, Metadata, Retries
+from z4sql.client.connection import Access, AttemptFailed, ClusterConnection, Metadata, Retries
 from z4sql.client.discovery import Discovery, ProbeResult
 from z4sql.client.errors import Closed, ClusterMismatch, Z4Error
+from z4sql.client.forks import can_use_grpc
 from z4sql.client.keys import KeyChange
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -45,6 +47,8 @@ _MAX_IDLE_CONNECTIONS: Final = 16
 _MAX_TIMEOUT_S: Final = 1_000_000.0
 """The limit that keeps an infinite timeout within the range of sockets and of ``connect-timeout-ms``."""
 _UNSUPPORTED: Final = "UPGRADE_INCOMPLETE"
+_UNSUPPORTED_STATUSES: Final = (404, 415, 421)
+"""The responses of release 0.2.0 to an unknown call, to a binary message and to an unknown host name."""
 
 
 class HttpUnsupported(Z4Error):
@@ -63,7 +67,8 @@ class _Pool:
         self.current: str | None = None
         self.failed = ""
         """The address that failed most recently, which a search probes last."""
-        self.idle: dict[str, list[HTTPConnection]] = {}
+        self.idle: dict[tuple[str | None, int], list[HTTPConnection]] = {}
+        """The connections that can be reused, by `_pool_key`."""
         self.busy: set[HTTPConnection] = set()
         self.tls: tuple[object, ssl.SSLContext] | None = None
         """The fingerprint of the TLS files, and the context that was built from them."""
@@ -85,7 +90,7 @@ class HttpConnection:
         """Validate the endpoints and credentials, without connecting. See `ClusterConnection`."""
         access.check_all(endpoints)
         if access.tls is not None:
-            access.tls.ssl_context()
+            access.tls.read_files()
         self._access = access
         self._latest_pool = _Pool(endpoints)
         self._is_closed = False
@@ -97,6 +102,11 @@ class HttpConnection:
             inherited = self._latest_pool.discovery
             self._latest_pool = _Pool(inherited.endpoints, inherited.cluster_id)
         return self._latest_pool
+
+    @property
+    def cluster_id(self) -> str:
+        """Return the ID of the client's cluster, or an empty string until an endpoint has reported one."""
+        return self._pool.discovery.cluster_id
 
     def close(self) -> None:
         """Abort this process's calls and watches in flight, and reject further ones."""
@@ -192,11 +202,10 @@ class HttpConnection:
         pool = self._pool
         endpoint = pool.current
         with suppress(KeyError, IndexError):
-            idle = pool.idle[endpoint or ""]
+            idle = pool.idle[_pool_key(endpoint)]
             connection = idle.pop()
             if not _is_open(connection):
                 connection.close()
-                pool.close_idle()
                 return None
             idle.append(connection)
         return endpoint
@@ -312,7 +321,7 @@ class HttpConnection:
             raise AttemptFailed(StatusCode.UNAVAILABLE, f"{endpoint}: {error}", was_sent=was_sent) from None
         finally:
             pool.busy.discard(connection)
-            idle = pool.idle.setdefault(endpoint, [])
+            idle = pool.idle.setdefault(_pool_key(endpoint), [])
             is_wanted = len(idle) < _MAX_IDLE_CONNECTIONS and not self._is_closed
             if is_reusable and is_wanted and connection.sock is not None:
                 idle.append(connection)
@@ -323,7 +332,7 @@ class HttpConnection:
         """Return an idle connection to `endpoint`, or a new one that is not connected yet."""
         pool, tls = self._pool, self._access.tls
         with suppress(KeyError, IndexError):
-            while not _is_open(connection := pool.idle[endpoint].pop()):
+            while not _is_open(connection := pool.idle[_pool_key(endpoint)].pop()):
                 connection.close()
             return connection
         if tls is None:
@@ -339,6 +348,45 @@ class HttpConnection:
         return HTTPSConnection(endpoint, context=pool.tls[1])
 
 
+class AdaptiveConnection(ClusterConnection):
+    """An asyncio connection that makes its unary calls over HTTP, in threads, if gRPC cannot run."""
+
+    def __init__(self, endpoints: Sequence[str], access: Access) -> None:
+        super().__init__(endpoints, access)
+        self.http = HttpConnection(endpoints, access)
+
+    async def call(
+        self,
+        path: str,
+        request: Message | bytes,
+        response: type[R],
+        timeout_s: float,
+        *,
+        is_long_running: bool = False,
+    ) -> R:
+        """Send a unary call. See `ClusterConnection.call`."""
+        if can_use_grpc():
+            return await super().call(path, request, response, timeout_s, is_long_running=is_long_running)
+        return await asyncio.to_thread(
+            self.http.call, path, request, response, timeout_s, is_long_running=is_long_running
+        )
+
+    async def close(self) -> None:
+        """Abort all calls in flight, and reject further calls."""
+        self.http.close()
+        await super().close()
+
+
+def has_cooperative_sockets() -> bool:
+    """Return True if gevent or a similar library has replaced the sockets of the standard library."""
+    return socket.socket.__module__ != "socket"
+
+
+def _pool_key(endpoint: str | None) -> tuple[str | None, int]:
+    """Return the key of the idle connections that the caller may use. gevent ties a socket to its thread."""
+    return endpoint, threading.get_native_id() if has_cooperative_sockets() else 0
+
+
 def _is_open(connection: HTTPConnection) -> bool:
     """Return True if an idle connection has received neither data nor an end of file."""
     try:
@@ -352,15 +400,15 @@ def _is_open(connection: HTTPConnection) -> bool:
 
 def _decode_failure(path: str, reply: HTTPResponse) -> AttemptFailed:
     """Convert an error response. If a proxy generated it, the request may have reached a peer."""
+    body, status = reply.read(), f"HTTP status {reply.status} {reply.reason}"
     try:
-        error = json.loads(reply.read())
-        failure = AttemptFailed(
-            _CODES[error["code"]], error["message"], error["reason"], error.get("field", "")
-        )
+        error = json.loads(body)
+        code, message, reason = _CODES[error["code"]], error["message"], error["reason"]
+        failure = AttemptFailed(code, message, reason, error.get("field", ""))
     except (ValueError, KeyError, TypeError):
-        return AttemptFailed(StatusCode.UNAVAILABLE, f"unexpected HTTP status {reply.status} {reply.reason}")
-    if failure.code is StatusCode.UNIMPLEMENTED and reply.status == HTTPStatus.NOT_FOUND:
-        message = f"the peer does not support {path} over HTTP; upgrade all peers of the cluster"
+        failure = AttemptFailed(StatusCode.UNAVAILABLE, f"unexpected {status}")
+    if reply.status in _UNSUPPORTED_STATUSES and failure.code is not StatusCode.NOT_FOUND:
+        message = f"the peer does not support {path} ({status}); upgrade all peers of the cluster"
         return AttemptFailed(StatusCode.UNIMPLEMENTED, message, _UNSUPPORTED)
     return failure
 

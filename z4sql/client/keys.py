@@ -29,10 +29,10 @@ import grpc
 from z4sql.client.connection import AttemptFailed, ClusterConnection
 from z4sql.client.errors import (
     AccessDenied,
-    InvalidArgument,
     NotFound,
     Unavailable,
     Z4Error,
+    invalid,
 )
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import build_message, to_ms
@@ -360,7 +360,7 @@ class AsyncKeys:
                 if not self._connection.on_call_failed(endpoint, error.code(), has_response=has_response):
                     raise AttemptFailed.from_rpc_error(error).to_error() from None
             except asyncio.CancelledError:
-                # gRPC also raises this error if the channel was closed, for example before a fork.
+                # gRPC also raises this error if the channel was closed, for example to reload certificates.
                 task = asyncio.current_task()
                 if task is None or task.cancelling():
                     raise
@@ -626,5 +626,5 @@ def _to_ttl_ms(ttl: timedelta) -> int:
     """Return `ttl` in milliseconds. Raise `InvalidArgument` unless it is positive and at most 366 days."""
     ttl_ms = to_ms(ttl, "ttl", _MAX_TTL_S * 1_000)
     if not ttl_ms:
-        raise InvalidArgument("ttl: must be at least 1 ms")
+        raise invalid("ttl", "must be at least 1 ms")
     return ttl_ms

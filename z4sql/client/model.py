@@ -15,7 +15,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from z4sql.client.errors import InvalidArgument
+from z4sql.client.errors import invalid
 from z4sql.proto import z4_pb2 as pb
 
 UINT32_MAX = (1 << 32) - 1
@@ -439,11 +439,9 @@ def to_ms(duration: timedelta, field_name: str, limit_ms: int = _MAX_MS) -> int:
         raise TypeError(f"{field_name}: must be a timedelta, got {type(duration).__name__}")
     duration_ms = -(-duration // timedelta(milliseconds=1))
     if duration < timedelta(0):
-        raise InvalidArgument(f"{field_name}: must not be negative, got {duration.total_seconds():g} s")
+        raise invalid(field_name, f"must not be negative, got {duration.total_seconds():g} s")
     if duration_ms > limit_ms:
-        raise InvalidArgument(
-            f"{field_name}: must not exceed {timedelta(milliseconds=limit_ms)}, got {duration}"
-        )
+        raise invalid(field_name, f"must not exceed {timedelta(milliseconds=limit_ms)}, got {duration}")
     return duration_ms
 
 
@@ -454,9 +452,7 @@ def encode_limit(limit: int | EllipsisType | None, field_name: str) -> int | Non
         InvalidArgument: `limit` is negative.
     """
     if isinstance(limit, int) and limit < 0:
-        raise InvalidArgument(
-            f"{field_name}: must not be negative, got {limit}; pass None to remove the limit"
-        )
+        raise invalid(field_name, f"must not be negative, got {limit}; pass None to remove the limit")
     if limit is ...:
         return None
     return -1 if limit is None else limit
@@ -557,15 +553,15 @@ def _check_scalar(name: str, kind: int, expected_type: type, value: object) -> N
     if kind in _INTEGER_RANGES and isinstance(value, int):
         minimum, maximum = _INTEGER_RANGES[kind]
         if value < minimum:
-            raise InvalidArgument(
-                f"{name}: must {f'be at least {minimum}' if minimum else 'not be negative'}, got {value}"
+            raise invalid(
+                name, f"must {f'be at least {minimum}' if minimum else 'not be negative'}, got {value}"
             )
         if value > maximum:
-            raise InvalidArgument(f"{name}: the value {value} is too large")
+            raise invalid(name, f"the value {value} is too large")
 
 
 def _check_unicode(name: str, text: str) -> None:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise InvalidArgument(f"{name}: must be valid Unicode, but contains a lone surrogate") from None
+        raise invalid(name, "must be valid Unicode, but contains a lone surrogate") from None

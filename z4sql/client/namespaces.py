@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from z4sql.client.connection import BulkCall, ClusterConnection
 from z4sql.client.errors import (
-    InvalidArgument,
+    invalid,
 )
 from z4sql.client.model import (
     ConnectedConsumer,
@@ -214,7 +214,7 @@ class AsyncNamespaces:
         """
         request = build_message(pb.ListLimitsRequest, _ARGUMENT_NAMES, namespace=name, limit_key=limit_key)
         if not limit_key:
-            raise InvalidArgument("limit_key: must not be empty")
+            raise invalid("limit_key", "must not be empty")
         return Limit.from_message((await self._list_limits(request)).limits[0])
 
     async def limits(self, name: str) -> AsyncIterator[Limit]:
@@ -348,7 +348,7 @@ def _encode_seconds(duration: timedelta | EllipsisType, name: str) -> int | None
         return None
     seconds, fraction_ms = divmod(to_ms(duration, name), 1_000)
     if fraction_ms:
-        raise InvalidArgument(f"{name}: must be a whole number of seconds, got {duration.total_seconds()} s")
+        raise invalid(name, f"must be a whole number of seconds, got {duration.total_seconds()} s")
     return seconds
 
 
@@ -359,7 +359,7 @@ def _encode_rate_limit(
     fields = {}
     for name, value in ((f"rate_limit{suffix}", rate), (f"burst{suffix}", burst)):
         if value == "" or (isinstance(value, int | float) and not value > 0):
-            raise InvalidArgument(f"{name}: must be positive, got {value!r}; pass None to remove the limit")
+            raise invalid(name, f"must be positive, got {value!r}; pass None to remove the limit")
         if value is not ...:
             fields[f"{name}_text" if value is rate and isinstance(value, str) else name] = value or 0
     return fields

@@ -19,17 +19,18 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, Literal, TypeVar
 
 from z4sql.client.async_client import AsyncClient
 from z4sql.client.attempts import Attempt, Middleware, WrappedHandler, flatten_errors
-from z4sql.client.connection import Tls, TokenFile, check_threads
+from z4sql.client.connection import Tls, TokenFile
 from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.credit import MAX_PREFETCH
 from z4sql.client.consumer.leases import Delivery, LeaseRenewer
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
 from z4sql.client.errors import Dead, NotFound, Retry, Snooze, Z4Error, format_error
+from z4sql.client.forks import check_threads
 from z4sql.client.handlers import (
     DaemonThreads,
     HandlerRun,
@@ -77,26 +78,28 @@ class Worker:
 
     def __init__(
         self,
-        endpoints: str | Sequence[str] = "127.0.0.1:6355",
+        endpoints: str | Sequence[str] | None = None,
         *,
         name: str = "",
         grace_s: float = 30.0,
         timeout_s: float = 10.0,
-        token: str | TokenFile = "",
-        tls: Tls | None = None,
+        token: str | TokenFile | None = None,
+        tls: Tls | Literal[False] | None = None,
         middleware: Sequence[Middleware] = (),
     ) -> None:
         """Create a worker. It validates the connection settings and connects when it is run.
 
         Args:
-            endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``127.0.0.1:6355``).
+            endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``Z4_ENDPOINT``, or else
+                ``127.0.0.1:6355``).
             name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
             grace_s: How long running handlers may continue after the worker is stopped, in seconds (default:
                 30).
             timeout_s: The timeout of each call in seconds, including its retries (default: 10).
-            token: The access token (default: none). It requires `tls` unless the endpoints are loopback
-                addresses.
-            tls: The TLS configuration (default: plaintext connections).
+            token: The access token (default: ``Z4_TOKEN``, or else the file ``Z4_TOKEN_FILE``, or else none).
+                It requires `tls` unless the endpoints are loopback addresses.
+            tls: The TLS configuration, or False for plaintext (default: TLS with the CA certificate in
+                ``Z4_TLS_CA_FILE``, or else plaintext).
             middleware: Functions that take the `Attempt` and return a context manager (default: none). The
                 managers are entered in order around every attempt, in the handler's thread or process. They
                 can see, replace or suppress its exception. Async context managers require async handlers.
@@ -106,7 +109,7 @@ class Worker:
         self._grace_s = grace_s
         self._timeout_s = timeout_s
         self._token = token
-        self._tls = tls
+        self._tls: Tls | Literal[False] | None = tls
         self._middleware = tuple(middleware)
         self._registrations: list[_Registration] = []
         self._lock = threading.Lock()

@@ -87,12 +87,12 @@ class TestCluster:
     def client(self) -> Client:
         """A blocking client, which is created on first use and closed with the cluster."""
         if self._client is None:
-            self._client = Client(self.address, timeout_s=self._timeout_s)
+            self._client = Client(self.address, timeout_s=self._timeout_s, token="", tls=False)
         return self._client
 
     def async_client(self) -> AsyncClient:
         """Return a new asyncio client for the cluster. The caller must close it."""
-        return AsyncClient(self.address, timeout_s=self._timeout_s)
+        return AsyncClient(self.address, timeout_s=self._timeout_s, token="", tls=False)
 
     def start(self) -> None:
         """Start the peer, and wait until it accepts calls.

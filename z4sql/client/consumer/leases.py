@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.consumer.stalls import StallDetector
-from z4sql.client.errors import MAX_DELAY_S, InvalidArgument, format_error
+from z4sql.client.errors import MAX_DELAY_S, format_error, invalid
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import Task, to_lease_ms, to_ms
 from z4sql.client.worker_log import log
@@ -267,7 +267,7 @@ def encode_result(result: bytes | str) -> bytes:
         raise TypeError(f"result: must be bytes or str, got {type(value).__name__}")
     content = value.encode(errors="replace") if isinstance(value, str) else value
     if len(content) > MAX_RESULT_BYTES:
-        raise InvalidArgument(f"result: must be at most {MAX_RESULT_BYTES} bytes, got {len(content)}")
+        raise invalid("result", f"must be at most {MAX_RESULT_BYTES} bytes, got {len(content)}")
     return content
 
 

@@ -140,6 +140,11 @@ class TableReference(_Shared):
         """All of the table's columns, in the order in which ``*`` expands them."""
         return [BoundColumn(self, name) for name in self.columns]
 
+    @property
+    def computed(self) -> list[BoundColumn]:
+        """The columns that a query can name although ``*`` omits them."""
+        return [BoundColumn(self, one.name) for one in self.definition.computed] if self.definition else []
+
     def column(self, name: str) -> BoundColumn | None:
         """Return the column called ``name``, ignoring case, or None if there is none."""
         if self.definition is not None:
@@ -412,7 +417,9 @@ class _NameScope:
     def columns(self, name: str) -> tuple[BoundColumn, ...]:
         """Return the visible columns of this block that are called ``name``."""
         columns = [column for each in self.tables if (column := each.column(name)) is not None]
-        return tuple(column for column in columns if column in self.visible)
+        return tuple(
+            column for column in columns if column in self.visible or column in column.table.computed
+        )
 
     def _is_grouped(self, column: BoundColumn) -> bool:
         """Return whether HAVING can reference ``column``.
@@ -889,7 +896,7 @@ def functionally_dependent_columns(block: QueryBlock) -> frozenset[BoundColumn]:
         for table in block.tables:
             keys = _keys(table)
             if keys and known.issuperset(keys):
-                more.update(table.visible)
+                more.update(table.visible, table.computed)
         if more <= known:
             return frozenset(column for column in known if column is not None)
         known |= more

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from z4sql.sql.catalog.definitions import read_tables
-from z4sql.sql.values.types import ColumnDefinition, Kind
+from z4sql.sql.values.types import ColumnDefinition, Kind, SqlType
 from z4sql.tasks.record import STATE_NAMES, State
 
 DATABASE = "z4"
@@ -57,7 +57,9 @@ _DEFINITIONS: Final = {
     table.name: replace(table, columns=tuple(_column(table.name, one) for one in table.columns))
     for table in read_tables("z4_tables.txt")
 }
-TASKS = replace(_DEFINITIONS["tasks"], bounded=True, aliases={"queue": "namespace"})
+PAYLOAD_JSON: Final = ColumnDefinition("payload_json", SqlType(Kind.JSON), "json")
+"""The payload as a JSON document, or NULL. ``SELECT *`` omits it, because it would parse every payload."""
+TASKS = replace(_DEFINITIONS["tasks"], bounded=True, aliases={"queue": "namespace"}, computed=(PAYLOAD_JSON,))
 TASK_EVENTS = replace(
     _DEFINITIONS["task_events"],
     bounded=True,

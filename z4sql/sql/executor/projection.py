@@ -162,7 +162,7 @@ def projection(
     needles = _exact_needles(table)
     if needles is None:
         return None
-    if any(not column.original_name for column in lowered.columns):
+    if any(column.original_name not in use.columns for column in lowered.columns):
         return None
     if any(column.type.kind is Kind.TIMESTAMP for column in lowered.columns) and (
         fixed_offset_us(context.time_zone) != 0

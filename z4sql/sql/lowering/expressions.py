@@ -22,7 +22,7 @@ from z4sql.sql.binder.expression_types import Rule, Types, define
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, unsupported
 from z4sql.sql.lowering.long_values import LongValues, Sized, compares_huge_values
-from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause
+from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause, sql
 from z4sql.sql.lowering.typed import Typed, to_local, with_arguments_once
 from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us, naive_text
 from z4sql.sql.values.types import Kind, SqlType, TableDefinition
@@ -294,6 +294,9 @@ class Lowering:
         if column in self.columns:
             return self.columns[column]
         node: Node = Column(column.table.engine_alias, column.name)
+        if column in column.table.computed:
+            payload = self.value(BoundColumn(column.table, "payload"))
+            node = sql("{}::json", call("my_payload_json", payload))
         found, zone = Typed(node, self.types.of_column(column)), self.context.time_zone
         if found.kind is Kind.TIMESTAMP and column.table.definition is not None:
             # Catalog tables store timestamps in UTC.

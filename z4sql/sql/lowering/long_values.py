@@ -90,7 +90,9 @@ class LongValues:
         elif operands:
             size_bytes = min(_result_bytes(node, operands), _UNKNOWN_BYTES)
         elif isinstance(node, exp.Column) and (column := column_of(node)) is not None:
-            stored_bytes = _LONG_BYTES if value.kind is Kind.BINARY else _SHORT_BYTES
+            stored_bytes = (
+                _LONG_BYTES if value.kind is Kind.BINARY or column in column.table.computed else _SHORT_BYTES
+            )
             is_derived = column.table.definition is None
             size_bytes = self._columns.setdefault(column, self.longest_bytes if is_derived else stored_bytes)
         else:

@@ -128,6 +128,8 @@ class TableDefinition:
     """
     comment: str = ""
     aliases: dict[str, str] = field(default_factory=dict, hash=False)
+    computed: tuple[ColumnDefinition, ...] = ()
+    """Columns that a query computes from others. Neither ``*`` nor the schema tables list them."""
 
     def column(self, name: str) -> ColumnDefinition | None:
         """Return the column with this name or alias, ignoring case, or None if there is none."""
@@ -136,7 +138,7 @@ class TableDefinition:
         for column in self.columns:
             if column.name.lower() == wanted:
                 return column
-        return None
+        return next((column for column in self.computed if column.name == wanted), None)
 
 
 @dataclass(slots=True, frozen=True)

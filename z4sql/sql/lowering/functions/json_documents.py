@@ -163,6 +163,15 @@ def json_or_null(text: str, function: str) -> str | None:
         return None
 
 
+@in_python("my_payload_json")
+def payload_json(payload: bytes) -> str | None:
+    """Return a payload as a canonical document, or None if MySQL would not accept it as JSON."""
+    try:
+        return canonical(read_json(payload.decode()))
+    except (ValueError, UdfError):
+        return None
+
+
 @in_python("my_json_valid")
 def json_valid(text: str) -> bool:
     """Implement JSON_VALID: return whether ``text`` is valid JSON.

@@ -40,7 +40,7 @@ from z4sql.versions import RELEASE
 
 _TOPICS: Final = {
     "services": ("server", "push", "archive"),
-    "development": ("demo", "up"),
+    "development": ("dev", "demo", "up"),
     "security": ("user", "certs"),
     "disaster recovery": ("restore", "recover"),
 }
@@ -78,6 +78,10 @@ def make_parser() -> argparse.ArgumentParser:
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     _add_server(_add_command(commands, "server", "run a peer", "--peer-id peer1 --bootstrap-cluster"))
+    dev = _add_command(commands, "dev", "run one local peer for development", "--data-dir .z4")
+    dev.add_argument(
+        "--data-dir", type=Path, metavar="DIR", help="directory for the data (default: a temporary directory)"
+    )
     _add_demo(_add_command(commands, "demo", "run a local three-peer cluster with sample data", "--once"))
     up = _add_command(commands, "up", "run a local cluster defined in a YAML file", "examples/cluster.yaml")
     up.add_argument("file", type=Path, metavar="FILE", help="cluster definition; see examples/cluster.yaml")
@@ -165,6 +169,8 @@ def _run(arguments: Sequence[str] | None) -> int:
     match options.command:
         case "server":
             return _server(options)
+        case "dev":
+            return _dev(options)
         case "demo":
             return _demo(options)
         case "up":
@@ -228,6 +234,13 @@ def _server(options: argparse.Namespace) -> int:
 
         threading.Thread(target=stop_on_stdin_eof, daemon=True).start()
     return run(settings, read_settings=read_settings)
+
+
+def _dev(options: argparse.Namespace) -> int:
+    _open_closed_streams()
+    with pause_garbage_collection():
+        from z4sql.cli.dev.single_peer import run
+    return run(options.data_dir)
 
 
 def _demo(options: argparse.Namespace) -> int:

@@ -37,7 +37,7 @@ def run(
     Args:
         settings: The peer's configuration.
         read_settings: Loads the settings again on SIGHUP and may raise `ConfigError`. Only the log level is
-            taken from the result.
+            taken from the result. If it is None, SIGHUP stops the peer.
         clocks: See `Peer`. The default is the system's clocks.
         formation_wait_s: See `Peer`.
 
@@ -50,16 +50,17 @@ def run(
     tune_memory(middle_generation_threshold=3)
     raise_open_file_limit()
     try:
-        return uvloop.run(
-            _serve(settings, read_settings or (lambda: settings), clocks or HostClocks(), formation_wait_s)
-        )
+        return uvloop.run(_serve(settings, read_settings, clocks or HostClocks(), formation_wait_s))
     except (UnusableSettingError, StorageError, AccessFileError, OSError) as problem:
         print(f"z4 server: {problem}{describe_remedy(problem)}", file=sys.stderr)
         return 1
 
 
 async def _serve(
-    settings: Settings, read_settings: Callable[[], Settings], clocks: HostClocks, formation_wait_s: float
+    settings: Settings,
+    read_settings: Callable[[], Settings] | None,
+    clocks: HostClocks,
+    formation_wait_s: float,
 ) -> int:
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(_on_fault)
@@ -70,7 +71,7 @@ async def _serve(
     on_terminal = sys.stderr.isatty()
 
     def on_sighup() -> None:
-        if on_terminal and not sys.stderr.isatty():
+        if read_settings is None or (on_terminal and not sys.stderr.isatty()):
             # The terminal was closed, so the signal is a real hangup and not a request to reload.
             stopping.set()
             return

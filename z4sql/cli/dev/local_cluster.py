@@ -217,7 +217,7 @@ class LocalCluster:
             ClusterFailed: If the peer exits or `timeout_s` seconds pass.
         """
         deadline = time.monotonic() + timeout_s
-        while not is_serving_sql(peer):
+        while not is_serving_sql(peer.ports.sql):
             self._check(peer, deadline, "its SQL port is not responding")
             time.sleep(0.02)
 
@@ -228,10 +228,10 @@ class LocalCluster:
             raise ClusterFailed(f"{peer.name}: {problem}: see {peer.log}")
 
 
-def is_serving_sql(peer: PeerProcess) -> bool:
-    """Return True if the peer's MySQL port accepts a connection and sends its handshake."""
+def is_serving_sql(port: int) -> bool:
+    """Return True if a local MySQL port accepts a connection and sends its handshake."""
     try:
-        with socket.create_connection(("127.0.0.1", peer.ports.sql), timeout=1.0) as connection:
+        with socket.create_connection(("127.0.0.1", port), timeout=1.0) as connection:
             return bool(connection.recv(5))
     except OSError:
         return False

@@ -175,7 +175,7 @@ def _print_peers(cluster: LocalCluster, with_sql: Collection[str]) -> None:
 def _check_readiness(peer: PeerProcess, *, has_sql: bool) -> str:
     try:
         with _DIRECT_OPENER.open(f"http://127.0.0.1:{peer.ports.metrics}/readyz", timeout=_PROBE_TIMEOUT_S):
-            return "" if not has_sql or is_serving_sql(peer) else "its SQL port is not responding"
+            return "" if not has_sql or is_serving_sql(peer.ports.sql) else "its SQL port is not responding"
     except HTTPError as response:
         return response.read().decode().strip()
     except OSError:

@@ -1,0 +1,63 @@
+"""Tests for ``z4 dev``."""
+
+from __future__ import annotations
+
+import re
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pymysql
+import pytest
+
+from z4sql.client import Client
+
+COMMAND = [sys.executable, "-m", "z4sql.cli.z4", "dev"]
+
+
+@contextmanager
+def _run_dev(*arguments: str, stop: signal.Signals = signal.SIGINT) -> Iterator[dict[str, str]]:
+    """Yield the lines of the banner by their first word. The usual service and peer ports are taken."""
+    with ExitStack() as stack:
+        for port in (6355, 6356):
+            with suppress(OSError):
+                stack.enter_context(socket.create_server(("127.0.0.1", port)))
+        process = stack.enter_context(
+            subprocess.Popen([*COMMAND, *arguments], stdout=subprocess.PIPE, text=True)
+        )
+        try:
+            lines = [process.stdout.readline() for _ in range(7)]
+            yield dict(line.strip().split(maxsplit=1) for line in lines[2:])
+        finally:
+            process.send_signal(stop)
+    assert process.returncode == 0
+
+
+def test_dev_serves_the_printed_addresses_and_deletes_its_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    with _run_dev(stop=signal.SIGHUP) as banner:
+        monkeypatch.setenv("Z4_ENDPOINT", banner["Endpoint"].partition("=")[2])
+        with Client(timeout_s=60) as client:
+            client.create("mail", payload=b'{"user": {"email": "a@b.c"}}')
+        port = int(re.findall(r"-P (\d+)", banner["SQL"])[0])
+        with pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4") as connection:
+            cursor = connection.cursor()
+            cursor.execute("SELECT payload_json->>'$.user.email' FROM due_next")
+            assert cursor.fetchall() == (("a@b.c",),)
+    assert not Path(banner["Log"]).parent.exists()
+
+
+@pytest.mark.long
+def test_dev_keeps_its_data_directory_across_a_change_of_ports(tmp_path: Path) -> None:
+    for count in (1, 2):
+        with _run_dev("--data-dir", str(tmp_path)) as banner:
+            with Client(banner["Endpoint"].partition("=")[2], timeout_s=60) as client:
+                client.create("mail")
+                assert len(list(client.list("mail"))) == count
+            second = subprocess.run(
+                [*COMMAND, "--data-dir", tmp_path], capture_output=True, text=True, check=False
+            )
+            assert (second.returncode, second.stdout, second.stderr[:7]) == (1, "", "z4 dev:")

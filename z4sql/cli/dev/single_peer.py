@@ -1,0 +1,98 @@
+"""``z4 dev``: runs one peer for development in this process, without any configuration."""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import astuple
+from pathlib import Path
+from typing import Final
+
+from z4sql.cli.dev.local_cluster import PeerPorts, default_ports, free_ports, is_serving_sql, reserve_ports
+from z4sql.client import Client, Z4Error
+from z4sql.server import main
+from z4sql.server.config import load
+
+_POLL_S: Final = 0.02
+
+
+def run(data_dir: Path | None) -> int:
+    """Run a peer until a signal stops it, and return the exit code.
+
+    ``Z4_*`` variables are ignored, because they probably describe another cluster.
+    """
+    with ExitStack() as stack:
+        try:
+            directory = data_dir or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="z4-dev-")))
+            directory.mkdir(parents=True, exist_ok=True)
+            with _redirect_stderr(log := directory / "log"):
+                code = _serve(directory, is_temporary=data_dir is None)
+        except OSError as problem:
+            print(f"z4 dev: {problem}", file=sys.stderr)
+            return 1
+        if code:
+            errors = [line for line in log.read_text(errors="replace").splitlines() if line.startswith("z4 ")]
+            print(errors[-1].replace("z4 server", "z4 dev", 1), file=sys.stderr)
+        return code
+
+
+def _serve(directory: Path, *, is_temporary: bool) -> int:
+    ports = _choose_ports()
+    flags = {
+        "peer_id": "peer1",
+        "peer_advertise_addr": f"127.0.0.1:{ports.peer}",
+        "bootstrap_cluster": True,
+        "db_data_dir": directory / "db",
+        "peer_data_dir": directory / "peer",
+        "service_port": ports.service,
+        "peer_port": ports.peer,
+        "sql_port": ports.sql,
+        "metrics_port": ports.metrics,
+    }
+    data = f"{directory} (deleted on exit; use --data-dir to keep it)" if is_temporary else directory
+    banner = (
+        "z4 is ready. Press Ctrl-C to stop it.\n\n"
+        f"  Console   http://127.0.0.1:{ports.service}/\n"
+        f"  Endpoint  export Z4_ENDPOINT=127.0.0.1:{ports.service}\n"
+        f"  SQL       mysql -h 127.0.0.1 -P {ports.sql} -u root z4\n"
+        f"  Data      {data}\n"
+        f"  Log       {directory / 'log'}"
+    )
+    threading.Thread(target=_print_when_ready, args=(ports, banner), daemon=True).start()
+    return main.run(load(flags, {"Z4_DISK_RESERVE": "32MB"}), formation_wait_s=0)
+
+
+def _choose_ports() -> PeerPorts:
+    """Return the usual ports, with a free port in place of each one that is taken."""
+    (usual,) = default_ports(1)
+    if not (taken := reserve_ports([usual])):
+        return usual
+    pairs = zip(astuple(usual), astuple(free_ports(1)[0]), strict=True)
+    return PeerPorts(*(free if port in taken else port for port, free in pairs))
+
+
+def _print_when_ready(ports: PeerPorts, banner: str) -> None:
+    with Client(f"127.0.0.1:{ports.service}", timeout_s=5 * _POLL_S, token="", tls=False) as client:
+        while True:
+            with suppress(Z4Error):
+                if client.cluster_info().leader_id and is_serving_sql(ports.sql):
+                    break
+            time.sleep(_POLL_S)
+    print(banner, flush=True)
+
+
+@contextmanager
+def _redirect_stderr(log: Path) -> Iterator[None]:
+    """Append standard error to `log`, including that of the SQL process."""
+    with log.open("ab") as file, os.fdopen(os.dup(2), "wb") as original:
+        os.dup2(file.fileno(), 2)
+        try:
+            yield
+        finally:
+            sys.stderr.flush()
+            os.dup2(original.fileno(), 2)

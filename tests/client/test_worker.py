@@ -510,7 +510,7 @@ for begin in (in_process, lambda: Client(sys.argv[1]), lambda: AsyncClient(sys.a
     ended = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True)
     assert "Exception in thread" not in ended.stderr
     works = patch == "thread=False, select=False"
-    assert ended.stdout.count("patch_all(thread=False, select=False)") == (0 if works else 3), ended
+    assert ended.stdout.count("patch_all(thread=False, select=False)") == (0 if works else 1), ended
     assert ended.stdout.count("patch_all(thread=False, select=False, os=False, signal=False)") == 1, ended
     assert bool(cluster.client.change_tasks("gevent", "purge", states=["done"])) is works
 

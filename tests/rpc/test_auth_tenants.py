@@ -69,7 +69,7 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess
         for peer in cluster.peers:
             wait_for(lambda peer=peer: http(peer, "/readyz")[0] == 200, 60, "a ready peer")
             wait_for(lambda peer=peer: is_writable(peer), 60, "a key store")
-        wait_for(lambda: is_serving_sql(cluster.peers[0]), 60, "the SQL port")
+        wait_for(lambda: is_serving_sql(cluster.peers[0].ports.sql), 60, "the SQL port")
         yield cluster.peers
 
 

@@ -58,7 +58,7 @@ def test_peer_stores_delivers_and_queries_tasks_without_linux_only_calls(tmp_pat
         (peer,) = cluster.members
         peer.environment["PYTHONPATH"] = str(tmp_path)
         cluster.form()
-        wait_for(lambda: is_serving_sql(peer), 20, "the SQL port")
+        wait_for(lambda: is_serving_sql(peer.ports.sql), 20, "the SQL port")
         with Client(peer.service_address) as client:
             task_id = client.create("mail", payload=b"hello")
             with client.consume("mail") as deliveries:

@@ -74,6 +74,7 @@ nav:
   - How-to guides:
       - how-to/index.md
       - Create tasks:
+          - how-to/run-a-development-server.md
           - how-to/connect-from-python.md
           - how-to/create-and-change-tasks.md
           - how-to/schedule-recurring-tasks.md

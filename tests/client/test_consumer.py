@@ -16,6 +16,7 @@ from tests.client.breaking_proxy import BreakingProxy, pin
 from z4sql.client import (
     AsyncClient,
     Client,
+    Closed,
     Delivery,
     InvalidArgument,
     NewTask,
@@ -140,7 +141,7 @@ async def test_closing_a_consumer_releases_unsettled_tasks(client: AsyncClient) 
 
 
 async def test_errors_identify_invalid_arguments_and_unreachable_endpoints(client: AsyncClient) -> None:
-    with pytest.raises(InvalidArgument, match="namespaces"):
+    with pytest.raises(InvalidArgument, check=lambda error: error.field == "start.namespaces"):
         async with client.consume([]):
             pass
     with pytest.raises(ValueError, match="prefetch: must be between"):
@@ -164,7 +165,7 @@ async def test_delivery_stays_open_when_a_nack_or_extension_is_rejected(client: 
     async with client.consume("open") as deliveries:
         delivery = await anext(deliveries)
         for delay in (timedelta(seconds=-1), timedelta(days=367)):
-            with pytest.raises(InvalidArgument, match="^delay: must not"):
+            with pytest.raises(InvalidArgument, check=lambda error: error.field == "delay"):
                 await delivery.nack("later", delay=delay)
         with pytest.raises(InvalidArgument, match="lease_ms"):
             await delivery.extend(timedelta(days=8))
@@ -180,10 +181,10 @@ async def test_closing_the_client_fails_pending_and_later_calls(cluster: TestClu
         await asyncio.sleep(0.05)
         await client.close()
         async with asyncio.timeout(20):
-            with pytest.raises(Z4Error, match="the client is closed"):
+            with pytest.raises(Closed):
                 await waiting
     for late in (client.create("closed"), client.get("closed", "0" * 26), client.namespaces.get("closed")):
-        with pytest.raises(Z4Error, match="the client is closed"):
+        with pytest.raises(Closed):
             await late
 
 
@@ -248,7 +249,7 @@ def test_closing_a_blocking_client_unblocks_waiting_threads(cluster: TestCluster
     client.close()
     thread.join(60)
     assert not thread.is_alive() and str(ends[0]) == "the client is closed"
-    with pytest.raises(Z4Error, match="the client is closed"):
+    with pytest.raises(Closed):
         client.create("closed")
 
 
@@ -397,14 +398,14 @@ async def test_single_task_changes_respect_state_and_etag(client: AsyncClient) -
     task = await client.get("changed", task_id)
     moved = await client.reschedule("changed", task_id, task.deliver_at + timedelta(hours=1), etag=task.etag)
     assert moved.next_attempt_at == task.deliver_at + timedelta(hours=1) and moved.etag != task.etag
-    with pytest.raises(PreconditionFailed, match="etag"):
+    with pytest.raises(PreconditionFailed, check=lambda error: error.field == "etag"):
         await client.cancel("changed", task_id, etag=task.etag)
     updated = await client.update("changed", task_id, metadata={"b": "2"}, payload=b"new")
     assert (updated.metadata, updated.payload) == ({"b": "2"}, b"new")
     unchanged = await client.update("changed", task_id, payload=b"newer")
     assert (unchanged.metadata, unchanged.payload) == ({"b": "2"}, b"newer")
     assert (await client.cancel("changed", task_id)).state == "canceled"
-    with pytest.raises(PreconditionFailed, match="canceled"):
+    with pytest.raises(PreconditionFailed, check=lambda error: error.reason == "WRONG_STATE"):
         await client.run_now("changed", task_id)
     redriven = await client.redrive("changed", task_id)
     assert (redriven.state, redriven.attempts) == ("scheduled", 0)
@@ -422,7 +423,7 @@ async def test_change_tasks_counts_and_changes_a_time_range(client: AsyncClient)
     assert await client.change_tasks("range", "cancel", **bounds) == 2
     assert [task.state async for task in client.list("range")] == ["scheduled", "canceled", "canceled"]
     assert await client.change_tasks("range", "purge", states=["canceled"]) == 2
-    with pytest.raises(InvalidArgument, match="change"):
+    with pytest.raises(InvalidArgument, check=lambda error: error.field == "change"):
         await client.change_tasks("range", "explode")
 
 
@@ -441,7 +442,7 @@ async def test_a_paused_namespace_delivers_nothing_until_it_is_resumed(client: A
     assert "paused" in names and names == sorted(names)
     changed = await client.namespaces.set("paused", max_attempts=7)
     assert (changed.max_attempts, changed.ack_deadline) == (7, timedelta(minutes=5))
-    with pytest.raises(InvalidArgument, match="max_attempts"):
+    with pytest.raises(InvalidArgument, check=lambda error: error.field == "max_attempts"):
         await client.namespaces.set("paused", max_attempts=0)
 
 

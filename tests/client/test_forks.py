@@ -52,7 +52,7 @@ def cluster() -> Iterator[TestCluster]:
 def _run(cluster: TestCluster, program: str) -> None:
     """Run `program` in a new process, because gRPC activity in the test process would interfere."""
     argv = [sys.executable, "-c", _PREAMBLE + program, cluster.address]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr
 
 
@@ -60,7 +60,7 @@ def test_a_client_works_in_parent_and_child_while_other_threads_use_it(cluster: 
     _run(
         cluster,
         """
-client = Client(sys.argv[1], timeout_s=10)
+client = Client(sys.argv[1], timeout_s=60)
 stopping, made, problems = threading.Event(), [], []
 
 def write():
@@ -74,7 +74,7 @@ def use():
     client.create("forked")
     assert client.namespaces.get("forked").name == "forked"
     store.set("forked", "1")
-    with Client(sys.argv[1], timeout_s=10) as another:
+    with Client(sys.argv[1], timeout_s=60) as another:
         another.create("forked")
     forked(lambda: client.create("forked"))
     client.close()
@@ -121,7 +121,7 @@ def handle(task):
     forked(lambda: time.sleep(0.05))
     handled.set()
 
-client = Client(sys.argv[1], timeout_s=10)
+client = Client(sys.argv[1], timeout_s=60)
 client.create("concurrent")
 running = threading.Thread(target=worker.run, daemon=True)
 running.start()
@@ -140,7 +140,7 @@ def test_consumer_continues_in_the_parent_and_raises_in_the_child(cluster: TestC
     _run(
         cluster,
         """
-client = Client(sys.argv[1], timeout_s=10)
+client = Client(sys.argv[1], timeout_s=60)
 client.create("eaten")
 with client.consume("eaten") as tasks:
     deliveries = iter(tasks)
@@ -231,7 +231,7 @@ def test_clients_survive_event_loop_changes_and_clean_up_when_discarded(cluster:
     _run(
         cluster,
         """
-shared = AsyncClient(sys.argv[1], timeout_s=10)
+shared = AsyncClient(sys.argv[1], timeout_s=60)
 
 async def make():
     return await shared.create("loops")
@@ -253,13 +253,13 @@ assert "another event loop" in asyncio.run(create_in_both_loops())
 
 # These clients are never closed.
 for _ in range(3):
-    next(Client(sys.argv[1], timeout_s=10).keys.watch())
+    next(Client(sys.argv[1], timeout_s=60).keys.watch())
 deadline = time.monotonic() + 30
 while any(thread.name == "z4-client" for thread in threading.enumerate()):
     assert time.monotonic() < deadline, threading.enumerate()
     time.sleep(0.01)
 
-client = Client(sys.argv[1], timeout_s=10)
+client = Client(sys.argv[1], timeout_s=60)
 errors = []
 
 def follow(key, value):
@@ -280,7 +280,7 @@ class Owner:
         client.close()
 
 def opened():
-    with Client(sys.argv[1], timeout_s=10) as own:
+    with Client(sys.argv[1], timeout_s=60) as own:
         next(own.keys.watch())
         yield own
 

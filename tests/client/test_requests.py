@@ -96,7 +96,7 @@ def test_out_of_range_number_error_names_the_field(setting: dict[str, Any]) -> N
                 await client.namespaces.set("n", **setting)
 
     (name,) = setting
-    with pytest.raises(InvalidArgument, match=rf"^{name}: "):
+    with pytest.raises(InvalidArgument, check=lambda error: error.field == name):
         _run(invoke())
 
 
@@ -191,7 +191,7 @@ def test_batches_of_large_tasks_are_split_by_size() -> None:
         batcher = Batcher(SimpleNamespace(send=send))
         request = NewTask("n", payload=bytes(1 << 20)).to_request()
         assert await asyncio.gather(*(batcher.add(request) for _ in range(40))) == ["t"] * 40
-        with pytest.raises(InvalidArgument, match="^payload: is too large"):
+        with pytest.raises(InvalidArgument, check=lambda error: error.field == "payload"):
             batcher.add(NewTask("n", payload=bytes(5 << 20)).to_request())
 
     _run(create())
@@ -266,7 +266,7 @@ def test_every_call_raises_closed_after_the_client_is_closed(recwarn: pytest.War
             listed,
         ]
         for call in calls:
-            with pytest.raises(Closed, match="the client is closed"):
+            with pytest.raises(Closed):
                 await call()
         gc.collect()
         assert not unhandled
@@ -282,7 +282,7 @@ def test_every_call_raises_closed_after_the_client_is_closed(recwarn: pytest.War
         lambda: client.consume("n").__enter__(),
         lambda: client.namespaces.pause("n"),
     ):
-        with pytest.raises(Closed, match="the client is closed"):
+        with pytest.raises(Closed):
             blocking()
     gc.collect()
     assert not [one for one in recwarn if "never awaited" in str(one.message)]

@@ -80,15 +80,35 @@ def create_client(secured: Secured, name: str) -> Client:
     return Client(secured.address, token=TOKENS[name], tls=Tls(secured.authority))
 
 
+def _lacks_role(error: AccessDenied) -> bool:
+    return error.reason == "ROLE_REQUIRED"
+
+
+async def test_clients_read_the_environment_unless_arguments_override_it(
+    secured: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "token").write_text(TOKENS["producer"])
+    monkeypatch.setenv("Z4_ENDPOINT", f"127.0.0.1:1, {secured.address}")
+    monkeypatch.setenv("Z4_TLS_CA_FILE", str(secured.authority))
+    monkeypatch.setenv("Z4_TOKEN_FILE", str(tmp_path / "token"))
+    async with AsyncClient(timeout_s=60) as async_client:
+        await async_client.create("environment")
+    monkeypatch.setenv("Z4_TOKEN", TOKENS["consumer"])
+    with Client(timeout_s=60) as client, pytest.raises(AccessDenied, check=_lacks_role):
+        client.create("environment")
+    with Client(timeout_s=60, token=TOKENS["producer"]) as client:
+        client.create("environment")
+
+
 def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured) -> None:
     with create_client(secured, "producer") as producer, create_client(secured, "consumer") as consumer:
         task_id = producer.create("mail")
         with consumer.consume("mail", limit=1) as deliveries:
             for delivery in deliveries:
                 assert delivery.task.id == task_id and delivery.ack() is Outcome.DONE
-        with pytest.raises(AccessDenied, match="consume"), producer.consume("mail"):
+        with pytest.raises(AccessDenied, check=_lacks_role), producer.consume("mail"):
             pass
-        with pytest.raises(AccessDenied, match="produce"):
+        with pytest.raises(AccessDenied, check=_lacks_role):
             consumer.create("mail")
 
 
@@ -137,7 +157,7 @@ def test_denied_task_does_not_fail_the_rest_of_its_batch(secured: Secured) -> No
         names = ["shop.a", "mail", "shop.b", "shop.a"]
         created_ids = shop.create_many([NewTask(name) for name in names])
         assert [type(one) for one in created_ids] == [str, AccessDenied, str, str]
-        with pytest.raises(AccessDenied, match="'mail'"):
+        with pytest.raises(AccessDenied, check=_lacks_role):
             shop.create_many([NewTask("mail")])
 
     async def create_concurrently() -> list[str | BaseException]:
@@ -154,7 +174,7 @@ def test_unknown_token_is_rejected_immediately(secured: Secured) -> None:
     with (
         within(5),
         Client(secured.address, token="wrong", tls=tls) as client,
-        pytest.raises(AccessDenied, match="token"),
+        pytest.raises(AccessDenied, check=lambda error: error.reason == "TOKEN_REQUIRED"),
     ):
         client.create("mail")
 

@@ -59,7 +59,6 @@ def _serve(directory: Path, *, is_temporary: bool) -> int:
         "z4 is ready. Press Ctrl-C to stop it.\n\n"
         f"  Console   http://127.0.0.1:{ports.service}/\n"
         f"  Endpoint  export Z4_ENDPOINT=127.0.0.1:{ports.service}\n"
-        f"  SQL       mysql -h 127.0.0.1 -P {ports.sql} -u root z4\n"
         f"  Data      {data}\n"
         f"  Log       {directory / 'log'}"
     )
@@ -80,10 +79,14 @@ def _print_when_ready(ports: PeerPorts, banner: str) -> None:
     with Client(f"127.0.0.1:{ports.service}", timeout_s=5 * _POLL_S, token="", tls=False) as client:
         while True:
             with suppress(Z4Error):
-                if client.cluster_info().leader_id and is_serving_sql(ports.sql):
+                if client.cluster_info().leader_id:
                     break
             time.sleep(_POLL_S)
     print(banner, flush=True)
+    # The SQL process takes as long again to start, and applications need not wait for it.
+    while not is_serving_sql(ports.sql):
+        time.sleep(_POLL_S)
+    print(f"  SQL       mysql -h 127.0.0.1 -P {ports.sql} -u root z4", flush=True)
 
 
 @contextmanager

@@ -281,7 +281,7 @@ def encode_progress(progress: object) -> str:
     text = progress if isinstance(progress, str) else json.dumps(progress, ensure_ascii=False)
     content = text.encode(errors="replace")
     if len(content) > MAX_PROGRESS_BYTES:
-        raise InvalidArgument(f"progress: must be at most {MAX_PROGRESS_BYTES} bytes, got {len(content)}")
+        raise invalid("progress", f"must be at most {MAX_PROGRESS_BYTES} bytes, got {len(content)}")
     return content.decode()
 
 

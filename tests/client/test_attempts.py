@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import subprocess
 import sys
 import threading
@@ -12,6 +13,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from datetime import timedelta
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -214,3 +216,67 @@ def test_sentry_reports_each_failure_with_the_tags_of_its_handler(
     for name, task_id in ids.items():
         traceback = client.get(name, task_id).traceback
         assert "in fail\n" in traceback and traceback.endswith(f"ValueError: {name}\n")
+
+
+POISONED_WORKER = """
+import os, signal, sys, time
+from z4sql.client import Worker
+
+worker = Worker(sys.argv[1])
+
+@worker.handler("poisoned")
+def convert(task):
+    time.sleep(0.3)
+    if task.payload:
+        os.kill(os.getpid(), signal.SIGKILL)
+    time.sleep(1)
+
+worker.run()
+"""
+
+
+@pytest.mark.long
+def test_only_the_task_that_kills_its_worker_is_dead(cluster: TestCluster) -> None:
+    client = cluster.client
+    client.namespaces.set("poisoned", max_attempts=1)
+    ids = [client.create("poisoned", payload=payload) for payload in (b"", b"poison", b"", b"")]
+
+    def is_finished() -> bool:
+        return all(task.finished_at for task in client.list("poisoned"))
+
+    while not is_finished():
+        with subprocess.Popen([sys.executable, "-c", POISONED_WORKER, cluster.address]) as process:
+            try:
+                wait_for(lambda: process.poll() is not None or is_finished())
+            finally:
+                process.terminate()
+    assert [client.get("poisoned", task_id).state for task_id in ids] == ["done", "dead", "done", "done"]
+
+
+@pytest.mark.long
+def test_hung_program_is_reported_and_stopped_by_a_new_timeout(cluster: TestCluster) -> None:
+    client = cluster.client
+    client.namespaces.set("hung", max_attempts=1)
+    hung, second = (client.create("hung", payload=seconds) for seconds in (b"600", b"0"))
+
+    def is_reported() -> bool:
+        with urlopen(f"http://{cluster.address}/v1/overview") as response:
+            alerts = json.load(response)["alerts"]
+        return any(alert["about"] == "hung" and "has been running" in alert["text"] for alert in alerts)
+
+    command = [sys.executable, "-m", "z4sql.cli.z4t", "-t", cluster.address, "consume", "hung"]
+    with subprocess.Popen(
+        [*command, "--lease", "2s", "--concurrency", "1", "--exec", "sleep $(cat)"]
+    ) as process:
+        try:
+            wait_for(is_reported)
+            with urlopen(f"http://{cluster.address}/metrics") as response:
+                age = re.search(
+                    r'z4_longest_attempt_seconds{task_namespace="hung"} (\S+)', response.read().decode()
+                )
+            assert age is not None and float(age[1]) > 0
+            client.namespaces.set("hung", attempt_timeout=timedelta(seconds=15))
+            wait_for(lambda: client.get("hung", second).state == "done")
+        finally:
+            process.terminate()
+    assert client.get("hung", hung).last_error == "the attempt timed out after 15 s"

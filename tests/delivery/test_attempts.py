@@ -220,3 +220,22 @@ def test_traceback_belongs_to_the_last_error(tmp_path: Path) -> None:
             assert read(world, delivery).traceback == stored
 
     play(tmp_path, scenario)
+
+
+def test_leases_are_not_revoked_below_cluster_version_4(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Release 0.2.0 applies the same commands, and would not store a revoked lease or a traceback."""
+    monkeypatch.setattr(World, "cluster_version", lambda _: 3)
+
+    async def scenario(world: World) -> None:
+        await world.create([NewTask("n", group="g")] * 2)
+        stream = Stream(world, timeout_ms=100)
+        await asyncio.sleep(5)
+        await world.change("n", stream.deliveries[0].task_id, ChangeKind.CANCEL)
+        await asyncio.sleep(5)
+        await stream.settle(stream.deliveries[1], SettleKind.DEAD, error="failed", traceback="stack")
+        task = read(world, stream.deliveries[1])
+        assert (task.last_error, task.traceback, stream.revocations) == ("failed", "", {})
+
+    play(tmp_path, scenario)

@@ -35,7 +35,10 @@ _log = structlog.get_logger()
 
 
 class Request:
-    """One server-side HTTP/2 stream. The application starts when the scheduler calls `read_part`."""
+    """One HTTP/2 request that the server passes to the ASGI application.
+
+    The application starts when the `ReadScheduler` calls `read_part`.
+    """
 
     runs_application = True
     _all_unread_bytes: ClassVar[int] = 0
@@ -65,7 +68,10 @@ class Request:
     # Called by the scheduler.
 
     def read_part(self) -> bool:
-        """Start the application unless the request is closed or must wait. Always return False."""
+        """Start running the application for this request, unless the request is closed or must be postponed.
+
+        Always return False, which tells the scheduler that no input remains.
+        """
         if self._task is None and not (self._disconnected or self._connection.postpone_if_congested(self)):
             charged_s = self._connection.scheduler.charge(REQUEST_S, self.share)
             self._task = self._connection.loop.create_task(self._run(charged_s))

@@ -18,15 +18,20 @@ from h2rpc.read_scheduler import Reader, ReadScheduler, Share
 MAX_UNSENT_RESPONSE_BYTES = 256 << 20
 """Process-wide limit on completed responses that are still waiting to be sent, in bytes.
 
-When it is exceeded, the connection that has gone longest without finishing such a response is aborted.
+When the limit is exceeded, the server aborts the connection whose client has gone longest without fully
+receiving a response.
 """
 _SMALL_RESPONSE_BYTES: Final = 1 << 10
-"""Size up to which an unsent response is not counted, because every stream can afford one."""
+"""The size up to which an unsent response is exempt from the memory limits, in bytes.
+
+Such responses use little memory even if every stream has one.
+"""
 _TICKS_TO_PING: Final = 4
 _TICKS_TO_ABORT: Final = 6
-"""Number of timer ticks without incoming data after which the connection is aborted.
+"""The number of keepalive timer ticks without incoming data after which the connection is aborted.
 
-A stalled event loop counts as a single tick, so a stall does not make healthy connections look dead.
+Ticks are counted instead of elapsed time, so that a stalled event loop does not make healthy connections look
+dead.
 """
 
 
@@ -35,7 +40,10 @@ class ConnectionLimits:
     """Limits on the resources that the remote endpoint of a connection may use."""
 
     max_streams: int = 10_000
-    """The number of concurrent streams. It is high because a proxy may use one connection for all clients."""
+    """The maximum number of concurrent streams.
+
+    The default is high because a proxy may use one connection for all of its clients.
+    """
     max_stream_unread_bytes: int = 256 << 10
     """Maximum bytes received on one stream that its handler has not read."""
     max_unread_bytes: int = 64 << 20
@@ -81,7 +89,7 @@ class _ShutdownStage(Enum):
     NO = auto()
     ANNOUNCED = auto()
     DRAINING = auto()
-    """No new streams can be opened."""
+    """The final stage, in which open streams may finish but no new streams can be opened."""
 
 
 class _ClosedTransport(asyncio.Transport):
@@ -103,7 +111,7 @@ class Http2Connection(asyncio.Protocol):
     runs_application = False
     _all_unsent_bytes: ClassVar[int] = 0
     _all_unsent: ClassVar[dict[Http2Connection, None]] = {}
-    """Connections with unsent completed responses, ordered by when they last finished sending one."""
+    """All connections of the process that have unsent responses, ordered by least recent progress."""
 
     def __init__(
         self,
@@ -137,13 +145,19 @@ class Http2Connection(asyncio.Protocol):
         self._unread = b""
         """Received bytes that will be parsed in a later loop iteration."""
         self._malformed: list[int] = []
-        """Malformed streams that were reset before they reached `accept`."""
+        """The IDs of the streams that were reset because of malformed headers, and need an error response."""
         self._streams: dict[int, Stream] = {}
         self._full: dict[int, Stream] = {}
         self._responded: dict[int, int] = {}
-        """Streams whose response is complete but whose request is still open, with their age in ticks."""
+        """The streams that have sent their response while the client is still sending the request.
+
+        Each stream ID maps to the number of keepalive timer ticks since the response was completed.
+        """
         self._unsent: dict[int, int] = {}
-        """Streams whose response is complete but not fully sent, with the bytes unsent at completion."""
+        """The streams whose response is complete but still partly buffered.
+
+        Each stream ID maps to the number of bytes that were buffered when the response was completed.
+        """
         self._unsent_bytes = 0
         self._postponed: list[Reader] = []
         """Requests that will start once enough of the pending responses have been sent."""
@@ -188,18 +202,18 @@ class Http2Connection(asyncio.Protocol):
         return True
 
     def mark_responded(self, stream_id: int) -> None:
-        """Record that a stream's response is complete although its request is still open.
+        """Record that a stream's response is complete although the client is still sending the request.
 
         The rest of the request is discarded. If the client does not finish the request, the stream is reset
-        after a delay. An immediate reset could reach a client that is still sending before the response does.
+        after a delay. An immediate reset could make the client fail before it has read the response.
         """
         self._responded[stream_id] = 0
 
     def track_unsent_response(self, stream_id: int) -> None:
-        """Count a stream's completed response against the limits on unsent responses.
+        """Count the buffered part of a stream's completed response against the memory limits.
 
-        No writer waits for this data anymore, so backpressure does not bound it. If the process exceeds
-        `MAX_UNSENT_RESPONSE_BYTES`, the slowest connections are aborted.
+        Backpressure cannot limit this data, because its handler has already finished writing. If the process
+        exceeds `MAX_UNSENT_RESPONSE_BYTES`, the slowest connections are aborted.
         """
         unsent_bytes = self.engine.queued_bytes(stream_id)
         if unsent_bytes <= _SMALL_RESPONSE_BYTES:
@@ -308,7 +322,7 @@ class Http2Connection(asyncio.Protocol):
     # Called by the scheduler.
 
     def read_part(self) -> bool:
-        """Parse one part of the received data, and return True if more remains."""
+        """Parse a bounded amount of the received data, and return True if unparsed data remains."""
         if self.transport.is_closing():
             self._unread = b""
             return False
@@ -409,8 +423,9 @@ class Http2Connection(asyncio.Protocol):
         return self.engine.queued_bytes(stream_id) > self._limits.max_stream_unsent_bytes
 
     def _reset_responded(self, min_ticks: int) -> bool:
-        """Reset the half-open streams whose response is fully sent and at least `min_ticks` ticks old.
+        """Reset the streams whose client is still sending although the response has been fully sent.
 
+        Only streams whose response was completed at least `min_ticks` keepalive timer ticks ago are reset.
         Return True if any stream was reset.
         """
         ready = [

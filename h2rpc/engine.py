@@ -30,9 +30,10 @@ ENHANCE_YOUR_CALM: Final = 11
 
 
 _MAX_IDLE_EVENTS: Final = 50_000
-"""Maximum number of frames with little or no payload between calls to `Http2Engine.reset_idle_count`.
+"""The maximum number of nearly empty frames between two calls of `Http2Engine.reset_idle_count`.
 
-Such frames cost more to parse than to send, so they can be used for a flood.
+Such frames cost more to parse than to send, so an attacker can use them to overload the server. Exceeding the
+limit closes the connection.
 """
 _MAX_RESETS_PER_SECOND: Final = 1_000
 """Maximum sustained rate of stream resets per second. A higher rate closes the connection."""
@@ -43,7 +44,9 @@ _HEADERS_TYPE: Final = 1
 _PART_BYTES: Final = 16 << 10
 _REQUEST_COST_BYTES: Final = 1 << 10
 _FRAME_COST_BYTES: Final = 32
-"""Parsing cost of a frame other than HEADERS, in bytes, in addition to its payload."""
+"""The fixed cost of parsing a frame other than HEADERS, expressed as an equivalent number of payload
+bytes.
+"""
 _HEADERS_FRAME: Final = b"\x01\x05"
 """Type and flags of a HEADERS frame with END_HEADERS and END_STREAM set (RFC 9113 §6.2)."""
 MAX_OUTPUT_BYTES: Final = 256 << 10
@@ -65,7 +68,10 @@ class ProtocolError(Exception):
 
 
 class Observer(Protocol):
-    """A receiver of connection events. An `ended` argument marks the last input of a stream."""
+    """The interface through which `Http2Engine` reports the events of a connection.
+
+    In each method, `ended` is True if the remote endpoint will send nothing more on the stream.
+    """
 
     def on_headers(self, stream: int, headers: Headers, ended: bool) -> None:
         """Handle request headers (on a server), response headers (on a client) or trailers."""
@@ -143,7 +149,7 @@ class Http2Engine:
         self.queued_bytes = connection.queued_body_size
         self.ping = connection.ping
         self.announce_shutdown = connection.send_shutdown_notice
-        """Ask the remote endpoint to open no new streams. Streams already in flight are accepted."""
+        """Ask the remote endpoint to open no new streams. Requests that it has already sent are accepted."""
 
     def respond(self, stream: int, headers: Headers, *, end_stream: bool = False) -> bool:
         """Queue the response headers, and return False if the stream or connection is already closed.
@@ -198,9 +204,11 @@ class Http2Engine:
         return size
 
     def _part_bytes(self, data: bytes) -> int:
-        """Return the length of the prefix of `data` whose frames fit the parsing budget.
+        """Return how many bytes at the start of `data` can be parsed without blocking the event loop for
+        long.
 
-        Frames are weighted by type, because a ten-byte request costs as much as kilobytes of body data.
+        The cost is estimated per frame and depends on the frame's type, because a ten-byte request takes as
+        long to process as kilobytes of body data.
         """
         held = len(self._head)
         text = self._head + data if held else data
@@ -229,13 +237,13 @@ class Http2Engine:
         return data
 
     def replace_resets(self, data: bytes, streams: Collection[int], headers: Headers) -> bytes:
-        """Replace the resets of malformed requests in outgoing data with error responses.
+        """Return `data` with error responses in place of the stream resets for malformed requests.
 
-        The library resets malformed requests without reporting them. A response also closes the stream, but
-        explains the problem (RFC 9113 §8.1.1). The rest of the request is ignored.
+        nghttp2 resets a malformed request without notifying the application. An error response also closes
+        the stream, but tells the client what is wrong (RFC 9113 §8.1.1). The rest of the request is ignored.
 
         Args:
-            data: The output of `take`.
+            data: The outgoing bytes, as returned by `take`.
             streams: The IDs of the malformed streams.
             headers: The headers of the error response.
         """

@@ -229,10 +229,13 @@ class ServerCall:
     # Called by the application.
 
     async def run(self, handler: grpc.RpcMethodHandler, admit: Callable[[Metadata, str], int]) -> None:
-        """Admit the call, run `handler` within the deadline, and send its response messages.
+        """Check that the call is allowed, run `handler` within the deadline, and send the response messages.
+
+        `admit` receives the call's metadata and the client's address. It returns the maximum size of a
+        request message, or raises `CallEnded` to reject the call.
 
         Raises:
-            CallEnded: If the call is rejected or aborted. It holds the status to send.
+            CallEnded: If the call is rejected or aborted. The exception holds the status to send.
         """
         options = CallOptions.of(self._headers)
         self._messages = MessageParser(admit(self.invocation_metadata(), self.peer()), options.encoding)

@@ -1,4 +1,8 @@
-"""A gRPC client that uses one connection per address and sends messages without delay."""
+"""A minimal asyncio gRPC client that uses one HTTP/2 connection per server address.
+
+Each message is written to the socket during the `ClientCall.write` call, if flow control allows. It does not
+wait for the next event loop iteration.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,10 @@ from h2rpc.grpc_messages import (
 )
 
 Tls = Callable[[], ssl.SSLContext]
-"""A factory called for each new connection, so that its TLS context has the latest certificate."""
+"""A function that returns the TLS context for a new connection.
+
+It is called for each connection, so that a renewed certificate takes effect.
+"""
 
 _LOST: Final = CallEnded(StatusCode.UNAVAILABLE, "the connection was lost")
 
@@ -74,7 +81,9 @@ class Channel:
         return connection
 
     def _credentials(self, connection: Http2Connection) -> Metadata:
-        """Return the metadata that a subclass adds to every call on ``connection``."""
+        """Return the authentication metadata for a call on ``connection``. Subclasses override this
+        method.
+        """
         return ()
 
     def open_call(
@@ -211,7 +220,7 @@ class ClientCall:
         self.cancel()
 
     def _replenish_window(self) -> None:
-        """Reopen the flow control window if no complete message is waiting to be read."""
+        """Allow the server to send more data, once the caller has read all messages received so far."""
         if self._unread_bytes and not self._messages.complete:
             self._connection.engine.consumed(self._unread_bytes, self._stream_id)
             self._unread_bytes = 0

@@ -154,7 +154,7 @@ class SinkCall(DirectCall):
 
 
 class UnaryCall(DirectCall):
-    """A call with one request and one response, which may be sent at any later time."""
+    """The server side of a unary gRPC call. The handler may call `respond` at any time after the request."""
 
     def __init__(
         self,
@@ -169,9 +169,11 @@ class UnaryCall(DirectCall):
     ) -> None:
         """Start the call.
 
-        `begin` receives the request message and this call, and must not raise. `admit` receives the metadata
-        and the client address, and may raise `CallEnded` to reject the call. It runs before any data is
-        buffered or decompressed, and is skipped if an uncompressed request arrives in one piece.
+        `begin` is called with the request message and this call, and must not raise an exception.
+
+        `admit` is called with the metadata and the client's address, and may raise `CallEnded` to reject the
+        call. Its purpose is to reject a request before the request uses memory for buffering or
+        decompression. It is therefore skipped if an uncompressed request arrives in one piece.
         """
         super().__init__(connection, stream_id, headers, ended, max_message_bytes)
         self._begin = begin

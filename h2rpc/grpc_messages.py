@@ -25,11 +25,17 @@ MAX_INCOMPLETE_BYTES = 512 << 20
 _PROGRESS_BYTES: Final = 64 << 10
 _MAX_INLINE_DECOMPRESSED_BYTES: Final = 256 << 10
 _ORDINARY_RATIO: Final = 8
-"""Small messages up to this compression ratio are inflated on the loop, which is cheaper than the thread."""
+"""The highest compression ratio at which a small message is always decompressed on the event loop.
+
+For such a message, that is cheaper than handing it to the decompression thread.
+"""
 _MAX_DECOMPRESSION_WAIT_S: Final = 1.0
-"""Maximum age of the oldest pending decompression, in seconds, before new ones are rejected."""
+"""How long a message may wait for the decompression thread before new ones are rejected, in seconds."""
 MAX_QUOTED_CHARACTERS: Final = 200
-"""Length of a path or header that an error quotes. Clients drop a stream whose trailers exceed 8 KiB."""
+"""The maximum number of characters of a path or a header to quote in an error message.
+
+Error messages are sent in the trailers, and clients drop a stream whose trailers exceed 8 KiB.
+"""
 CONTENT_TYPE: Final = (b"content-type", b"application/grpc")
 _CONTENT_TYPE: Final = re.compile(rb"application/grpc(?![\w-])")
 
@@ -41,7 +47,7 @@ _CODES: Final = {str(code.value[0]).encode(): code for code in StatusCode}
 _PROTOCOL_HEADERS: Final = frozenset(
     (b":method", b":scheme", b":path", b":authority", b"te", b"content-type", b"grpc-accept-encoding")
 )
-"""The headers that every call has. They are neither options nor metadata, so they are never decoded."""
+"""The headers that every gRPC call has. They are skipped when a call's options and metadata are parsed."""
 
 
 def is_grpc(content_type: bytes) -> bool:
@@ -102,16 +108,18 @@ class MessageParser:
             self._count(len(self._rest), on_evict)
 
     def count_buffered(self, on_evict: EvictionCallback) -> None:
-        """Count the complete messages against the memory limit while they wait for the request to finish.
+        """Count the parsed but unprocessed messages against the process-wide memory limit.
 
-        They are counted until more data arrives. Eviction and `on_evict` work as in `take`.
+        Call this if the messages must stay buffered until the client finishes its request. They are counted
+        until more data arrives. `on_evict` has the same meaning as in `take`.
         """
         self._count(len(self._rest) + sum(map(len, self.complete)), on_evict)
 
     def _count(self, held_bytes: int, on_evict: EvictionCallback) -> None:
-        """Record this buffer's size, and evict buffers while the process-wide limit is exceeded.
+        """Record that this parser buffers ``held_bytes``, and enforce the process-wide memory limit.
 
-        The slowest sender is evicted, rather than the one whose data happened to arrive last.
+        While the limit is exceeded, the call that has gone longest without progress is failed and its buffer
+        is freed. That need not be the call whose data has just arrived.
         """
         before_bytes, self._counted_bytes = self._counted_bytes, held_bytes
         MessageParser._incomplete_bytes += held_bytes - before_bytes
@@ -185,7 +193,10 @@ class CompressedMessage:
     """A compressed message that is too large to decompress on the event loop."""
 
     _submitted_s: ClassVar[WeakKeyDictionary[asyncio.Future[bytes], float]] = WeakKeyDictionary()
-    """Submission time of each pending decompression. Finished ones remain until garbage collected."""
+    """The time at which each message was queued for decompression, by the future of its result.
+
+    Finished futures remain until they are garbage collected.
+    """
 
     def __init__(self, message: bytes, max_bytes: int) -> None:
         self._message = message

@@ -51,7 +51,7 @@ class Port(Protocol):
     def ping_s(self) -> float: ...
 
     def authenticate(self, connection: Http1, headers: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Mark an unauthenticated connection as authenticated if `headers` allow, and return True if so."""
+        """Mark `connection` as authenticated if `headers` hold valid credentials, and return True if so."""
         ...
 
     def ended(self, connection: Http1) -> None: ...
@@ -71,7 +71,7 @@ class _Flow(FlowControl):
 
 
 class _WriteBuffer:
-    """Replaces a transport during one response, so that its headers and a short body share one packet."""
+    """A stand-in for the transport that buffers one response, so that its headers and body share a packet."""
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
@@ -111,7 +111,7 @@ class Http1(H11Protocol):
         self._has_next = False
         """True if a pipelined request is waiting in h11's buffer to be scheduled."""
         self._drains = False
-        """True if the connection must shut down after the request that is waiting to be parsed."""
+        """True if a graceful shutdown was requested but must wait until the received data has been parsed."""
         self._awaited: object = None
         """The h11 state that identifies which part of a request the client must send next."""
         self._due_s = 0.0
@@ -134,9 +134,9 @@ class Http1(H11Protocol):
             self.transport.pause_reading()
 
     def read_part(self) -> bool:
-        """Parse one part of the received data, and return True if more remains.
+        """Parse a bounded amount of the received data, and return True if unparsed data remains.
 
-        The size of a part is bounded, because thousands of tiny chunks take a long time to parse.
+        The amount is bounded because a body with thousands of tiny chunks takes a long time to parse.
         """
         if self.transport.is_closing():
             self._unparsed = b""
@@ -155,9 +155,9 @@ class Http1(H11Protocol):
         return bool(self._unparsed)
 
     def on_response_complete(self) -> None:
-        """Finish a response, and send any pipelined request through the scheduler.
+        """Finish a response, and submit the next pipelined request, if any, to the `ReadScheduler`.
 
-        A client that pipelines requests therefore gets no more time than one that waits for each response.
+        Pipelining therefore gives a client no more processing time than waiting for each response does.
         """
         is_finished = self.conn.our_state is self.conn.their_state is h11.DONE
         self._has_next = is_finished and not self.transport.is_closing() and bool(self.conn.trailing_data[0])
@@ -270,8 +270,9 @@ class Http1(H11Protocol):
     def _wait_for_client(self) -> None:
         """Restart the timeout for the part of the request that the client must send next.
 
-        The headers must arrive in full within `timeout_s`. For a body, only the gap between reads is
-        limited, and the application limits the total time. uvicorn's own timer applies between requests.
+        The headers must arrive in full within ``client_timeout_s``. For a body, that timeout limits only the
+        gap between reads, and the application limits the total time. uvicorn's own timer applies between
+        requests.
         """
         self._stop_waiting()
         timeout_s, now_s, state = self._port.client_timeout_s, self.loop.time(), self.conn.their_state
@@ -328,9 +329,10 @@ def _rewrite_absolute_target(scope: Scope) -> None:
 
 
 def _socket_send_counts(transport: asyncio.Transport) -> tuple[int, int] | None:
-    """Return the socket's unacknowledged and acknowledged byte counts, or None if unavailable.
+    """Return two byte counts for the data written to a socket: not yet acknowledged, and acknowledged.
 
-    The counts come from the Linux kernel, because under TLS asyncio only sees data not yet encrypted.
+    Return None if the counts are unavailable. They come from the Linux kernel, because the buffer size that
+    asyncio reports for a TLS connection excludes data that is already encrypted.
     """
     connection = transport.get_extra_info("socket")
     if connection is None or sys.platform != "linux":

@@ -58,14 +58,18 @@ Hundreds of calls can take a full second on a busy machine.
 
 
 class ConnectionShares(Protocol):
-    """Divides the connections of a listener among authenticated users."""
+    """Limits each authenticated user to a fair share of a listener's connections."""
 
     def acquire(self, connection: object, headers: Iterable[tuple[bytes, bytes]], limit: int) -> bool:
-        """Count `connection` as one of `limit`. Return False if the user in `headers` has too many."""
+        """Assign `connection` to the user that `headers` identify, and return True on success.
+
+        `limit` is the listener's total connection limit. Return False if the user already has too many
+        connections.
+        """
         ...
 
     def release(self, connection: object) -> None:
-        """Stop counting `connection`, if it was counted."""
+        """Remove `connection` from its user's connection count, if `acquire` has added it."""
         ...
 
 
@@ -90,23 +94,35 @@ class ListenerConfig:
     is_authenticated: Callable[[Iterable[tuple[bytes, bytes]]], bool] = lambda _headers: True
     """Returns True if a request's headers authenticate the client. Other clients get lower limits."""
     shares: ConnectionShares | None = None
-    """Per-user shares. A connection beyond its user's share is treated as unauthenticated."""
+    """The per-user connection limits. A connection over its user's limit is treated as unauthenticated."""
     max_unauthenticated_connections: int = 1_000
-    """Limit on unauthenticated connections. Beyond it, the address with the most loses its oldest."""
+    """The maximum number of unauthenticated connections.
+
+    At the limit, the listener closes the oldest such connection of the client address that has the most.
+    """
     max_unauthenticated_streams: int = 32
     """Maximum number of concurrent streams on an unauthenticated connection."""
     max_unauthenticated_header_bytes: int = 16 << 10
-    """Maximum header size of an unauthenticated HTTP/2 request. Others get the connection's limit."""
+    """The maximum size of the headers of an unauthenticated HTTP/2 request, in bytes."""
     client_timeout_s: float = 5.0
-    """Timeout in seconds for each handshake step, for HTTP/1.1 headers, and for a pause in the body."""
+    """How long to wait for a slow client, in seconds.
+
+    The timeout applies to each step of opening a connection, to the headers of an HTTP/1.1 request, and to
+    each pause in that request's body.
+    """
     limits: ConnectionLimits = field(default_factory=ConnectionLimits)
     malformed: Headers = ()
-    """Response headers for HTTP/2 requests with invalid headers, such as a value with a trailing space."""
+    """The headers of the error response to an HTTP/2 request that has invalid headers.
+
+    An example of an invalid header is one whose value ends in a space.
+    """
     authenticator: Authenticator | None = None
 
 
 class _Connection(Protocol):
-    """An open connection at any stage, as the listener tracks it."""
+    """The interface through which the listener closes a connection, whether or not it is fully
+    established.
+    """
 
     @property
     def share(self) -> Share: ...
@@ -167,7 +183,10 @@ class Listener:
         self.is_stopping = False
         self._open: set[_Connection] = set()
         self._share_of = lru_cache(_MAX_ADDRESSES)(lambda _host: Share(is_new_connection=True))
-        """Scheduler accounting per client address, so that one opening many connections is served last."""
+        """Returns the record of the time that one client address has spent on opening connections.
+
+        The scheduler uses it to serve an address that opens many connections last.
+        """
         self._unauthenticated: dict[_Connection, str] = {}
         """The client address of each unauthenticated connection, oldest first."""
         self._other_files = 0
@@ -224,13 +243,15 @@ class Listener:
                     connection.abort()
 
     def opened(self, connection: _Connection, host: str) -> None:
-        """Count a connection from the client address `host`."""
+        """Start tracking a new connection from the client address `host`."""
         self._open.add(connection)
         if not connection.share.is_authenticated:
             self._unauthenticated[connection] = host
 
     def ended(self, connection: _Connection) -> None:
-        """Stop counting a connection that has closed or has been replaced by its next stage."""
+        """Stop tracking a connection object, because it has closed or has handed its socket to another
+        one.
+        """
         self._open.discard(connection)
         if self.config.shares is not None:
             self.config.shares.release(connection)
@@ -239,7 +260,7 @@ class Listener:
             self._all_closed.set()
 
     def authenticate(self, connection: _Connection, headers: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Mark an unauthenticated connection as authenticated if `headers` allow, and return True if so.
+        """Mark `connection` as authenticated if `headers` hold valid credentials, and return True if so.
 
         Return False if the credentials are not accepted or the user already has too many connections.
         """
@@ -284,9 +305,10 @@ class Listener:
             self.opened(_AcceptedSocket(self, accepted, self._tls, self._share_of(address[0])), address[0])
 
     def _drop_oldest_unauthenticated(self) -> bool:
-        """Drop the oldest unauthenticated connection of the address that has the most, if there is one.
+        """Close one unauthenticated connection to free capacity. Return False if there is none.
 
-        A flood from one address therefore cannot displace a client that is still authenticating.
+        The connection is the oldest one of the client address that has the most. A flood from one address
+        therefore cannot displace another client that is still authenticating.
         """
         if not self._unauthenticated:
             return False
@@ -373,7 +395,10 @@ class _Http2(Http2Connection):
 
 
 class _AcceptedSocket:
-    """An accepted socket that has no transport yet. It stays this cheap until its first data arrives."""
+    """A newly accepted socket that waits for its first data before an asyncio transport is created.
+
+    This keeps connections that never send anything cheap.
+    """
 
     runs_application = False
 
@@ -399,7 +424,11 @@ class _AcceptedSocket:
             self._end()
 
     def drain(self) -> None:
-        """Close the socket unless data has arrived, in which case it is opened and drained later."""
+        """Begin a graceful shutdown by closing the socket if the client has not sent anything yet.
+
+        If the client has sent data, the connection is set up as usual, so that its request can be served
+        before the connection is closed.
+        """
         if self._opening is None and self._is_disconnected():
             self.abort()
 
@@ -407,7 +436,10 @@ class _AcceptedSocket:
         self.abort()
 
     def read_part(self) -> bool:
-        """Start opening the connection, unless the client has disconnected. Always return False."""
+        """Start creating the socket's transport, or close the socket if the client has disconnected.
+
+        Always return False, which tells the scheduler that no input remains.
+        """
         if self._is_disconnected():
             self._end()
         else:
@@ -417,7 +449,7 @@ class _AcceptedSocket:
         return False
 
     def on_input_drained(self) -> None:
-        """Do nothing, because the opened connection reads its own data."""
+        """Do nothing, because the transport that takes over the socket reads the data."""
 
     def _on_readable(self) -> None:
         self._timer.cancel()
@@ -430,8 +462,8 @@ class _AcceptedSocket:
     def _is_disconnected(self) -> bool:
         """Return True if the socket is closed or has no data to read.
 
-        This is checked before and after queueing, because the queue may be long and opening a connection
-        costs a hundred times as much as the check.
+        The check is a hundred times cheaper than setting up a connection. It runs again after the socket has
+        waited in the scheduler's queue, because the client may have given up in the meantime.
         """
         try:
             self._socket.getpeername()
@@ -452,7 +484,10 @@ class _AcceptedSocket:
             )
 
     def _on_opened(self, opening: asyncio.Task[None]) -> None:
-        """Unregister this object, because opening failed or the new connection has registered itself."""
+        """Remove this object from the listener's connections once the attempt to create a transport is over.
+
+        If the attempt succeeded, the transport's protocol has registered itself in place of this object.
+        """
         if opening.cancelled() and not self._is_handed_over:
             self._socket.close()
         self._listener.ended(self)

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 
 class Pacer:
-    """A queue that runs jobs in order, up to a fixed cost per loop iteration.
+    """A queue that runs jobs in order, and limits how much work it starts per event loop iteration.
 
     Args:
-        budget: The total cost of the jobs that may start in one iteration.
+        budget: The maximum total cost of the jobs that start in one iteration. See `submit`.
     """
 
     def __init__(self, budget: int) -> None:
@@ -23,11 +23,11 @@ class Pacer:
         self._is_renewing = False
 
     def submit(self, job: Callable[[], object], cost: int = 1) -> None:
-        """Run a job immediately if this iteration has budget left, and in a later iteration otherwise.
+        """Run a job now if this loop iteration's budget is not used up, and in a later iteration otherwise.
 
         Args:
-            job: The work. If it may be postponed, it must check that it is still needed.
-            cost: Its share of the budget.
+            job: The function to call. Because it may be postponed, it should check that it is still needed.
+            cost: The amount of the budget that the job uses.
         """
         self._renew_soon()
         if self._waiting or self._spent >= self._budget:

@@ -30,26 +30,32 @@ HTTP1_REQUEST_S: Final = 0.001
 _HALF_LIFE_S: Final = 5.0
 """Half-life of a client's recorded time usage, in seconds."""
 _FIRST_STEP_S: Final = 0.004
-"""Assumed cost of an authenticated client's first request, in seconds. Some read megabytes."""
-_STEP_DECAY: Final = 0.1
-"""Fraction by which the estimate of a client's longest step decays with each shorter step."""
-_ITERATIONS_PER_RANK: Final = 32
-"""Loop iterations of delay per rank, that is, per doubling of a client's recent usage.
+"""The assumed processing time of an authenticated client's first request, in seconds.
 
-After this delay a heavier client runs before new arrivals, which prevents starvation.
+The estimate is high because some requests read megabytes of data.
+"""
+_STEP_DECAY: Final = 0.1
+"""The fraction by which `Share.step_s` shrinks each time a handler runs for less than that estimate."""
+_ITERATIONS_PER_RANK: Final = 32
+"""How many loop iterations of queueing delay a client gets for each doubling of its recent usage.
+
+The delay is finite, so a heavy client eventually runs before new arrivals and is never starved.
 """
 _TOP_PRIORITY_USAGE_S: Final = 0.0005
-"""Recent usage, in seconds, below which a client has top priority. A first HTTP/2 call fits in it."""
+"""The recent use of event loop time below which a client has top priority, in seconds.
+
+The value is high enough that a new client's first HTTP/2 call has top priority.
+"""
 _CANCELLATIONS_PER_ITERATION: Final = 64
 
 
 class Share:
-    """A client's recent use of event loop time, and its authentication state.
+    """A record of how much event loop time one client has used recently, which determines its priority.
 
     Args:
-        is_authenticated: True if the client is authenticated.
-        is_new_connection: True for connections that are still being opened. They have a separate queue, so
-            they do not wait for other clients' requests.
+        is_authenticated: Whether the client is authenticated.
+        is_new_connection: Whether the record tracks the work of opening connections. That work has a separate
+            queue, so that it does not wait for other clients' requests.
     """
 
     __slots__ = ("_since_s", "is_authenticated", "is_new_connection", "step_s", "used_s")
@@ -59,11 +65,14 @@ class Share:
         self.is_new_connection = is_new_connection
         self.used_s = 0.0
         self.step_s = _FIRST_STEP_S
-        """Duration of the longest recent step of this client's request handlers, in seconds."""
+        """The longest time that one of this client's handlers recently ran without suspending, in seconds."""
         self._since_s = perf_counter()
 
     def rank(self) -> int:
-        """Return the client's priority, which grows with the logarithm of its usage. Lower runs first."""
+        """Return the client's priority class. A client with a lower number runs first.
+
+        The number increases by one for each doubling of the client's recent use of event loop time.
+        """
         now_s = perf_counter()
         self.used_s *= 0.5 ** ((now_s - self._since_s) / _HALF_LIFE_S)
         self._since_s = now_s
@@ -71,22 +80,25 @@ class Share:
 
 
 class Reader(Protocol):
-    """An object with pending input that the scheduler processes in parts."""
+    """A connection or request whose pending work the `ReadScheduler` runs in small portions."""
 
     @property
     def share(self) -> Share: ...
 
     @property
     def runs_application(self) -> bool:
-        """True if this reader runs application code, which is queued separately from short parsing work."""
+        """True if this reader runs application code.
+
+        Such readers have a separate queue from those that parse.
+        """
         ...
 
     def read_part(self) -> bool:
-        """Process one part of the pending input, and return True if more remains."""
+        """Process a bounded amount of the pending input, and return True if unprocessed input remains."""
         ...
 
     def on_input_drained(self) -> None:
-        """Handle the notification that a queued reader has processed all its input."""
+        """Resume receiving input. The scheduler calls this when a queued reader has processed all of it."""
         ...
 
 
@@ -96,13 +108,13 @@ class _Queue:
     def __init__(self, budget_s: float) -> None:
         self.budget_s = self.left_s = budget_s
         self.stepped_s = 0.0
-        """Seconds that the steps of request handlers have used in this iteration."""
+        """How long request handlers have run in this loop iteration, in seconds."""
         self.waiting: list[tuple[int, int, int, Reader]] = []
         """A heap of (priority, sequence number, rank, reader) entries."""
 
 
 class ReadScheduler:
-    """Schedules reads, so that no client delays timers or other clients."""
+    """Schedules parsing and request handlers fairly, so that no client delays timers or other clients."""
 
     def __init__(self) -> None:
         self._unauthenticated, self._arrivals = _Queue(_UNAUTHENTICATED_BUDGET_S), _Queue(_ACCEPT_BUDGET_S)
@@ -110,21 +122,29 @@ class ReadScheduler:
         self._turn = 0
         self._numbers = count()
         self._steps: dict[Metered[Any], int] = {}
-        """Waiting steps of authenticated calls, oldest first, with the sequence numbers of their entries."""
+        """The handlers of authenticated clients that are waiting to resume, oldest first.
+
+        Each handler maps to the sequence number of its current queue entry.
+        """
         self._charged_s = 0.0
         self._is_scheduled = False
         self.cancellations = Pacer(_CANCELLATIONS_PER_ITERATION)
-        """Cancels the calls of clients that are gone. One connection can carry thousands."""
+        """Spreads the cancellation of disconnected clients' calls over several loop iterations.
+
+        A single connection can have thousands of calls.
+        """
         self.is_stopping = False
         """True once the server is cancelling calls at shutdown.
 
-        A call that has not started then runs its first step anyway, so that it can report the cancellation.
+        A handler that has not started yet is then started before it is cancelled, so that it can report the
+        cancellation to its client.
         """
 
     def read(self, reader: Reader) -> bool:
-        """Run `reader` while this loop iteration has budget, and return True if it finished.
+        """Let `reader` process its input until this loop iteration's time budget is used up.
 
-        Otherwise the reader continues later, and `Reader.on_input_drained` is called when it finishes.
+        Return True if the reader has finished. Otherwise it is queued to continue later, and
+        `Reader.on_input_drained` is called when it finishes.
         """
         queue = self._queue_of(reader)
         while queue.left_s > 0 and not queue.waiting:
@@ -134,21 +154,25 @@ class ReadScheduler:
         return False
 
     def charge(self, seconds: float, share: Share) -> float:
-        """Charge the current reader in advance for a step that will run later, and return the seconds
-        charged.
+        """Deduct the estimated time of work that will run later from the current reader's budget.
 
-        An authenticated client is charged at least its longest recent step. An unauthenticated client can
-        only request cheap work, so it is charged exactly `seconds`.
+        `seconds` is the estimate. For an authenticated client, it is raised to the longest time that the
+        client's handlers have recently run without suspending. An unauthenticated client can request only
+        cheap work, so its estimate is not raised.
+
+        Returns:
+            The time that was deducted, in seconds.
         """
         charged_s = max(seconds, share.step_s) if share.is_authenticated else seconds
         self._charged_s += charged_s
         return charged_s
 
     def has_time(self, step: Metered[Any], *, is_granted: bool) -> bool:
-        """Return True if the budget allows the next step of a call to run now.
+        """Return True if this loop iteration has enough time left to resume the request handler `step`.
 
-        `is_granted` is True if the scheduler has already selected the step. It may still have to wait,
-        because other steps selected in the same iteration may have exceeded their estimates.
+        `is_granted` is True if the scheduler has already selected the handler to run. The handler may still
+        have to wait, because others that were selected in the same iteration may have run longer than
+        estimated.
         """
         queue = self._queue_of(step)
         return queue.stepped_s < queue.budget_s if is_granted else queue.left_s > 0 and not queue.waiting
@@ -170,11 +194,14 @@ class ReadScheduler:
         self._schedule_iteration()
 
     def on_step_resumed(self, step: Metered[Any]) -> None:
-        """Stop tracking `step` as waiting, because it has resumed or was cancelled."""
+        """Stop tracking the request handler `step` as waiting, because it has resumed or was cancelled."""
         self._steps.pop(step, None)
 
     def record_step(self, step_s: float, charged_s: float, step: Metered[Any]) -> None:
-        """Replace the estimated cost `charged_s` of a step with its measured duration `step_s`."""
+        """Correct the time budget and the client's usage after the request handler `step` has run.
+
+        `step_s` is how long the handler ran, and `charged_s` is the estimate that was deducted in advance.
+        """
         self._schedule_iteration()
         queue, more_s = self._queue_of(step), step_s - charged_s
         queue.stepped_s += step_s
@@ -206,10 +233,12 @@ class ReadScheduler:
             asyncio.get_running_loop().call_soon(self._start_iteration)
 
     def _start_iteration(self) -> None:
-        """Start a loop iteration. Time that earlier iterations overspent is deducted from its budget.
+        """Renew the time budgets for a new loop iteration, and run queued work until they are used up.
 
-        The step that has waited longest runs second. Otherwise a client with a long-lived stream, which has
-        used more time, would always run after the clients that open a new connection for every request.
+        Time that earlier iterations have overspent is deducted from the new budgets. The handler that has
+        waited longest runs second, regardless of its priority. Otherwise a client with a long-lived stream,
+        which has accumulated usage, would always run after clients that open a new connection for every
+        request.
         """
         self._is_scheduled = False
         self._turn += 1
@@ -238,11 +267,12 @@ class ReadScheduler:
 
 
 class Metered(Generic[T]):
-    """An awaitable wrapper that measures and schedules each step of a request handler.
+    """An awaitable that runs a request handler under the control of the `ReadScheduler`.
 
-    A step is the work between two suspensions. It is postponed if the current loop iteration has no budget
-    left, because one open stream can demand as much work as many requests. If a client's steps are slow, its
-    requests start in separate iterations.
+    It measures each step of the handler, which is the work between two suspensions. A step is postponed if
+    the current loop iteration has used up its time budget. This is needed because a single open stream can
+    demand as much work as many requests. If a client's steps are slow, its requests start in separate
+    iterations.
     """
 
     runs_application = True
@@ -252,8 +282,8 @@ class Metered(Generic[T]):
     ) -> None:
         """Wrap the awaitable `handler`.
 
-        `charged_s` is the time already charged for the first step, in seconds. If it is None, the first step
-        has not been scheduled and may have to wait.
+        `charged_s` is the time, in seconds, that the scheduler has already reserved for starting the handler.
+        If it is None, no time is reserved, and the handler may have to wait before it starts.
         """
         self.scheduler = scheduler
         self.share = share
@@ -295,7 +325,7 @@ class Metered(Generic[T]):
         return not self._turn.done()
 
     def read_part(self) -> bool:
-        """Allow the next step to run. Always return False."""
+        """Allow the waiting handler to resume. Always return False, because no further work is queued."""
         if self.is_waiting:
             self._is_granted = True
             self._charged_s += self.scheduler.charge(self.share.step_s, self.share)
@@ -303,10 +333,13 @@ class Metered(Generic[T]):
         return False
 
     def on_input_drained(self) -> None:
-        """Do nothing, because the step resumes when its future is resolved."""
+        """Do nothing, because `read_part` has already woken the handler."""
 
     def _wait(self) -> Generator[Any, Any, BaseException | None]:
-        """Wait until the scheduler has budget, and return any exception that interrupted the wait."""
+        """Wait until the scheduler lets the handler resume.
+
+        Return the exception that interrupted the wait, such as a cancellation, or None.
+        """
         loop = asyncio.get_running_loop()
         try:
             while not self.scheduler.has_time(self, is_granted=self._is_granted):
@@ -325,7 +358,7 @@ _current_call: ContextVar[Metered[Any] | None] = ContextVar("current_call", defa
 
 
 def call_task(part: Awaitable[T]) -> asyncio.Task[T]:
-    """Create an asyncio task whose running time is charged to the current call's client."""
+    """Run `part` in a new asyncio task whose running time counts toward the current client's usage."""
     call = _current_call.get()
 
     async def run() -> T:

@@ -37,7 +37,9 @@ class QueriedMachine(Protocol):
     """A `StateMachine` that also supports read-only queries."""
 
     def query(self, data: bytes) -> bytes:
-        """Execute the query ``data`` on the current state and return the result. It must change nothing."""
+        """Execute the query ``data`` on the current state and return the result, without modifying the
+        state.
+        """
         ...
 
 
@@ -54,7 +56,7 @@ class ServedShard(Protocol):
         ...
 
     async def query(self, query: bytes, timeout_s: float, *, linearizable: bool) -> bytes:
-        """Validate and execute the query ``query``, and return its result. It raises like `propose`."""
+        """Validate and execute ``query``, and return its result. Raise the same errors as `propose`."""
         ...
 
 
@@ -150,7 +152,11 @@ class Bus:
         )
 
     async def _send(self, kind: _RequestKind, target: ShardId | str, data: bytes, timeout_s: float) -> bytes:
-        """Try this host first and follow its redirects. Without a redirect, try every member in order."""
+        """Send a request to a host that can execute it for the shard ``target``, and return the response.
+
+        The local host is tried first, and redirects are followed. If there is no redirect, all members are
+        tried in turn until the timeout expires.
+        """
         shard = self._names.get(target) if isinstance(target, str) else target
         if shard is None:
             decoded = ", ".join(sorted(self._names)) or "none"

@@ -40,7 +40,7 @@ from raftcore.cluster.placement import (
 )
 
 HostStep = ReplicaStep | MoveLeader | EndReplica
-"""The placement steps that run on a host that has a replica of the shard."""
+"""The types of placement change that must be executed by a host that has a replica of the shard."""
 _KINDS: Final = {kind.__name__: kind for kind in get_args(HostStep)}
 """The step classes, by the name that identifies them in requests between hosts."""
 _REPLICAS_METHOD: Final = "replicas"
@@ -48,10 +48,10 @@ _STEP_METHOD: Final = "take a step"
 _REPORT_TIMEOUT_S: Final = 1.0
 STEP_TIMEOUT_S: Final = 20.0
 PROMOTE_TIMEOUT_S: Final = 3.0
-"""The timeout of a promotion, in seconds.
+"""How long to wait for a learner to be promoted to a voter, in seconds.
 
-It is short because a learner that has caught up is promoted quickly, and a host that has lost its disk can
-briefly appear to have caught up.
+The timeout is short because a learner that has caught up is promoted quickly. A host that has lost its disk
+can briefly appear to have caught up, and waiting longer for that host would be futile.
 """
 TRANSFER_TIMEOUT_S: Final = 5.0
 MAX_LAG_ENTRIES: Final = 1_000
@@ -73,7 +73,11 @@ class LeaderReport:
 
 @dataclass(slots=True, frozen=True)
 class HostReplicas:
-    """One host's report of its replica ID in each shard, and of the status of the shards that it leads."""
+    """One host's report of the replicas that it runs.
+
+    ``nodes`` holds the host's replica ID in each shard. ``led`` holds the status of each shard of which the
+    host is the leader.
+    """
 
     nodes: Mapping[ShardId, NodeId]
     led: Mapping[ShardId, LeaderReport]
@@ -144,13 +148,18 @@ def merge_reports(
     deleted: Collection[ShardId],
     first: Membership,
 ) -> PartialShards:
-    """Combine the hosts' reports into one view of the shards. This function is pure.
+    """Combine the hosts' reports into one view of each shard's leader, members and replicas.
 
     Args:
         reports: The report of each host that responded, by host name.
         created_shards: The shards to include.
-        deleted: The deleted shards. All of their replicas count as strays.
-        first: The membership of the first shard, whose replicas create those of a new shard.
+        deleted: The shards that have been deleted. Any of their replicas that still run are listed in the
+            result's ``strays``, so that they get deleted too.
+        first: The membership of the first shard. It identifies the initial members of a new shard that are
+            about to create their replica, so that they are not reported as having lost it.
+
+    Returns:
+        The observed state of the shards.
     """
     led: dict[ShardId, LeaderReport] = {}
     leaders: dict[ShardId, str] = {}
@@ -185,7 +194,8 @@ def merge_reports(
 def _proves_removal(led: LeaderReport, node: NodeId) -> bool:
     """Return True if the leader's committed membership proves that the replica ``node`` was removed.
 
-    A replica ID is a log index, so a membership provides no evidence about IDs above its own index.
+    A replica's ID is the index of the log entry that added the replica. A membership from an earlier entry
+    cannot list the replica yet, so such a membership proves nothing.
     """
     return led.is_committed and node <= led.index and all(each.id != node for each in led.membership.members)
 
@@ -205,7 +215,9 @@ def unready(host: Host, shard: ShardId) -> set[str]:
 
 
 async def execute_step(host: Host, step: HostStep) -> None:
-    """Execute a step on ``host``, which must lead the shard or, for `EndReplica`, have the replica.
+    """Execute a placement change on the local ``host``.
+
+    The host must be the shard's leader. For `EndReplica`, it must instead be the host that runs the replica.
 
     Raises:
         RaftError: If the step fails, or its outcome is unknown.
@@ -231,7 +243,10 @@ async def execute_step(host: Host, step: HostStep) -> None:
 
 
 class RemoteHosts:
-    """The client and server of the placement requests between hosts. Use it only on the host's event loop."""
+    """Sends replica queries and placement changes to other hosts, and handles those that they send.
+
+    Use it only on the host's event loop.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host

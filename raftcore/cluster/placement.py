@@ -1,7 +1,8 @@
-"""A pure planner that computes the next step from the observed placement of shards to the desired one.
+"""Plans the changes that move a cluster's replicas and leaders to the desired hosts. It performs no I/O.
 
-Placement is the choice of the hosts that have a replica of a shard, vote in it and lead it. Every host has
-the first shard. Some hosts vote in it, and the others are learners that can replace a voter at any time.
+A shard's placement specifies which hosts have a replica, which of these vote, and which one is the leader.
+Every host has a replica of the first shard. Some hosts vote in that shard, and the others are learners that
+can replace a voter at any time.
 
 Every other shard is either *global* or *partial*. A global shard has the same members and voters as the first
 shard. A partial shard has a configured number of replicas, on a subset of the hosts.
@@ -19,9 +20,12 @@ from typing import Final, assert_never
 from raftcore import FIRST_SHARD, Member, Membership, NodeId, ShardId
 
 READER: Final = "reader"
-"""The tag of hosts that are permanent learners."""
+"""The host tag that marks a host as a reader, which replicates the data but never votes."""
 ZONE: Final = "zone"
-"""The name of the tag across whose values voters are spread, as in ``zone=a`` and ``zone=b``."""
+"""The name of the host tag that identifies a failure zone, as in ``zone=a``.
+
+Voters are spread across as many zones as possible.
+"""
 REPLACE_AFTER_US: Final = 600_000_000
 MAX_SHARDS_PER_HOST: Final = 16
 """The maximum number of partial shards (those that only some hosts have) to place on one host."""
@@ -120,15 +124,20 @@ class DesiredShard:
     copies: int = 0
     """The number of voting replicas, or 0 if every host has the shard."""
     spread: str = ZONE
-    """The name of the tag across whose values the voters are spread, as far as possible."""
+    """The name of a host tag, such as ``zone``. Voters are placed on hosts that differ in this tag's
+    value.
+    """
     tags: frozenset[str] = frozenset()
-    """The tags that a host must have, all of them, to be chosen as a voter."""
+    """The tags that are required of a voter. A host is chosen only if it has all of them."""
     voters: frozenset[str] = frozenset()
     """The names of the hosts that should be among the voters, regardless of their tags."""
     readers: frozenset[str] = frozenset()
     """The names of the hosts that have an additional, non-voting replica."""
     avoided: frozenset[str] = frozenset()
-    """The hosts from which an operator removed a replica. They are used only if too few others qualify."""
+    """The names of the hosts from which an operator has removed this shard's replica.
+
+    Such a host is chosen again only if too few other hosts are eligible.
+    """
     is_deleted: bool = False
 
 
@@ -137,7 +146,10 @@ class DesiredState:
     """The desired roles of the hosts and placement of the shards. The default value causes no changes."""
 
     hosts: Mapping[str, DesiredHost] = field(default_factory=dict)
-    """The hosts by name. A host that is not listed keeps its vote, but is never promoted."""
+    """The desired state of each host, by name.
+
+    A host that is not listed remains a voter if it is one, but is never promoted.
+    """
     voters: int = 0
     """The number of voters in the first shard, or 0 if every eligible host votes."""
     replace_after_us: int = REPLACE_AFTER_US
@@ -159,7 +171,7 @@ class ObservedState:
     created: Collection[ShardId] = ()
     """The IDs of all existing shards other than the first."""
     can_create: bool = True
-    """Whether shards may be created now, which requires that every host supports it."""
+    """Whether new shards may be created now. This requires that every host supports shard creation."""
     others: Mapping[ShardId, Membership] = field(default_factory=dict)
     """The membership of each shard, other than the first, that has a leader."""
     leaders: Mapping[ShardId, str] = field(default_factory=dict)
@@ -167,7 +179,7 @@ class ObservedState:
     strays: Mapping[ShardId, Mapping[str, NodeId]] = field(default_factory=dict)
     """The replicas that still run after their removal or their shard's deletion, by shard and host name."""
     lost: Mapping[ShardId, Collection[str]] = field(default_factory=dict)
-    """The names of each shard's members whose hosts have lost their replica."""
+    """For each shard, the names of the members that are still listed but have lost their replica."""
     unready: Mapping[ShardId, Collection[str]] = field(default_factory=dict)
     """The names of each shard's members that lag far behind or are unreachable. They are not promoted."""
     failed: Collection[Step] = ()
@@ -176,7 +188,9 @@ class ObservedState:
 
 @dataclass(slots=True, frozen=True)
 class PlacementPlan:
-    """A forecast of the steps that `next_step` will return, in order."""
+    """A forecast of the placement changes that the planner will make, and of the problems that will
+    remain.
+    """
 
     steps: tuple[Step, ...]
     obstacles: tuple[str, ...]
@@ -194,7 +208,10 @@ def next_step(desired: DesiredState, observed: ObservedState, now: int) -> Step 
 
 
 def plan(desired: DesiredState, observed: ObservedState, now: int) -> PlacementPlan:
-    """Simulate `next_step` repeatedly, and return the resulting steps and the remaining obstacles."""
+    """Forecast all placement changes by simulating `next_step` repeatedly.
+
+    The result also explains why the placement will still differ from the desired state afterward.
+    """
     steps = _forecast_steps(desired, observed, now)
     for step in steps:
         observed = after(step, observed)
@@ -243,11 +260,11 @@ def has_other_leader_candidate(desired: DesiredState, observed: ObservedState, n
 def next_step_without(
     desired: DesiredState, observed: ObservedState, now: int, name: str
 ) -> ReplicaStep | MoveLeader | None:
-    """Return the next step that moves the replicas of partial shards away from the host ``name``.
+    """Return the next step in moving the replicas on the host ``name`` to other hosts.
 
-    A partial shard is one that only some hosts have. Learners that still lag are promoted too, because a
-    promotion waits for them to catch up. The result is None if the host has no such replicas, or if no other
-    host can take them.
+    Only shards that are placed on a subset of the hosts are considered. The step may promote a learner that
+    still lags, because a promotion waits for the learner to catch up. Return None if the host has no such
+    replicas, or if no other host can take them.
     """
     observed = replace(observed, unready={})
     host = replace(desired.hosts.get(name, DesiredHost()), is_draining=True)
@@ -310,7 +327,10 @@ def _forecast_steps(desired: DesiredState, observed: ObservedState, now: int) ->
 
 
 def _steps(desired: DesiredState, observed: ObservedState, now: int) -> Iterator[Step]:
-    """Yield the possible steps in order of priority. None of them depends on an earlier one."""
+    """Yield all placement changes that could be made now, in order of priority.
+
+    The steps are alternatives: each is valid even if the earlier ones are skipped.
+    """
     hosts = _Hosts(desired, observed, now)
     votes = _VoterPlanner(desired, observed, hosts)
     for shard, desired_shard in desired.shards.items():
@@ -331,7 +351,10 @@ def _steps(desired: DesiredState, observed: ObservedState, now: int) -> Iterator
 def _creations(
     shard: ShardId, desired: DesiredState, observed: ObservedState, hosts: _Hosts
 ) -> Iterator[CreateShard]:
-    """Yield the step that creates ``shard``, with as many of its replicas as there are eligible hosts."""
+    """Yield the step that creates ``shard``, or nothing if no host is eligible.
+
+    If too few hosts are eligible, the shard starts with fewer replicas than desired.
+    """
     desired_shard = desired.shards[shard]
     if not desired_shard.copies:
         yield CreateShard(shard)
@@ -347,7 +370,10 @@ def _creations(
 def _align(
     shard: ShardId, other: Membership, observed: ObservedState, votes: _VoterPlanner
 ) -> Iterator[Step]:
-    """Yield the steps that bring the membership ``other`` of ``shard`` closer to the first shard's."""
+    """Yield steps that give ``shard`` the same members and voters as the first shard.
+
+    ``other`` is the current membership of ``shard``.
+    """
     first, unready = observed.first, observed.unready.get(shard, ())
     desired_shard = {member.name: member for member in first.members}
     existing = {member.name: member for member in other.members}
@@ -406,7 +432,7 @@ class _Hosts:
 
 
 class _VoterPlanner:
-    """The planner for the voters and the leader of the first shard."""
+    """The planner that decides which hosts vote in the first shard, and which one is its leader."""
 
     def __init__(self, desired: DesiredState, observed: ObservedState, hosts: _Hosts) -> None:
         self.hosts = hosts
@@ -455,7 +481,10 @@ class _VoterPlanner:
                 yield f"{name} remains a voter: too few other voters are reachable"
 
     def _ranked(self, names: Iterable[str]) -> list[str]:
-        """Sort hosts by the number of other eligible voters in their zone, and then by when they joined."""
+        """Sort the hosts ``names`` from the most to the least suitable as a voter.
+
+        Hosts in zones with fewer other eligible voters come first. Ties go to the host that joined earlier.
+        """
         hosts, remaining = self.hosts, self.voting & self._eligible
         return sorted(
             names, key=lambda name: (hosts.count_with_same_tag(name, remaining, ZONE), hosts.members[name].id)
@@ -480,7 +509,7 @@ class _ReplicaPlanner:
             if other != shard and other in desired.shards and desired.shards[other].copies
             for member in each.members
         )
-        """The number of other partial shards on each host, by host name."""
+        """For each host, how many other shards with a configured replica count it has a replica of."""
         self._eligible = {
             name
             for name in hosts.in_use - desired_shard.readers
@@ -542,10 +571,11 @@ class _ReplicaPlanner:
             yield f"{host} will receive a replica of {name} when it becomes reachable"
 
     def ranked(self, names: Collection[str], voting: Collection[str]) -> list[str]:
-        """Sort candidate hosts from best to worst.
+        """Sort the hosts ``names`` from the most to the least suitable as a voter of this shard.
 
-        Explicitly requested voters come first. The rest are ordered by the number of hosts in ``voting`` with
-        the same value of the spread tag, and then by the number of partial shards that they have.
+        Hosts that the operator has requested come first. Next, a host is preferred if few hosts in ``voting``
+        share its zone (its value of the shard's ``spread`` tag). Ties go to the host with the fewest
+        replicas.
         """
 
         def rank(name: str) -> tuple[bool, int, int, str]:

@@ -75,9 +75,12 @@ _PAUSE_S: Final = 0.05
 _RETRY_S: Final = 1.0
 """The delay before a failed step is retried, in seconds."""
 _FAILURE_REPORT_S: Final = 10.0
-"""How long a failed step is reported as an obstacle, in seconds."""
+"""How long a failed placement change is listed among the problems in `Reconciler.plan`, in seconds."""
 _LEADERLESS_S: Final = 5.0
-"""The seconds without a leader after which a shard is reported as leaderless. Elections take less."""
+"""How long a shard must have no leader before it is reported as leaderless, in seconds.
+
+A normal election finishes sooner, so it is not reported.
+"""
 _LEAD_METHOD: Final = "lead a shard"
 
 
@@ -103,7 +106,10 @@ class PlacementRecords(Protocol):
         """Return the hosts and shards that the cluster should have."""
 
     def placements(self) -> Mapping[ShardId, ShardPlacement]:
-        """Return the last recorded result of `Reconciler.placements`, which may be from an earlier leader."""
+        """Return the stored leader, voters and learners of each shard.
+
+        An earlier leader may have stored them.
+        """
 
 
 class Reconciler:
@@ -136,11 +142,14 @@ class Reconciler:
         self._partial_shards = PartialShards()
         """The most recent observation of the shards that only some hosts have."""
         self._placements: dict[ShardId, tuple[ShardPlacement, float]] = {}
-        """The last known placement of each of those shards, and when it was seen, by `time.monotonic`."""
+        """The last known placement of each shard that only some hosts have.
+
+        Each placement is paired with the `time.monotonic` value at which it was observed.
+        """
         self._commands = commands
         self._leader = leader
         self._changing = asyncio.Lock()
-        """The lock that serializes placement steps, such as creating a shard, with removals of hosts."""
+        """A lock that prevents a placement change, such as a shard creation, during the removal of a host."""
         self._wakeup = asyncio.Event()
         """The event that makes `run` check for the next step immediately."""
         host.serve(_LEAD_METHOD, self._on_leadership_request)
@@ -187,7 +196,10 @@ class Reconciler:
         return replace(planned, obstacles=(*planned.obstacles, *blocked, *problems))
 
     def _blocked_drains(self) -> list[tuple[str, ShardId]]:
-        """Return (host name, shard) for each draining host that votes in a partial shard without a leader."""
+        """Return the replicas that cannot be moved off a draining host because their shard has no leader.
+
+        Each item is a pair of the host's name and the shard ID. Only voting replicas are included.
+        """
         hosts = self._records.desired_state().hosts
         return [
             (name, shard)
@@ -220,13 +232,14 @@ class Reconciler:
         self._wakeup.set()
 
     async def add_member(self, name: str, address: str, timeout_s: float) -> None:
-        """Add a host to the cluster, and wait until it is a member of all shards that every host has.
+        """Add a host to the cluster, and wait until it has also joined the global shards.
 
-        The host becomes a voter unless the cluster has enough voters. The call waits for the other shards
-        because, until the host votes in them, the loss of one host could cost them their quorum. After
-        `_JOIN_TIMEOUT_S` seconds it logs a warning and returns anyway.
+        Global shards have a replica on every host. Until the new host votes in these shards, they tolerate
+        fewer failures than the size of the cluster suggests. After waiting `_JOIN_TIMEOUT_S` seconds, the
+        call logs a warning and returns anyway.
 
-        The arguments and errors are those of `Host.add_member`.
+        The host becomes a voter, unless the cluster already has enough voters. The arguments and errors are
+        the same as for `Host.add_member`.
         """
         as_learner = has_enough_voters(self._records.desired_state(), self._membership(FIRST_SHARD))
         add = self._host.add_learner if as_learner else self._host.add_member
@@ -240,7 +253,10 @@ class Reconciler:
             log.warning("member_shard_join_timed_out", member=name, waited_s=_JOIN_TIMEOUT_S)
 
     def _is_in_all_global_shards(self, name: str) -> bool:
-        """Return True if the host ``name`` has the same role in every global shard as in the first shard."""
+        """Return True if the host ``name`` has joined all shards that are replicated on every host.
+
+        The host must have the same role (voter or learner) in each of these shards as in the first shard.
+        """
         shards = {created.shard for created in self._host.created_shards()} & self._global_shards.keys()
         if self._leader.is_ready_leader and shards != self._global_shards.keys():
             return False
@@ -251,13 +267,13 @@ class Reconciler:
         )
 
     async def remove_member(self, name: str, timeout_s: float, *, force: bool = False) -> None:
-        """Remove a host from every shard, and from the first shard last.
+        """Remove a host from every shard. The first shard, which defines the cluster, is changed last.
 
         Args:
             name: The name of the host.
             timeout_s: How long to wait, in seconds.
-            force: Whether to skip the safety checks. By default no membership changes until all shards that
-                every host has are known to keep a quorum without the host.
+            force: Whether to skip the safety checks. By default, the call first verifies that each shard that
+                is replicated on every host would keep a quorum without this host.
 
         Raises:
             NotLeader: If this host is not the leader of the first shard.
@@ -292,7 +308,7 @@ class Reconciler:
                 await self._host.remove_member(name, left_s, shard=shard, force=force)
 
     async def _move_replicas_away(self, name: str, deadline_s: float, *, force: bool) -> None:
-        """Move the replicas of partial shards from the host ``name`` to other hosts.
+        """Move replicas from the host ``name`` to other hosts, for all shards that only some hosts have.
 
         Raises:
             MembershipError: If a shard would lose its only replica or its quorum, unless ``force`` is true.
@@ -382,7 +398,7 @@ class Reconciler:
         return replace(desired, shards={**self._global_shards, **desired.shards})
 
     async def _observe_partial_shards(self) -> None:
-        """Query all reachable hosts for their replicas of partial shards, if there are any such shards."""
+        """Refresh the observed placement of the shards that only some hosts have, by querying the hosts."""
         partial = [each for each in self._host.created_shards() if each.shard not in self._global_shards]
         if not partial:
             self._partial_shards, self._placements = PartialShards(), {}
@@ -543,9 +559,10 @@ class Reconciler:
                 log.debug("leadership_transfer_failed", shard=shard, peer=member.name, reason=str(error))
 
     async def _on_leadership_request(self, request: bytes) -> bytes:
-        """Handle a request to transfer a shard's leadership to a host that votes in the first shard.
+        """Handle another host's request to become the leader of a shard that this host leads.
 
-        If necessary, that host is first added to the shard or promoted, because only this leader can do so.
+        The requesting host must be a voter in the first shard. If it is not yet a voter in the requested
+        shard, it is added or promoted first.
         """
         number, name = json.loads(request)
         host, shard = self._host, ShardId(number)

@@ -93,7 +93,9 @@ class Registry:
         return {name for name, record in self.hosts().items() if READER in record.tags}
 
     def draining(self) -> set[str]:
-        """Return the names of the hosts that are being drained of their leadership, votes and replicas."""
+        """Return the names of the draining hosts, whose leadership, votes and replicas move to other
+        hosts.
+        """
         return {name for name, _ in self._rows(_DRAIN)}
 
     def desired_state(self) -> DesiredState:
@@ -123,7 +125,7 @@ class Registry:
         )
 
     def is_deleted(self, name: str) -> bool:
-        """Return True if a shard with this name existed and there is none now."""
+        """Return True if a shard with this name has been deleted and not created again."""
         return self.shard(name) is None and name in self._deleted().values()
 
     def placements(self) -> dict[ShardId, ShardPlacement]:
@@ -246,7 +248,11 @@ class Registry:
     async def run(
         self, own: Callable[[], HostRecord], placements: Callable[[], Mapping[ShardId, ShardPlacement]]
     ) -> None:
-        """Call `update_records` with the output of ``own`` and ``placements`` each second, until canceled."""
+        """Keep the registry up to date by calling `update_records` once a second, until canceled.
+
+        ``own`` returns this host's current record, and ``placements`` returns the observed placement of the
+        shards.
+        """
         while True:
             try:
                 await self.update_records(own(), placements())
@@ -282,7 +288,9 @@ class Registry:
                 await self._write([pb.Operation(set=row)], _WRITE_TIMEOUT_S)
 
     def _non_member_keys(self, members: Collection[str]) -> list[bytes]:
-        """Return the keys of the host records and drain marks of hosts that are not in ``members``."""
+        """Return the registry keys that describe hosts that are not in ``members``, so they can be
+        deleted.
+        """
         return [
             prefix + name.encode()
             for prefix in (_HOST, _DRAIN)
@@ -331,9 +339,10 @@ def _rows(machine: KvMachine, prefix: bytes) -> Iterator[tuple[str, bytes]]:
 
 
 def build_delete_hosts_command(machine: KvMachine) -> bytes:
-    """Return a command that deletes all host records, drain marks and recorded placements.
+    """Return a command that deletes all information about hosts from the registry state ``machine``.
 
-    It prepares the registry state ``machine`` for use by a new cluster, which has different hosts.
+    The command deletes the host records, the draining flags and the recorded shard placements. It prepares
+    the registry for use by a new cluster, which has different hosts.
     """
     keys = [
         item.key

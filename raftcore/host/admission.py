@@ -80,7 +80,9 @@ class HostAdmission:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _admit(self, request: JoinRequest) -> None:
-        """Add or promote the requesting host, after removing a lost replica with the same name.
+        """Add the requesting host to the cluster, or promote it if it is already a learner.
+
+        If the host has lost its data and its old replica is still a member, remove that replica first.
 
         Raises:
             RaftError: If the host was not admitted.

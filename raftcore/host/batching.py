@@ -23,14 +23,15 @@ IDLE_SHARE: Final = 0.3
 BUSY_SHARE: Final = 0.6
 """The CPU utilization (0 to 1) at and above which commands are delayed by `MAX_DELAY_S`."""
 MIN_DELAY_S: Final = 0.001
-"""The shortest delay, in seconds.
+"""The shortest batching delay, in seconds.
 
-A shorter one becomes zero, because the timer would cost more than it saves.
+A shorter delay is rounded down to zero, because its timer would cost more than the batching saves.
 """
 PIPELINED_FACTOR: Final = 3
-"""The delay multiplier for pipelined senders.
+"""The factor by which the batching delay is extended for senders that pipeline their commands.
 
-They do not wait for responses, so a longer delay costs them nothing and saves rounds.
+Such senders do not wait for responses, so a longer delay does not slow them down, and it yields larger
+batches.
 """
 
 
@@ -89,14 +90,16 @@ class OpenBatch:
         """The peak number of outstanding commands in the current sampling period and in the previous one."""
         self._period_from_s = 0.0
         self._wait_s = 0.0
-        """The maximum delay, in seconds, for a command of this batch whose sender waits for the result."""
+        """How long this batch may be delayed, in seconds, if one of its senders is waiting for a result."""
         self._is_pipelined = False
-        """Whether all commands of this batch are pipelined, so that the longer delay applies."""
+        """Whether no sender in this batch waits for its result, so that the batch may be delayed for
+        longer.
+        """
         self._timer_handle: asyncio.Handle | None = None
 
     @property
     def is_complete(self) -> bool:
-        """Whether the batch has no delay left, and waits only for the current event loop iteration."""
+        """Whether the batch is ready to be proposed at the end of the current event loop iteration."""
         return not self._wait_s
 
     def add(self, *, pipelined: bool = False) -> None:
@@ -153,7 +156,7 @@ class OpenBatch:
 
 
 class CommandBatcher:
-    """Collects commands and proposes them together when their `OpenBatch` is complete."""
+    """Collects commands for a short time and proposes them together, so that they share a log entry."""
 
     def __init__(
         self, propose: Callable[[bytes, Done, ShardId], None], delay: BatchDelay | None = None
@@ -165,7 +168,11 @@ class CommandBatcher:
         """A callback that must be called once per command, when its caller stops waiting."""
 
     def add(self, command: bytes, done: Done, shard: ShardId) -> None:
-        """Add a command to the batch. ``done`` is called exactly once, even if the error is `NotAccepted`."""
+        """Add a command to the batch.
+
+        ``done`` is called exactly once, with the command's result or error. If the proposal is rejected,
+        ``done`` receives `NotAccepted` and this method does not raise.
+        """
         self._waiting.append((command, done, shard))
         self._batch.add()
         if self._batch.is_complete:

@@ -18,12 +18,21 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 STEP_US: Final = 50_000
-"""The clock difference, in microseconds, above which a clock counts as stepped. Less is normal clock skew."""
+"""The largest clock difference that counts as normal skew, in microseconds.
+
+A larger difference means that a clock was stepped (set to a different time).
+"""
 _MAX_SAMPLE_US: Final = 1_000
-"""The maximum duration of one sample of both clocks, in microseconds. A longer one was descheduled."""
+"""The maximum time that reading both local clocks may take, in microseconds.
+
+A slower reading means that the process was descheduled, so the reading is repeated.
+"""
 _MAX_ATTEMPTS: Final = 5
 _SLEW_DIVISOR: Final = 10_000
-"""Slewing adds 1 microsecond per this many microseconds, which is within the normal drift of clocks."""
+"""The rate of gradual clock corrections: 1 microsecond is added per this many elapsed microseconds.
+
+This rate is within the normal drift of clocks.
+"""
 
 
 def uptime_us() -> int:
@@ -66,11 +75,11 @@ class ClockReading(NamedTuple):
     """One host's clock readings, relative to the cluster time of the host that requested them."""
 
     count_ahead_us: int
-    """A lower bound of the responder's cluster time minus the requester's, in microseconds."""
+    """How far the responding host's cluster time is at least ahead of this host's, in microseconds."""
     clock_ahead_us: int
     """The responder's wall-clock time minus the requester's cluster time, in microseconds."""
     uncertainty_us: int = 0
-    """The maximum error of ``clock_ahead_us`` in either direction: half the round trip, in microseconds."""
+    """The maximum error of ``clock_ahead_us``, in microseconds. It is half of the round-trip time."""
     is_synchronized: bool = True
     """Whether the responder's cluster time has been synchronized since it started."""
 
@@ -135,9 +144,15 @@ class ClusterTime:
     def __init__(self, clocks: HostClocks) -> None:
         self.clocks = clocks
         self.is_synchronized = False
-        """Whether the time was synchronized since startup, either from a leader or by this host as leader."""
+        """Whether cluster time has been synchronized since this host started.
+
+        A follower synchronizes by adopting the leader's time, and a leader by querying the voters.
+        """
         self.skewed_clocks: Mapping[str, int] = {}
-        """The wall-clock skew (microseconds) of each deviating member, as last reported by the leader."""
+        """How far each member's wall clock is off, in microseconds, as last reported by the leader.
+
+        The keys are member names. Members with a correct clock are omitted.
+        """
         self._base_us = -clocks.uptime_us()
         self._slew_remaining_us = self._slew_started_us = 0
         self._wall_ahead_us = 0
@@ -166,7 +181,7 @@ class ClusterTime:
             self._base_us, self._slew_remaining_us = monotonic_us - self.clocks.uptime_us(), 0
 
     def slew(self, missed_us: int) -> None:
-        """Add ``missed_us`` to cluster time gradually (slewing), so that no delay is cut short."""
+        """Add ``missed_us`` to cluster time gradually, because a jump would make timers expire early."""
         monotonic_us, uptime_us = self.monotonic_us(), self.clocks.uptime_us()
         self._base_us, self._slew_remaining_us, self._slew_started_us = (
             monotonic_us - uptime_us,
@@ -187,7 +202,11 @@ class ClusterTime:
 
     @property
     def is_uncertain(self) -> bool:
-        """Whether cluster time was never synchronized, or a local clock has paused or jumped since then."""
+        """Whether this host's cluster time may be wrong.
+
+        This is the case before the first synchronization, and if a local clock has paused or jumped since the
+        last one.
+        """
         return not self.is_synchronized or abs(self.clocks.wall_ahead_us() - self._wall_ahead_us) > STEP_US
 
     def own(self) -> ClockReading:
@@ -201,7 +220,9 @@ class ClusterTime:
         return json.dumps(fields).encode()
 
     def respond(self, request: bytes) -> bytes:
-        """Return the encoded response to another host's clock request, and adopt any time that it includes.
+        """Return the encoded response to another host's request for this host's clock readings.
+
+        If the request includes the sender's cluster time, this host adopts that time.
 
         Raises:
             ValueError: If the request is malformed.

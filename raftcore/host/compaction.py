@@ -46,18 +46,25 @@ class Compactor:
         self._reminders = Reminders()
         self._rewrite_due_s = 0.0
         self._rewrite_targets: dict[ShardId, Index] = {}
-        """During a rewrite, the last entry of each log that must be dropped."""
+        """For each shard, the index up to which the log must be compacted before its files are rewritten.
+
+        The mapping is empty unless the periodic rewrite that purges deleted data is in progress.
+        """
         self.is_saving = False
         """Whether to minimize disk usage: drop every entry that no member needs, and reclaim space early."""
         self._task: asyncio.Task[None] | None = None
 
     @property
     def _rewrite_marker(self) -> Path:
-        """An empty file whose modification time lets the schedule of rewrites survive a restart."""
+        """The path of an empty file whose modification time records when deleted data was last purged.
+
+        The log and state files are rewritten periodically to purge deleted data. This file lets the host keep
+        to that schedule across restarts.
+        """
         return self._context.config.snapshots / "rewritten"
 
     def start(self) -> None:
-        """Start the background task, and schedule the next rewrite of the files."""
+        """Start the background task, and schedule the next periodic purge of deleted data from disk."""
         if interval_s := self._context.config.rewrite_interval_s:
             try:
                 age_s = abs(time.time() - self._rewrite_marker.stat().st_mtime)
@@ -100,7 +107,11 @@ class Compactor:
                 synced_s = time.monotonic()
 
     def _log_stall(self, event: str, error: Stalled, **fields: int) -> None:
-        """Log a stall at most once a minute. The disk may stay full, and may also hold the log output."""
+        """Log that the store has rejected an operation, at most once a minute for each event.
+
+        The rate is limited because the disk may stay full for a long time, and the messages may be written to
+        that same disk.
+        """
         if self._reminders.is_due(f"{event} {fields}"):
             log.info(event, error=str(error), **fields)
 
@@ -137,7 +148,11 @@ class Compactor:
         log.info("log_compacted", shard=runner.shard, first_index=first, dropped=first - previous)
 
     def _should_compact(self, dropped: int, dropped_bytes: int) -> bool:
-        """Return True if enough would be dropped. A small compaction costs as much as a large one."""
+        """Return True if a compaction would drop enough log entries or bytes to be worthwhile.
+
+        A small compaction costs as much as a large one. If the host is saving disk space, any amount is
+        worthwhile.
+        """
         config = self._context.config
         return (
             self.is_saving
@@ -166,9 +181,10 @@ class Compactor:
         return Index(max(min(first, raft.applied + 1), 1))
 
     async def _rewrite(self) -> None:
-        """Drop all applied entries from the logs, and rewrite the files of the log store and of the states.
+        """Purge deleted data from disk by compacting the logs and rewriting the log and state files.
 
-        If a follower still needs some of the entries, a later call continues the work.
+        All applied entries are dropped from the logs first. If a follower still needs some of these entries,
+        the method returns early, and a later call continues the work.
         """
         runners = [each for each in self._context.runners.values() if each.find_damage() is None]
         if self._context.config.scrub_interval_s and any(math.isinf(each.scrubbed_s) for each in runners):

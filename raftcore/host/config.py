@@ -13,14 +13,24 @@ from raftcore.host.cluster_time import HostClocks
 from raftcore.replica import ReplicaLimits
 
 FORMATION_WAIT_S = 1.0
-"""The default of `HostConfig.formation_wait_s`, in seconds. It exceeds the members' reconnect interval."""
+"""How long a new host waits by default before it forms a cluster, in seconds.
+
+The wait is longer than the reconnect interval, so that the members of an existing cluster have time to
+contact the host.
+"""
 
 
 class MemberPolicy(Protocol):
-    """The application's rules for votes and leadership. A host queries them whenever it needs a decision."""
+    """The application's rules for which hosts may vote and which should become the leader.
+
+    A host queries the policy each time that it makes such a decision.
+    """
 
     def readers(self) -> Collection[str]:
-        """Return the names of the permanent learners. The log is not retained for a reader that lags."""
+        """Return the names of the readers, which are hosts that replicate the log but never vote.
+
+        The leader does not delay log compaction for a reader that lags.
+        """
 
     def draining(self) -> Collection[str]:
         """Return the names of the hosts that should receive leadership only if no other host can."""
@@ -71,7 +81,10 @@ class HostConfig:
     apply_slice_ms: float = 4.0
     """How long entries are applied before yielding to the event loop, in milliseconds."""
     apply_chunk_bytes: int = 64 << 10
-    """The bytes of entries per call of the state machine. A time slice can overrun by one call."""
+    """The maximum size of the entries that are passed to the state machine in one call, in bytes.
+
+    A call is never interrupted, so applying can exceed ``apply_slice_ms`` by the duration of one call.
+    """
     state_sync_interval_s: float = 60.0
     """The interval between syncs of a state to disk, in seconds. It limits the log replay after a restart."""
     state_sync_bytes: int = 256 << 20
@@ -84,7 +97,10 @@ class HostConfig:
     is_reader: bool = False
     """Whether this host is a permanent learner, which joins a cluster but never forms one and never votes."""
     secrets: Callable[[], Sequence[str]] = lambda: ("",)
-    """The secrets with which hosts authenticate each other. An empty string disables authentication."""
+    """A function that returns the secrets with which hosts authenticate each other.
+
+    An empty string as the secret disables authentication.
+    """
     version: int = 0
     """The newest application version that this host's state machines support."""
     version_needed: Callable[[], int] = lambda: 0
@@ -101,14 +117,23 @@ class HostConfig:
     It must be on the same file system as the states.
     """
     watermark_file: Path | None = None
-    """The file that records how much of the log is synced, best on the file system of the states. The default
-    is next to ``data_dir``. See `raftcore.storage.watermark`."""
+    """The path of the file that records how much of the log is synced, to detect lost writes at startup.
+
+    The file should be on the same file system as the states. The default is next to ``data_dir``. See
+    `raftcore.storage.watermark`.
+    """
     trailing_entries: int = 10_000
-    """The number of entries retained before the state's durable index, for followers and change feeds."""
+    """How many log entries are retained after they have been durably applied to the state.
+
+    Lagging followers and change feeds can catch up from these entries without a snapshot.
+    """
     trailing_bytes: int = 256 << 20
     """The maximum total size of the entries that ``trailing_entries`` retains, in bytes."""
     max_held_bytes: int = 1 << 30
-    """The additional bytes of log retained for a reachable follower that lags or installs a snapshot."""
+    """How much extra log is retained for a follower that lags or is installing a snapshot, in bytes.
+
+    This is in addition to ``trailing_bytes``, and applies only while the follower is reachable.
+    """
     reclaim_bytes: int = 512 << 20
     """The bytes that must be dropped from the log before its files are rewritten to reclaim the space."""
     snapshot_bytes_per_s: int = 128 << 20
@@ -116,9 +141,15 @@ class HostConfig:
     snapshot_idle_s: float = 30.0
     """The time after which a snapshot that no host is pulling is deleted, in seconds."""
     scrub_interval_s: float = 24 * 3600.0
-    """How often the checksums of each state are verified, in addition to once after startup. 0 is never."""
+    """The interval between checksum verifications of each state, in seconds. 0 disables verification.
+
+    Each state is also verified once after startup.
+    """
     rewrite_interval_s: float = 0.0
-    """How often the log and the states are rewritten without deleted data. 0 is never."""
+    """The interval at which the log and state files are rewritten to purge deleted data, in seconds.
+
+    0 disables the periodic rewrite.
+    """
     clocks: HostClocks = field(default_factory=HostClocks)
     """The clocks for `raftcore.host.cluster_time`. Elections and timeouts always use the system clock."""
     server_tls: SSLContext | None = None

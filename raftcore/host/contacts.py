@@ -50,7 +50,9 @@ class Contacts:
         self._task: asyncio.Task[None] | None = None
         self._led_term = Term(0)
         self._probes_left = 0
-        """How many more times in this term the leader will query the others for its own address."""
+        """How many more times in this term the leader may ask other members at which address they reach
+        it.
+        """
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._run(), name="member discovery")
@@ -104,7 +106,10 @@ class Contacts:
         return self._context.met.get(member.name, "")
 
     async def _search_all(self, runner: ReplicaRunner) -> None:
-        """Search for all members on behalf of a leaderless replica. Leave the cluster if it was removed."""
+        """Search for all other members, because the local replica has no leader.
+
+        If the search shows that this host was removed from the cluster, stop its replicas.
+        """
         raft = runner.replica.state
         found = await self._search(
             runner, [member for member in raft.membership.members if member.id != runner.node]
@@ -179,8 +184,8 @@ class Contacts:
 def is_removed_from_shard(raft: RaftState) -> bool:
     """Return True if the replica knows that it has been removed from its shard.
 
-    A replica's ID is the index of the entry that added it. A membership with a lower index predates the
-    replica, so its absence from that membership does not indicate a removal.
+    A replica's ID is the index of the log entry that added the replica. A membership from an earlier entry
+    cannot list the replica yet, so such a membership is not evidence of a removal.
     """
     is_settled = raft.node <= raft.membership_index <= raft.commit
     return raft.is_removed or (is_settled and raft.node not in all_members(raft.membership))

@@ -27,9 +27,10 @@ log = structlog.get_logger()
 FIRST_SHARD = ShardId(1)
 
 NAME_RESERVATION_US = 600_000_000
-"""How long an unreachable member keeps its name if another host has requested it, in microseconds.
+"""How long the name of an unreachable member stays reserved, in microseconds.
 
-The member may only be restarting.
+This applies if another host has tried to join under that name while the member was running. The member may
+only be restarting, so the other host must not replace it immediately.
 """
 _MAX_ADVERTISED_ADDRESSES = 256
 _MESSAGE_OVERHEAD_BYTES = 1 << 20
@@ -74,17 +75,17 @@ class HostContext:
         self.is_joining = False
         """Whether the host is still trying to join a cluster, or is waiting to be promoted to a voter."""
         self.name_conflict_at: Instant | None = None
-        """When this host, while trying to join, last found a running member with the same name."""
+        """The time when this host last found a running member with the same name while trying to join."""
         self.running = False
         """Whether the host has started and has not begun to shut down."""
         self.changing = asyncio.Lock()
         """The lock that must be held to add or remove replicas, or to stop the host."""
 
     def open(self) -> None:
-        """Open the log store, and start the repair of synced writes that it has lost.
+        """Open the log store. If it has lost synced writes, mark the affected logs for repair by a leader.
 
         Raises:
-            StorageError: The store cannot be opened, or it has lost entries that no other host can repair.
+            StorageError: If the store cannot be opened, or it has lost entries that no other host can repair.
         """
         self.fatal = asyncio.get_running_loop().create_future()
         recorded = self.watermark_file.read()
@@ -168,7 +169,10 @@ class HostContext:
         return None if runner is None else runner.replica.status()
 
     def require_repairable(self) -> None:
-        """Raise the error that halted a replica if the cluster has no other host to restore it from."""
+        """Raise an error if a replica is halted by damage and this host is the cluster's only member.
+
+        No other host can supply an intact state in that case. The error is the one that revealed the damage.
+        """
         first = self.runners.get(FIRST_SHARD)
         if first is None or first.replica.state.is_repairing:
             return

@@ -41,7 +41,10 @@ __all__ = ["Host", "HostConfig"]
 log = structlog.get_logger()
 
 _STRAGGLER_WAIT_S = 0.1
-"""How long an urgent clock request waits for each further voter once a majority has responded, in seconds."""
+"""How long an urgent clock request waits for each remaining voter, in seconds.
+
+This short timeout applies once a majority of the voters has responded.
+"""
 
 
 class Host:
@@ -407,7 +410,10 @@ class Host:
 
     @property
     def log_damage(self) -> str:
-        """Why this host does not vote in some of its shards, or an empty string if no log needs a repair."""
+        """A message that describes the synced log entries that this host has lost, or an empty string.
+
+        The host does not vote in the affected shards until a leader has repaired their logs.
+        """
         states = (runner.replica.state for runner in self._context.runners.values())
         losses = [
             f"shard {raft.shard} ends at entry {raft.last_index} instead of {raft.repair_target.last_index}"
@@ -425,8 +431,8 @@ class Host:
         """Pause or resume the writing of log entries on this host.
 
         Args:
-            held: If true, write no entries, so that this host does not count toward the quorum that commits
-                them. True has no effect if a snapshot is being installed.
+            held: True to pause, or False to resume. While paused, this host does not count toward the quorum
+                that commits new entries. A request to pause is ignored while a snapshot is being installed.
         """
         runners = self._context.runners.values()
         # Unwritten entries would block the installation of a snapshot, which may free disk space.
@@ -859,7 +865,10 @@ class Host:
         return None if status is None else status.leader_member
 
     def contact_gap_us(self, shard: ShardId = FIRST_SHARD) -> int | None:
-        """Return the time since the local replica last had contact with its leader or, as leader, a quorum.
+        """Return how long the local replica has been out of contact with the rest of its shard.
+
+        A follower measures from its last contact with the leader. A leader measures from its last contact
+        with a quorum.
 
         Args:
             shard: The shard of the replica.

@@ -39,9 +39,10 @@ from raftcore.transport.grpc_transport import GrpcTransport, Reminders
 log = structlog.get_logger()
 
 _INVITED_WITHIN_S: Final = 2.0
-"""How long to wait for an invitation before a membership claim is logged as an error, in seconds.
+"""How long to wait for an invitation after a cluster has addressed this host as a member, in seconds.
 
-The leader also addresses a host by name while it is adding that host, before the invitation arrives.
+If no invitation arrives, the host logs an error. The wait is needed because a leader that is adding a host
+sends it messages before the invitation arrives.
 """
 _MAX_CLAIMS: Final = 16
 _HELLO_TIMEOUT_S: Final = 1.0
@@ -70,7 +71,8 @@ class FormCluster:
 class RequestJoin:
     """The decision to send a join request to the leader.
 
-    ``leaders`` can contain several addresses, because members disagree while leadership is changing.
+    ``leaders`` holds the addresses to try. There can be several, because members report different leaders
+    while leadership is changing.
     """
 
     leaders: tuple[str, ...]
@@ -144,14 +146,18 @@ def has_namesake(own: HostInfo, probes: Sequence[ProbeResult]) -> bool:
 
 
 def conflict(own: HostInfo, other: HostInfo, *, is_listed: bool = True) -> str:
-    """Return why the host ``own`` must stop if ``other`` is in a different cluster, or an empty string.
+    """Check whether the host ``own`` must stop because the host ``other`` is in a different cluster.
 
-    A host must stop if its cluster was replaced by a recovered one. Otherwise it stops only if it is the sole
-    member of its cluster and ``other`` is on its join list (``is_listed``). If both hosts are sole members,
-    the one with the lower commit index stops.
+    ``own`` must stop if disaster recovery has replaced its cluster with that of ``other``. Otherwise it stops
+    only if it is the sole member of its cluster and ``other`` is on its join list (``is_listed``). If both
+    hosts are sole members, the one with the lower commit index stops.
 
-    A cluster that was restored from a backup never stops the original here. The restored cluster stops only
-    if the original has a leader, because the original may be permanently lost.
+    If one cluster was restored from a backup of the other, this check never stops the original. It stops the
+    restored cluster only if the original has a leader, because an original without a leader may be
+    permanently lost.
+
+    Returns:
+        The reason to stop, or an empty string if there is no conflict.
     """
     if own.cluster_id in other.replaced_cluster_ids:
         return (
@@ -178,11 +184,14 @@ def conflict(own: HostInfo, other: HostInfo, *, is_listed: bool = True) -> str:
 
 
 def duplicated(own: HostInfo, other: HostInfo) -> str:
-    """Return why the host ``own`` must stop if it duplicates ``other``, or an empty string.
+    """Check whether the host ``own`` must stop because it runs on a copy of another host's data.
 
-    ``other`` is the host that responded at the address that the membership lists for ``own``. If that is
-    another process with the same replica, ``own`` runs on a copy of its data and would vote in its place.
-    This is harmless in a cluster of one.
+    ``other`` is the host that responded at the address that the membership lists for ``own``. If ``other`` is
+    a different process with the same replica ID, both would vote as the same member. This is harmless only in
+    a cluster of one.
+
+    Returns:
+        The reason to stop, or an empty string if ``own`` is not a duplicate.
     """
     is_same = (other.cluster_id, other.replica) == (own.cluster_id, own.replica)
     if not is_same or other.process == own.process or len(own.members) < 2:
@@ -194,18 +203,22 @@ def duplicated(own: HostInfo, other: HostInfo) -> str:
 
 
 def superseded(own: HostInfo, hosts: Sequence[HostInfo], addresses_to_probe: Container[str] = ()) -> str:
-    """Return why the host ``own`` must stop if a restored cluster replaced its own, or an empty string.
+    """Check at startup whether the host ``own`` must stop because its cluster was restored elsewhere.
 
-    This check runs once at startup. It applies if a cluster that was restored from a backup has a leader, and
-    none of ``hosts`` knows a leader of the original. If both have a leader, `conflict` applies.
+    The host must stop if its own cluster has no known leader, and a cluster that was restored from a backup
+    of it does have one. If both clusters have a leader, see `conflict`.
 
-    The restored host must be on the join list of ``own``. It must also be at a member's address or have
-    ``own`` on its own list. Any other restored cluster is assumed to be a recovery drill.
+    The restored host must be on the join list of ``own``. It must also be at a member's address, or have
+    ``own`` on its join list. Any other restored cluster is assumed to be a test of the backup, and is
+    ignored.
 
     Args:
         own: This host, as it was at startup.
         hosts: The hosts that responded to a probe.
         addresses_to_probe: The addresses of the members of this host's cluster.
+
+    Returns:
+        The reason to stop, or an empty string if the host may continue.
     """
     leading = [host for host in hosts if host.leader]
     if not own.cluster_id or own.leader or any(host.cluster_id == own.cluster_id for host in leading):
@@ -223,7 +236,10 @@ def superseded(own: HostInfo, hosts: Sequence[HostInfo], addresses_to_probe: Con
 
 
 def _find_misconfiguration(own: HostInfo, probes: Sequence[ProbeResult]) -> str:
-    """Return the misconfiguration that could make new hosts form two clusters, or an empty string."""
+    """Describe a configuration error that could make the new hosts form two separate clusters.
+
+    Return an empty string if the probes reveal no such error.
+    """
     reached: dict[str, str] = {}
     names: Counter[str] = Counter()
     for probe in probes:
@@ -302,7 +318,9 @@ class Joining:
         self._context = context
         self._replicas = replicas
         self._claims: dict[str, MembershipClaim] = {}
-        """The membership claims that other clusters have made on this host, by the address of the sender."""
+        """The messages in which other clusters have addressed this host as their member, by sender
+        address.
+        """
         self._joining: asyncio.Task[None] | None = None
         self._claim_timer: asyncio.TimerHandle | None = None
         self._reminders = Reminders()
@@ -341,11 +359,11 @@ class Joining:
             await asyncio.wait([self._joining])
 
     def claimed(self, claim: MembershipClaim) -> None:
-        """Handle a claim by another cluster that this host is one of its members.
+        """Handle a message in which another cluster addresses this host as one of its members.
 
-        If this host is the only member of its own cluster, it stops, because it has lost the data that it
-        held in the other cluster. The claim does not stop a host whose cluster has other members. It is
-        ignored if it comes from a cluster from whose state this one was restored.
+        Such a message means that this host has lost the data that it held in that cluster. If the host has
+        since formed a cluster of one, it stops. If its cluster has other members, it continues. The message
+        is ignored if this host's cluster was restored from the sender's cluster.
         """
         context = self._context
         if claim.cluster_id in self._former_cluster_ids():
@@ -394,9 +412,10 @@ class Joining:
         await self._watch_for_conflicts()
 
     async def _join(self) -> None:
-        """Probe and send join requests until this host is a voter or need not become one.
+        """Probe the join list and send join requests until this host has joined or formed a cluster.
 
-        This runs only once, so a host that is removed later does not rejoin automatically.
+        The host has joined once it is a voter, or a learner that is not meant to be promoted. This method
+        runs only once, so a host that is removed later does not rejoin automatically.
         """
         context, has_waited = self._context, False
         context.is_joining = True
@@ -427,9 +446,9 @@ class Joining:
         await self._watch_for_conflicts()
 
     async def _watch_for_conflicts(self) -> None:
-        """Probe the join list and the members periodically, and stop this host if it finds a conflict.
+        """Periodically probe the join list and the members, to verify that they all belong to one cluster.
 
-        All of these addresses must lead to one cluster.
+        Stop this host if it turns out to be in the wrong cluster, or to be a duplicate of another host.
         """
         context, listed = self._context, self._context.config.join
         started: HostInfo | None = context.hello()

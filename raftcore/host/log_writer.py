@@ -1,4 +1,7 @@
-"""Writes the logs of all shards with one batch and one fsync, then releases the messages that waited."""
+"""Writes the logs of all shards with one batch and one fsync.
+
+Raft messages that depend on a write are sent only after the write is durable.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,10 @@ class LogListener(Protocol):
     """Receives the results of a `LogWriter` on the event loop."""
 
     def on_durable(self, runner: ReplicaRunner, write: WriteSet | None, messages: list[Message]) -> None:
-        """Handle one replica's write, once it and all earlier writes are durable. Send ``messages`` now."""
+        """Handle a replica's log write that has become durable, along with all earlier writes.
+
+        ``messages`` were waiting for this write, and may now be sent.
+        """
 
     def on_log_advanced(self) -> None:
         """Handle the end of a sync, or another change that may allow more writes."""
@@ -52,7 +58,7 @@ class LogListener(Protocol):
 
 
 class LogWriter:
-    """Writes the changes of all shards as one batch per turn, and syncs them in a dedicated thread.
+    """Writes the log changes of all shards in shared batches, and syncs them in a dedicated thread.
 
     Batches are also written while an fsync runs, and the next fsync covers all of them (group commit).
     Batches that need no fsync complete in order with the others.
@@ -77,7 +83,7 @@ class LogWriter:
         self._store = store
         self._recorder = WatermarkRecorder(watermark_file)
         self._syncing_watermarks: Watermarks | None = None
-        """The position of the store when the sync in progress was requested."""
+        """How far each log had been written when the fsync in progress was requested."""
         self._listener = listener
         self._retry_s = retry_s
         self._flusher = Flusher(store.sync, self._synced, name)
@@ -95,7 +101,7 @@ class LogWriter:
         self._flusher.start()
 
     async def stop(self) -> None:
-        """Wait for the fsync in progress and stop the writer. Remaining calls of `durable` fail."""
+        """Wait for the fsync in progress and stop the writer. Pending calls of `durable` then fail."""
         if self._retry is not None:
             self._retry.cancel()
         await self._flusher.stop()
@@ -116,9 +122,10 @@ class LogWriter:
         await waiter
 
     def record_recovered(self) -> None:
-        """Record the watermarks of a store that was just opened.
+        """Record in the watermark file that all entries of a newly opened store are synced.
 
-        Opening has synced the store, and replicas acknowledge recovered entries without another sync.
+        Opening the store has synced it. This must be recorded now, because replicas acknowledge the recovered
+        entries without another sync.
         """
         self._recorder.record(self._store.watermarks())
 
@@ -196,7 +203,7 @@ class LogWriter:
         return tuple(durations_s.popleft() for _ in range(len(durations_s)))
 
     def _advance(self) -> None:
-        """Complete the leading batches that need no fsync, and request one fsync for the rest."""
+        """Complete the oldest pending batches if they need no fsync, and request one fsync for all others."""
         if self._syncing:
             return
         rounds = self._rounds
@@ -214,7 +221,8 @@ class LogWriter:
     def _synced(self, error: BaseException | None) -> None:
         """Handle the result of an fsync on the event loop.
 
-        Without an error, everything written before the request is durable. With one, its state is unknown.
+        If ``error`` is None, everything that was written before the fsync was requested is durable. Otherwise
+        it is unknown which of these writes reached the disk.
         """
         if isinstance(error, DiskFull):
             # The earlier batches stay written, and wait until the store has recovered.
@@ -252,9 +260,10 @@ class LogWriter:
 
 
 class WatermarkRecorder:
-    """Writes watermarks immediately, and syncs them in the background at most once a second.
+    """Records in a file how much of each log is synced (the watermarks), so that lost writes are detected.
 
-    A failure is logged and does not stop the host, because a stale watermark only detects fewer losses.
+    The file is written immediately, and synced in the background at most once a second. A failure is logged
+    and does not stop the host, because an outdated file only means that some losses could go undetected.
     """
 
     def __init__(self, file: WatermarkFile) -> None:
@@ -323,7 +332,9 @@ class Flusher:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._loop: asyncio.AbstractEventLoop
         self.durations_s: deque[float] = deque(maxlen=_MAX_SYNC_SAMPLES)
-        """The durations of recent syncs in seconds, for metrics. The reader removes them."""
+        """The durations of recent syncs, in seconds. The code that collects the metrics empties this
+        queue.
+        """
 
     def start(self) -> None:
         self._loop = asyncio.get_running_loop()

@@ -45,9 +45,10 @@ class Listeners:
 
 
 class HostLoop:
-    """The scheduler that drives the replicas of a `HostContext` in iterations called turns.
+    """The scheduler that delivers messages and timer events to a host's replicas, and executes their actions.
 
-    Call all methods on the asyncio event loop that called `start`.
+    Each iteration of this work is called a turn. Call all methods on the asyncio event loop that called
+    `start`.
     """
 
     writer: LogWriter
@@ -90,7 +91,7 @@ class HostLoop:
         await self.writer.stop()
 
     def wake(self, runner: ReplicaRunner | None = None) -> None:
-        """Schedule a turn to process new input of ``runner``, or of all replicas if it is None."""
+        """Schedule a loop iteration to process new input of ``runner``, or of all replicas if it is None."""
         for woken in self._context.runners.values() if runner is None else (runner,):
             woken.is_awake = True
         self._schedule_iteration()
@@ -109,7 +110,10 @@ class HostLoop:
     # -- input from other hosts
 
     def receive(self, messages: Sequence[Message], source: str) -> None:
-        """Queue messages from the host at ``source`` for the next turn. Drop those for unknown replicas."""
+        """Queue messages from the host at ``source`` for delivery in the next loop iteration.
+
+        Messages for replicas that this host does not run are dropped.
+        """
         for message in messages:
             runner = self._context.runners.get(message.shard)
             if runner is None or message.dst != runner.node:
@@ -121,14 +125,14 @@ class HostLoop:
         self._schedule_iteration()
 
     def unreachable(self, address: str) -> None:
-        """Record that a message to ``address`` was lost. The replicas are notified in the next turn."""
+        """Record that a message to ``address`` was lost. The next loop iteration notifies the replicas."""
         self._lost.add(address)
         self.wake()
 
     # -- suspending a replica
 
     async def suspend(self, runner: ReplicaRunner) -> bool:
-        """Flush a replica's pending actions and log writes, and then suspend it.
+        """Stop delivering input to a replica, after its pending actions and log writes have been executed.
 
         Returns:
             True if the replica is suspended, or False if the host stopped first.
@@ -157,7 +161,7 @@ class HostLoop:
         self.wake_applier()
 
     def follow_membership(self, runner: ReplicaRunner) -> None:
-        """Update the routes from a replica's membership, and retain only the connections to members."""
+        """Update a replica's peer addresses from its membership, and close the connections to non-members."""
         runner.set_membership(runner.replica.state.membership)
         runners = self._context.runners.values()
         first = self._context.runners.get(FIRST_SHARD)
@@ -339,7 +343,10 @@ class HostLoop:
             self._run_iteration()
 
     def _align_heartbeats(self, time_us: Instant) -> None:
-        """Align the heartbeats of all shards that this host leads, so that each peer receives one frame."""
+        """Make all shards that this host leads send their heartbeats at the same time.
+
+        Each peer then receives the heartbeats in one network frame.
+        """
         runners = self._context.runners.values()
         leading = [runner for runner in runners if runner.replica.state.role is Role.LEADER]
         if len(leading) > 1 and any(runner.due_at <= time_us for runner in leading):

@@ -105,8 +105,8 @@ def syncs_while_applying(machine: StateMachine) -> bool:
 class DirectoryMachine(Protocol):
     """A `StateMachine` that stores its state in a `raftcore.host.states.state_directory`.
 
-    The host deletes the sibling directories of the shard's former replicas. It does not start with an empty
-    state next to the state of another host.
+    Knowing the directory lets the host delete the states of the shard's former replicas. The host also
+    refuses to start if this directory is missing and another host's state is present instead.
     """
 
     @property
@@ -155,7 +155,10 @@ class CostedMachine(Protocol):
     """
 
     def estimate_cost_us(self, command: bytes, /) -> int:
-        """Return the estimated time to apply a command, in microseconds. Must not raise or read the state."""
+        """Return the estimated time to apply a command, in microseconds.
+
+        The implementation must not raise an exception or read the state.
+        """
         ...
 
 
@@ -167,7 +170,10 @@ class NewShardMachine(Protocol):
     """
 
     def begin(self, index: Index) -> None:
-        """Set the applied index of the empty state to ``index``, the entry after which its log starts."""
+        """Initialize the empty state of a new shard with the applied index ``index``.
+
+        The first entry in the shard's log is ``index + 1``.
+        """
         ...
 
 
@@ -230,7 +236,10 @@ class TableMachine(ABC):
         return self._reload()
 
     def begin(self, index: Index) -> None:
-        """Set the applied index of a new shard's empty state to ``index``, after which its log starts."""
+        """Initialize the empty state of a new shard with the applied index ``index``.
+
+        The first entry in the shard's log is ``index + 1``.
+        """
         self.applied = index
 
     def apply(self, entries: Sequence[Entry]) -> list[list[bytes]]:
@@ -267,7 +276,7 @@ class TableMachine(ABC):
         self._saved = self.applied
 
     def sync(self) -> Index:
-        """Make the table durable, and return the applied index that it contains."""
+        """Make the table durable, and return the index of the last entry whose effects are on disk."""
         index = self._saved
         self.table.sync()
         return index

@@ -145,7 +145,7 @@ class Members:
         log.info("member_promoted", member=name, node=member.id)
 
     async def demote(self, name: str, timeout_s: float, based_on: Index | None = None) -> None:
-        """Demote the voter ``name`` to a learner. The errors are those of `remove`."""
+        """Demote the voter ``name`` to a learner. This method raises the same errors as `remove`."""
         member = _find_member(self._leader_status(), name)
         await self.check_removal(name)
         async with _within(timeout_s, f"demoting {name}"):
@@ -275,7 +275,9 @@ class Members:
             return await applied
 
     async def hand_over(self, timeout_s: float) -> None:
-        """Try for ``timeout_s`` seconds to transfer leadership to any other voter before a shutdown."""
+        """Try to transfer leadership to any other voter before a shutdown, for up to ``timeout_s``
+        seconds.
+        """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         attempt_s = 2 * self._context.config.core.election_timeout_us / 1e6
@@ -296,13 +298,18 @@ class Members:
         return self.contact_gap_us(node) <= _UNREACHABLE_ELECTION_TIMEOUTS * raft.config.election_timeout_us
 
     def contact_gap_us(self, node: NodeId) -> int:
-        """Return the microseconds since ``node`` last responded, or since this host became the leader."""
+        """Return the time since the member ``node`` last responded to this leader, in microseconds.
+
+        If the member has not responded yet, return the time since this host became the leader.
+        """
         raft = self._context.runner(self._shard).replica.state
         progress = raft.progress.get(node)
         return 0 if progress is None else max(0, raft.now - progress.contact)
 
     def _replica(self) -> Replica:
-        """Return the local replica, and schedule a turn to process the request that the caller will make."""
+        """Return the local replica, and wake the host's loop so that the caller's request to it is
+        processed.
+        """
         self._loop.wake()
         return self._context.runner(self._shard).replica
 
@@ -319,9 +326,10 @@ class Members:
         return status
 
     def _best_successor(self, status: ReplicaStatus) -> NodeId | None:
-        """Return the best successor to the leader, or None if there is no other voter.
+        """Return the voter that is best suited to become the next leader, or None if there is no other voter.
 
-        Voters are ranked first by recent contact, then by not draining, and then by the length of their log.
+        Voters that have responded recently are preferred, then voters that are not being drained, and then
+        those with the longest log.
         """
         raft, avoided = self._replica().state, self._context.policy.draining()
         unwanted = {member.id for member in status.membership.members if member.name in avoided}
@@ -436,9 +444,10 @@ class Members:
 class _CatchUpTracker:
     """A progress tracker that extends a timeout for as long as a new member is catching up.
 
-    Each of these counts as progress: snapshot bytes that were not sent before, entries replicated in the
-    first `_MAX_ROUNDS` rounds, and the creation of the first snapshot. A member that still lags after these
-    rounds is slower than the write rate, so its timeout is not extended again.
+    The member makes progress while its first snapshot is being created, when it receives new snapshot data,
+    and when it replicates entries. Replication counts only for `_MAX_ROUNDS` rounds. A round ends when the
+    member has all entries that the leader had at the start of the round. A member that still lags after that
+    cannot keep up with the write rate.
     """
 
     def __init__(
@@ -494,7 +503,10 @@ def resolver(future: asyncio.Future[T]) -> Callable[[T | RaftError], None]:
 
 @asynccontextmanager
 async def _within(timeout_s: float, failure: str) -> AsyncIterator[None]:
-    """Run the block with a timeout, and raise `OutcomeUnknown` with the text ``failure`` if it expires."""
+    """Run the ``with`` block with a timeout, and raise `OutcomeUnknown` if the timeout expires.
+
+    ``failure`` names the operation in the error message.
+    """
     try:
         async with asyncio.timeout(timeout_s):
             yield

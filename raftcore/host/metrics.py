@@ -171,11 +171,16 @@ class Saturation:
         self.snapshots_s: deque[float] = deque(maxlen=_MAX_SNAPSHOT_SAMPLES)
         self.contact_gap_us = 0
         self._missed_since = Instant(0)
-        """The start of the last counted gap in leader contact. It prevents counting a gap twice."""
+        """When the most recently counted loss of leader contact began. It prevents counting that loss
+        twice.
+        """
         self._since_s = time.perf_counter()
 
     def record_contact_gap(self, raft: RaftState) -> None:
-        """Record the time since the last leader contact. Call this before delivering new messages."""
+        """Update the metrics with the time since this follower last had contact with its leader.
+
+        Call this before new messages are delivered, because they reset that time.
+        """
         if raft.role is not Role.FOLLOWER or raft.leader == NO_NODE:
             return
         contact_gap_us = raft.now - raft.leader_contact

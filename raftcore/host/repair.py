@@ -47,7 +47,7 @@ _TRANSFER_TIMEOUT_S: Final = 2.0
 
 @dataclass(slots=True, frozen=True)
 class Damage:
-    """The damage of one replica's state."""
+    """A description of the corruption that was found in one replica's state."""
 
     error: str
     is_halted: bool
@@ -63,7 +63,7 @@ class Scrubber:
         self._path = context.config.snapshots / "scrub"
 
     async def run(self) -> None:
-        """Scrub until canceled."""
+        """Verify the checksums of each state whenever it is due, until the task is canceled."""
         interval_s = self._context.config.scrub_interval_s
         await asyncio.to_thread(shutil.rmtree, self._path, ignore_errors=True)
         while interval_s:
@@ -92,7 +92,10 @@ class Scrubber:
 
 
 class Repairer:
-    """Runs the `Scrubber`, restores the damaged states of a host, and offers its intact states to others."""
+    """The background task that detects damaged states and restores them from other hosts.
+
+    It also serves snapshots of this host's intact states to hosts that need a repair.
+    """
 
     def __init__(self, context: HostContext, loop: HostLoop, snapshots: Snapshots) -> None:
         self._context = context
@@ -104,11 +107,11 @@ class Repairer:
         context.handlers[_SNAPSHOT_METHOD] = self._on_snapshot_request
 
     def start(self) -> None:
-        """Start the background work."""
+        """Start verifying and repairing states in the background."""
         self._task = asyncio.create_task(self._run(), name="state repair")
 
     async def stop(self) -> None:
-        """Stop the background work, and wait for it."""
+        """Cancel the background task, and wait until it has exited."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -131,7 +134,10 @@ class Repairer:
     # The damaged side
 
     async def _repair(self, runner: ReplicaRunner) -> None:
-        """Try the other members in turn, until the state is restored or the replica stops."""
+        """Restore a damaged state from another member, trying each in turn until one succeeds.
+
+        Give up only if the replica stops.
+        """
         await self._snapshots.outgoing.drop(runner)
         retry_s = _POLL_S
         while _is_damaged(runner):
@@ -216,7 +222,11 @@ class Repairer:
         return b"{}"
 
     async def _on_snapshot_request(self, data: bytes) -> bytes:
-        """Return the index and ID of a snapshot, or an empty object while it is being created."""
+        """Handle another host's request for a snapshot with which to repair its damaged state.
+
+        The JSON response holds the index and ID of the snapshot. It is an empty object if the snapshot is
+        still being created.
+        """
         request, outgoing = json.loads(data), self._snapshots.outgoing
         min_index = Index(request["min_index"])
         with suppress(RaftError):

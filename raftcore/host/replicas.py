@@ -53,15 +53,16 @@ log = structlog.get_logger()
 FIRST_NODE = NodeId(1)
 """The ID of the first replica of a new cluster."""
 _MAX_ID_DISTANCE = 1 << 32
-"""The maximum distance between an invitation's replica ID and the end of the local log.
+"""How far the replica ID in an invitation may exceed the last index of the local log.
 
-A replica ID is a log index, so a valid ID cannot be further ahead than a log can plausibly grow.
+A replica ID is the index of the entry that added the replica, so a much larger ID cannot be valid.
 """
 _UNREACHABLE_ELECTION_TIMEOUTS = 2
 _REMOVED_ELECTION_TIMEOUTS = 4
-"""How many election timeouts an invitation waits for the old replica to learn of its removal.
+"""How many election timeouts to wait for an old replica to learn that it was removed.
 
-A voter starts an election within two timeouts, and the responses notify it of the removal.
+An invitation can replace the replica only after that. A voter starts an election within two timeouts, and the
+responses notify it of the removal.
 """
 _REMOVED_POLL_S = 0.02
 _CREATE_RETRY_S = 1.0
@@ -128,11 +129,12 @@ class Replicas:
         self._loop.wake()
 
     async def join(self, invitation: Invitation) -> None:
-        """Accept an invitation from a leader, and durably create the replica that it specifies.
+        """Accept a leader's invitation to join a shard, and durably create the replica that it specifies.
 
         Raises:
-            PeerRejected: If this host is stopping, belongs to another cluster or has another name. It is also
-                raised if the host's current replica of the shard is newer or has not learned of its removal.
+            PeerRejected: If this host is stopping, or the invitation is for a different cluster or host name.
+                It is also raised if this host already has a replica of the shard that cannot be replaced,
+                because that replica has a higher ID or does not yet know that it was removed.
         """
         await self._until_removed(invitation)
         context, name = self._context, self._context.config.name
@@ -144,10 +146,12 @@ class Replicas:
         self._loop.wake()
 
     async def _until_removed(self, invitation: Invitation) -> None:
-        """Wait until the replica that the invitation would replace has learned of its removal or stopped.
+        """Wait until this host's existing replica of the invitation's shard can be replaced.
+
+        The replica can be replaced once it has stopped, or has learned that it was removed from the shard.
 
         Raises:
-            PeerRejected: If that does not happen in time, or for the reasons that `join` lists.
+            PeerRejected: If the wait times out, or for the reasons that `join` lists.
         """
         context = self._context
         previous = context.runners.get(invitation.shard)
@@ -197,14 +201,17 @@ class Replicas:
         log.info("host_joined", name=name, cluster=invitation.cluster_id, node=invitation.node)
 
     def check_created_shards(self) -> None:
-        """Start to create the local replicas of any new shards that this host's states list."""
+        """Start a background task that creates this host's replicas of any newly created shards."""
         if self._due() is not None:
             creating = asyncio.create_task(self._create_all(), name="shard creation")
             self._creating.add(creating)
             creating.add_done_callback(self._creating.discard)
 
     def _due(self) -> tuple[CreatedShard, ReplicaRunner] | None:
-        """Return a new shard that still needs a local replica, together with its parent, or None."""
+        """Find a newly created shard of which this host should have a replica but has none yet.
+
+        Return the shard's record and the runner of its parent shard, or None if there is no such shard.
+        """
         identity = self._context.identity
         if identity is None or not self._context.is_live:
             return None
@@ -227,10 +234,11 @@ class Replicas:
         self._loop.wake()
 
     async def _create(self, created: CreatedShard, parent: ReplicaRunner) -> None:
-        """Create the local replica of a new shard. It starts only after its creation is durable.
+        """Create this host's replica of a new shard, and start it once its creation is durable.
 
         Raises:
-            Stalled: If the log store accepts no writes for now, or the disk has no space for the state.
+            Stalled: If the log store is temporarily rejecting writes, or the disk is too full to create the
+                replica's state.
         """
         context, shard, node = self._context, created.shard, parent.node
         assert context.identity is not None
@@ -378,10 +386,13 @@ class Replicas:
 
 
 def init_applied_index(machine: StateMachine, identity: HostIdentity, shard: ShardId) -> Index:
-    """Set the applied index of an empty state to the entry after which its log starts, and return it.
+    """Initialize the applied index of an empty state machine, and return that index.
+
+    The index is one less than that of the first entry in the shard's log. It is 0 unless the shard was
+    created from a parent shard.
 
     Raises:
-        StorageError: If that index is not 0 and the machine is not a `NewShardMachine`.
+        StorageError: If the index is not 0 and the machine is not a `NewShardMachine`.
     """
     start_index = dict(identity.log_starts).get(shard, Index(0))
     if start_index:
@@ -479,13 +490,13 @@ def force_new_cluster(
 
 
 def is_new(invitation: Invitation, name: str, identity: HostIdentity | None) -> bool:
-    """Return False if the host has already accepted this invitation, and True if it is a new one.
+    """Return True if the invitation is new, or False if the host has already accepted it.
 
-    The leader repeats an invitation until it receives a response.
+    Duplicates occur because the leader repeats an invitation until it receives a response.
 
     Raises:
-        PeerRejected: If the host is not in that cluster, has another name, or has a newer replica of the
-            shard.
+        PeerRejected: If the invitation is for a different cluster or host name, or the host already has a
+            replica of the shard with a higher ID.
     """
     if identity is not None and identity.cluster_id != invitation.cluster_id:
         raise PeerRejected(f"{name} belongs to cluster {identity.cluster_id}")

@@ -46,17 +46,24 @@ T = TypeVar("T")
 
 _MAX_LEARNED_ADDRESSES = 256
 MAX_DEFERRED_MESSAGES = 256
-"""The maximum number of messages queued for a suspended replica. More are dropped, and later resent."""
+"""The maximum number of messages that are queued for a replica while it installs a snapshot.
+
+Further messages are dropped, and their senders resend them later.
+"""
 
 _MARK_BYTES = 1 << 20
 _MAX_CHUNK_COST_US = 20_000
-"""The estimated time of one call of the state machine. A single entry may exceed it."""
+"""The limit on the estimated time to apply the entries of one state machine call, in microseconds.
+
+A call always gets at least one entry, even if that entry exceeds the limit.
+"""
 
 
 class LogSizes:
-    """An estimate of the log's size after any index, based on one mark per MiB of applied entries.
+    """An estimator of how many bytes the log holds after a given index, for compaction decisions.
 
-    Entries that were applied before the process started count as zero bytes.
+    It samples the index and the cumulative size once per MiB of applied entries. Entries that were applied
+    before the process started count as zero bytes.
     """
 
     def __init__(self) -> None:
@@ -64,7 +71,10 @@ class LogSizes:
         self._total_bytes = 0
 
     def note(self, index: Index, total_bytes: int) -> None:
-        """Record that the entries up to ``index`` are applied, with ``total_bytes`` in all since startup."""
+        """Record that the entries up to ``index`` have been applied.
+
+        ``total_bytes`` is the total size of all entries that have been applied since startup.
+        """
         if not self._marks or total_bytes - self._marks[-1][1] >= _MARK_BYTES:
             self._marks.append((index, total_bytes))
         self._total_bytes = total_bytes
@@ -77,7 +87,10 @@ class LogSizes:
         return 0
 
     def reaching(self, size_bytes: int) -> Index:
-        """Return the index after which the log has about ``size_bytes``, or 0 if the known log is smaller."""
+        """Return the index up to which the log can be compacted so that about ``size_bytes`` remain.
+
+        Return 0 if the entries that were applied since startup are smaller than that in total.
+        """
         floor = Index(0)
         for index, total_bytes in self._marks:
             if self._total_bytes - total_bytes <= size_bytes:
@@ -86,7 +99,9 @@ class LogSizes:
         return floor
 
     def forget(self, below: Index) -> None:
-        """Discard the marks before the index ``below``, after the log has been compacted up to it."""
+        """Discard the size samples for indexes before ``below``, because these entries have been
+        compacted.
+        """
         while len(self._marks) > 1 and self._marks[1][0] < below:
             self._marks.popleft()
 
@@ -111,25 +126,33 @@ class ReplicaRunner:
         self.deferred: list[Message] = []
         """The messages that have arrived while the replica is suspended."""
         self.is_awake = True
-        """Whether the replica has new input and must be processed in the next turn."""
+        """Whether the replica has new input that the host's next loop iteration must process."""
         self.due_at = Instant(0)
         """The replica's next timer deadline, at which it is processed even without new input."""
         self.stalled = False
         """Whether applying is paused because the store rejected a write. `HostLoop` resets it to retry."""
         self.is_repairing = False
-        """Whether the start of a log repair has been logged, and its end has not."""
+        """Whether the replica was repairing its log at the last check. It is used to report each change
+        once.
+        """
         self.is_disk_full = False
         """Whether the state machine is stalled because its disk is full."""
         self.damage: StorageError | None = None
         """The error that showed that the state is damaged. See `raftcore.host.repair`."""
         self.is_halted = False
-        """Whether the damage prevents applying entries. The replica still votes and replicates its log."""
+        """Whether the state is too damaged to apply entries. The replica still votes and replicates its
+        log.
+        """
         self.is_restoring = False
         """Whether applying is paused because a copy of the state is being fetched from another replica."""
         self.scrubbed_s = -math.inf if applied else time.monotonic()
-        """When the state was last verified, by `time.monotonic`. A state found on disk is due immediately."""
+        """When the state's checksums were last verified, as a `time.monotonic` value.
+
+        It starts at minus infinity for a state that existed before startup, so that such a state is verified
+        immediately.
+        """
         self.created_shards: Sequence[CreatedShard] = ()
-        """The shards that the state listed as created when it was last checked."""
+        """The child shards that were recorded in the state machine at the last check, to detect new ones."""
         self.routes: dict[NodeId, str] = {}
         self.applied_bytes = 0
         """The bytes of entries that have been applied since the state was last synced."""
@@ -144,9 +167,12 @@ class ReplicaRunner:
         self._queue: deque[Entry] = deque()
         self._paused = False
         self._is_stall_logged = False
-        """Whether the current stall has been logged. Applying is retried many times per second."""
+        """Whether a warning has been logged for the current write stall, so that retries do not repeat it."""
         self.changing_members = asyncio.Lock()
-        """The leader's lock for committing a membership change, or a command built from the membership."""
+        """A lock that prevents other membership changes while the leader commits one.
+
+        It is also held while the leader commits a command that depends on the current membership.
+        """
         self._maintenance = asyncio.Lock()
         # Use a dedicated thread, because applying would be paused while a sync waited for a shared one.
         self._thread = ThreadPoolExecutor(1, thread_name_prefix=f"state of shard {shard}")
@@ -159,7 +185,9 @@ class ReplicaRunner:
 
     @property
     def store(self) -> Store | None:
-        """The open store of a `StoreMachine`, or None."""
+        """The state machine's store, or None if the store is closed or the machine is not a
+        `StoreMachine`.
+        """
         return self.machine.open_store if isinstance(self.machine, StoreMachine) else None
 
     def record_damage(self, error: StorageError, *, halt: bool = False) -> None:
@@ -176,7 +204,10 @@ class ReplicaRunner:
         self.is_halted |= halt
 
     def find_damage(self) -> StorageError | None:
-        """Return `damage`, after checking whether any reader of the store has hit a damaged block."""
+        """Return the error that shows that the state is damaged, or None if no damage is known.
+
+        This includes damaged blocks that any other reader of the store has encountered.
+        """
         if self.damage is None and (store := self.store) is not None and store.damage is not None:
             self.record_damage(store.damage)
         return self.damage
@@ -258,14 +289,19 @@ class ReplicaRunner:
                 self.routes[member.id] = found if left == member.address else member.address
 
     def follow(self, addresses: Mapping[str, str]) -> None:
-        """Update the routes with the addresses, by host name, that were discovered for another shard."""
+        """Update the addresses of members that have moved.
+
+        ``addresses`` holds current addresses by host name.
+        """
         for member in self.replica.state.membership.members:
             if (address := addresses.get(member.name, member.address)) != member.address:
                 self.find(member, address)
         self.set_membership(self.replica.state.membership)
 
     def find(self, member: Member, address: str) -> None:
-        """Record that ``member`` has moved to ``address``, effective from the next `set_membership`."""
+        """Record that ``member`` has moved to ``address``. The next `set_membership` call applies the
+        change.
+        """
         self._moved[member.id] = member.address, address
 
     def found(self) -> list[tuple[NodeId, str]]:
@@ -278,9 +314,9 @@ class ReplicaRunner:
         ]
 
     def learn(self, message: Message, source: str) -> None:
-        """Record ``source`` as the address of the message's sender if the local membership lacks it.
+        """Remember the address ``source`` of a message's sender if the sender is not a known member.
 
-        A new replica needs this to respond to the leader, because it has no membership yet.
+        A new replica needs this address to respond to the leader, because the replica has no membership yet.
         """
         if message.src not in self.routes:
             if len(self._learned) >= _MAX_LEARNED_ADDRESSES:
@@ -346,10 +382,11 @@ class ReplicaRunner:
             raise self._damage_error() from error
 
     async def scrub(self, path: Path) -> None:
-        """Verify the state on disk through a copy at ``path``, which the caller removes.
+        """Verify the checksums of the state on disk, using a temporary copy at ``path``.
 
-        A state that was marked as damaged is intact again if it passes, for example because a compaction has
-        dropped the damaged block. The errors are those of `verify`.
+        The caller must remove the copy. If a state that was marked as damaged passes the check, the mark is
+        cleared. This can happen after a compaction has dropped the damaged block. The method raises the same
+        errors as `verify`.
         """
         store, damage = self.store, self.damage
         if store is None:
@@ -379,7 +416,10 @@ class ReplicaRunner:
 
     @asynccontextmanager
     async def held(self) -> AsyncIterator[None]:
-        """Lock the state machine for the caller, which blocks applying, syncing and closing."""
+        """Give the caller exclusive use of the state machine for the duration of an ``async with`` block.
+
+        In the meantime, no entries are applied, and no other task can sync or close the machine.
+        """
         async with self._maintenance:
             self._paused = True
             try:
@@ -452,7 +492,10 @@ class ReplicaRunner:
         self._wake_waiters()
 
     def restored(self, index: Index) -> None:
-        """Continue with a state at ``index`` that has replaced the damaged one. The log is unchanged."""
+        """Resume applying entries after an intact state at ``index`` has replaced the damaged one.
+
+        The log is unchanged.
+        """
         self._reset_state(index)
         self.replica.state_restored(index)
         self._wake_waiters()
@@ -489,7 +532,7 @@ class ReplicaRunner:
                 self.machine.close()
 
     def _take_chunk(self, chunk_bytes: int) -> list[Entry]:
-        """Remove the entries for one call of the state machine, bounded by size and by estimated cost."""
+        """Dequeue and return the entries for the next state machine call, within the size and time limits."""
         queue = self._queue
         chunk = [queue.popleft()]
         size, cost_us = len(chunk[0].data), None
@@ -506,7 +549,10 @@ class ReplicaRunner:
         return sum([self.estimate_cost_us(bytes(command)) for command in commands])
 
     def _apply_chunk(self, chunk: list[Entry]) -> list[tuple[Entry, Sequence[bytes]]]:
-        """Apply ``chunk``, and return the applied entries with their results. Requeue the other entries."""
+        """Apply the entries in ``chunk``, and return each applied entry with its results.
+
+        Entries that could not be applied are put back at the front of the queue.
+        """
         results: Sequence[Sequence[bytes]] = ()
         try:
             results = self.machine.apply(chunk)

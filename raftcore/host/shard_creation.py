@@ -27,7 +27,10 @@ from raftcore.storage.base import HostIdentity
 
 _HEAD = struct.Struct("<QQQ")
 _SNAPSHOT_ID = "birth"
-"""The snapshot ID at the start of a new shard's log. It is stored on disk, so it must not change."""
+"""The ID of the empty snapshot that precedes a new shard's log.
+
+The ID is stored on disk, so it must not change.
+"""
 
 
 @dataclass(slots=True, frozen=True)
@@ -48,7 +51,7 @@ class CreatedShard:
 
     @property
     def base_snapshot(self) -> SnapshotMeta:
-        """The metadata of the empty snapshot after which each replica's log starts."""
+        """The metadata of an empty snapshot that serves as the starting point of each new replica's log."""
         return SnapshotMeta(self.index, self.term, self.membership, self.index, _SNAPSHOT_ID)
 
     def encode(self) -> bytes:
@@ -96,9 +99,9 @@ def is_due(created: CreatedShard, parent: NodeId, identity: HostIdentity, *, alo
 
 
 def with_replica(identity: HostIdentity, shard: ShardId, node: NodeId, start_index: Index) -> HostIdentity:
-    """Return a copy of ``identity`` with ``node`` as its replica of ``shard``, replacing any other.
+    """Return a copy of ``identity`` that lists ``node`` as the host's only replica of ``shard``.
 
-    ``start_index`` is the index after which the new replica's log starts.
+    The first entry in the new replica's log is ``start_index + 1``.
     """
     replicas = tuple(each for each in identity.replicas if each[0] != shard)
     log_starts = tuple(each for each in identity.log_starts if each[0] != shard)

@@ -1,4 +1,4 @@
-"""Transfers snapshots to replicas that need entries that have been compacted.
+"""Transfers snapshots to replicas that lag too far behind to catch up from the compacted log.
 
 `OutgoingSnapshots` creates and serves snapshots, and `IncomingSnapshots` pulls and installs them. A
 `Manifest` lists the files of a snapshot. `raftcore.transport.snapshot_stream` implements the network
@@ -41,17 +41,23 @@ _FILE_READ_BYTES = 1 << 20
 
 _MIN_PAUSE_S = 0.005
 _CREATION_LOG_BYTES = 1 << 30
-"""The bytes of log retained for a snapshot that is still being created, so that its size is unknown."""
+"""How much log is retained for a snapshot that is still being created, in bytes.
+
+The amount normally equals the size of the snapshot, but that size is not known yet.
+"""
 
 _INITIAL_RETRY_S = 0.1
 _MAX_RETRY_S = 2.0
 _SYNC_AFTER_BYTES = 16 << 20
-"""The bytes of a received file that are written between syncs. One large sync would delay the log's syncs."""
+"""How many bytes of an incoming snapshot file are written between syncs.
+
+A single large sync at the end would delay the syncs of the Raft log.
+"""
 _FREE_SHARE = 1.05
 """The free disk space required to receive a snapshot, as a multiple of the bytes still to be received."""
 _FILES = "files"
 _MAX_RESTORE_FAILURES = 3
-"""After this many failed transfers, a restore gives up its source so that another one can be tried."""
+"""How many transfers from one host may fail before the repair of a damaged state tries another host."""
 
 _Result = TypeVar("_Result")
 
@@ -194,7 +200,7 @@ def _checked_path(path: object) -> str:
 
 @dataclass(slots=True)
 class _Transfer:
-    """The progress of one peer in pulling a snapshot that it was offered."""
+    """The progress of one peer's download of a snapshot."""
 
     touched_s: float
     sent_bytes: int = 0
@@ -254,15 +260,18 @@ class OutgoingSnapshots:
             await self._cancel_creation(shard)
 
     def provide(self, runner: ReplicaRunner, peer: NodeId) -> None:
-        """Offer ``peer`` an existing snapshot or start to create one.
+        """Offer a snapshot to ``peer``, and create one in the background if none is suitable.
 
-        The replica is notified when it is ready.
+        The local replica is notified when the snapshot is ready.
         """
         if self.offer(runner, peer, Index(runner.replica.state.first_index - 1)) is None:
             self.start_creating(runner).peers.add(peer)
 
     def offer(self, runner: ReplicaRunner, peer: NodeId, min_index: Index) -> SnapshotMeta | None:
-        """Let ``peer`` pull an existing snapshot that includes ``min_index``. Return None without one."""
+        """Allow ``peer`` to download an existing snapshot that includes the entry ``min_index``.
+
+        Return the snapshot's metadata, or None if there is no such snapshot.
+        """
         for checkpoint in self._checkpoints:
             if checkpoint.runner is runner and checkpoint.meta.index >= min_index and runner.damage is None:
                 self._offer(checkpoint, peer)
@@ -281,14 +290,19 @@ class OutgoingSnapshots:
         return pending
 
     def log_in_use(self, shard: ShardId, excluding: Collection[NodeId] = ()) -> list[tuple[Index, int]]:
-        """Return the index and the bytes of log to retain after it, for each active snapshot of ``shard``.
+        """Return the parts of the log that compaction must retain for the snapshot transfers of ``shard``.
 
-        The byte limit equals the size of the snapshot. A peer that pulls faster than the log grows can then
-        continue from the log.
+        A peer needs the entries that follow a snapshot once it has installed that snapshot. At most as many
+        bytes are retained as the snapshot has, which suffices if the peer downloads faster than the log
+        grows.
 
         Args:
             shard: The shard whose log is about to be compacted.
             excluding: The peers whose transfers are ignored.
+
+        Returns:
+            One pair per snapshot: the snapshot's index, and the maximum number of bytes to retain after that
+            index.
         """
         in_use = [
             (checkpoint.meta.index, checkpoint.manifest.size_bytes)
@@ -320,7 +334,7 @@ class OutgoingSnapshots:
         return 0 if pending is None else pending.number
 
     def sent_bytes(self, shard: ShardId, peer: NodeId) -> int:
-        """Return the bytes sent so far of the snapshot that ``peer`` is currently pulling."""
+        """Return how many bytes of its current snapshot download ``peer`` has been sent."""
         return sum(each.done_bytes for each in self.progress(shard) if each.node == peer)
 
     async def drop(self, runner: ReplicaRunner) -> None:
@@ -438,7 +452,9 @@ class OutgoingSnapshots:
         raise PeerRejected(f"snapshot {id} is not available to replica {node}")
 
     async def _throttle(self, size_bytes: int) -> None:
-        """Sleep as long as needed to hold all transfers together to `HostConfig.snapshot_bytes_per_s`."""
+        """Sleep if necessary to limit the combined rate of all transfers to
+        `HostConfig.snapshot_bytes_per_s`.
+        """
         now_s = time.monotonic()
         self._free_at_s = max(now_s, self._free_at_s) + size_bytes / self._context.config.snapshot_bytes_per_s
         if self._free_at_s - now_s > _MIN_PAUSE_S:
@@ -490,7 +506,10 @@ class IncomingSnapshots:
         )
 
     def restore(self, runner: ReplicaRunner, source: NodeId, meta: SnapshotMeta) -> _Restore:
-        """Start to replace a damaged state, but not the log, by a snapshot that ``source`` has offered."""
+        """Start replacing a damaged state with a snapshot from the replica ``source``.
+
+        The log is not changed.
+        """
         previous, replica_directory = (
             self._pulls.get(runner.shard),
             self._replica_directory(runner.shard, runner.node),
@@ -506,7 +525,7 @@ class IncomingSnapshots:
         return restore
 
     async def abandon(self, shard: ShardId) -> None:
-        """Cancel the pull for ``shard``, or wait for it if its installation has already started."""
+        """Cancel the snapshot download of ``shard``. If the installation has started, wait for it instead."""
         pull = self._pulls.pop(shard, None)
         if pull is not None:
             await pull.stop()
@@ -660,7 +679,10 @@ class _Pull:
         await asyncio.to_thread(sync_tree, self._files)
 
     async def _verify(self, pull: SnapshotPull) -> None:
-        """Raise `BadFrame` if the received store is damaged. A sender of release 0.2.0 does not check."""
+        """Verify the checksums of the downloaded store, and raise `BadFrame` if it is damaged.
+
+        The receiver must check, because hosts that run release 0.2.0 send snapshots without verifying them.
+        """
         try:
             await verify_in_background(self._files)
         except Corrupt as error:
@@ -748,9 +770,9 @@ class _Pull:
             await self._report_installed()
 
     async def _report_installed(self) -> None:
-        """Report the installation to the source, so that it can release the snapshot sooner.
+        """Notify the sender that the snapshot is installed, so that the sender can delete its copy sooner.
 
-        This is a best effort, because the Raft response to the leader reports it too.
+        Failures are ignored, because the replica's Raft response also notifies the leader.
         """
         address = self._runner.address_of(self._source)
         if address is None:
@@ -762,7 +784,10 @@ class _Pull:
             log.debug("snapshot_report_failed", id=self._meta.id, error=str(error))
 
     async def _write(self, write: Callable[[], _Result]) -> _Result:
-        """Call ``write`` until the log store no longer stalls, wait for the sync, and return the result."""
+        """Call ``write`` to change the log store, wait until the change is durable, and return the result.
+
+        The call is retried for as long as it raises `Stalled`.
+        """
         while True:
             try:
                 written = write()
@@ -774,10 +799,11 @@ class _Pull:
 
 
 class _Restore(_Pull):
-    """A snapshot that replaces a damaged state, and leaves the log, the term and the vote unchanged.
+    """The download and installation of a snapshot that replaces a damaged state.
 
-    The state is replaced only after the local log holds the snapshot's last entry, durably and committed. The
-    log then fits both the old and the new state, so a crash at any point needs no recovery step.
+    The log, the term and the vote do not change. The state is replaced only after the snapshot's last entry
+    is durable and committed in the local log. The log is then consistent with both the old and the new state,
+    so a crash at any point needs no recovery step.
     """
 
     @property
@@ -830,7 +856,9 @@ def _append(file: BinaryIO, data: bytes, crc: int, *, sync: bool) -> int:
 
 
 def _remove_others(replica_directory: Path, id: str) -> None:
-    """Delete the replica's snapshots other than ``id``, because the disk may have space for only one."""
+    """Delete the replica's downloaded snapshots except ``id``, because the disk may have space for only
+    one.
+    """
     if replica_directory.exists():
         for other in replica_directory.iterdir():
             if other.name != id:

@@ -75,14 +75,16 @@ def check_state(
 
 
 def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Index:
-    """Open a state and return its applied index. Blocks the calling thread.
+    """Open a state machine and return its applied index. This blocks the calling thread.
 
-    If its MANIFEST is truncated, RocksDB opens an older version of a store and deletes the newer files. Hard
-    links preserve these files until it is known that the log can replay what the state lacks.
+    If RocksDB's MANIFEST file is truncated, RocksDB opens an older version of the store and deletes the newer
+    files. This function therefore hard-links the files first, and restores them if the opened state is too
+    old to catch up from the log.
 
     Args:
         machine: The closed state machine.
-        min_applied: The last entry that the log cannot replay, or 0 if it can replay all entries.
+        min_applied: The index that the state must have reached, because the log has been compacted up to it.
+            It is 0 if the log can replay all entries.
         scratch: A directory on the file system of the state.
 
     Returns:
@@ -90,7 +92,8 @@ def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Inde
 
     Raises:
         Corrupt: If the state is damaged. The machine is closed and its files are unchanged.
-        DataLost: Likewise, if a file is missing or the state is older than ``min_applied``.
+        DataLost: If a file is missing or the state is older than ``min_applied``. The machine is closed and
+            its files are unchanged.
     """
     links = scratch / "opening"
     shutil.rmtree(links, ignore_errors=True)

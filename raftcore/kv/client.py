@@ -29,7 +29,10 @@ _OPTIONS = (
 )
 _PAUSE_S = 0.05
 _MIN_ATTEMPT_S = 0.1
-"""The minimum time for a retry, in seconds. A shorter attempt would only make the outcome unknown."""
+"""The minimum time that must remain before the deadline for a request to be retried, in seconds.
+
+With less time, the retry would probably time out and leave its outcome unknown.
+"""
 
 
 class KvClient:
@@ -52,7 +55,10 @@ class KvClient:
         self._attempt_s = attempt_s
         self._address = self._endpoints[0]
         self._cluster_id = ""
-        """The cluster that responded first. Nodes of other clusters reject this client's later requests."""
+        """The ID of the cluster that responded first.
+
+        It is sent with later requests, so that nodes of other clusters reject them.
+        """
         self._channels: dict[str, Any] = {}
 
     async def __aenter__(self) -> KvClient:
@@ -117,10 +123,11 @@ class KvClient:
         return await self._write(pb.Command(batch=batch, request_id=request_id))
 
     async def keep_lease(self, name: bytes, ttl_ms: int) -> int:
-        """Start or renew a lease, and return its number. A new number means that the lease had expired.
+        """Create or renew a lease, and return the number that identifies this instance of the lease.
 
-        This call does not watch the lease. The holder may rely on it only for `ttl_ms` from the time at
-        which it made this call, measured on its own clock.
+        If the number differs from the previous one, the lease had expired and was created again. The client
+        does not renew the lease automatically. The caller may rely on the lease for only `ttl_ms` from the
+        start of this call, measured on its own clock.
         """
         return (await self._write(pb.Command(lease=pb.Lease(name=name, ttl_ms=ttl_ms)))).version
 
@@ -229,7 +236,10 @@ class KvClient:
         return self._check_response(await call(request, timeout=timeout_s))
 
     def _check_response(self, response: pb.Answer) -> pb.Answer:
-        """Record the cluster of the first response, and raise the error that `response` reports, if any."""
+        """Return ``response``, or raise the error that it reports.
+
+        The first response also determines the cluster ID that the client sends from then on.
+        """
         self._cluster_id = self._cluster_id or response.cluster_id
         if response.HasField("failure"):
             raise error_of(response.failure)

@@ -31,16 +31,22 @@ from raftcore import Index, RocksTable, TableMachine
 from raftcore.kv._pb import kv_pb2 as pb
 
 MAX_RESPONSE_BYTES = 2 << 20
-"""The size at which a response is cut off after the current item or entry, in bytes.
+"""The size limit of a response, in bytes. The item or log entry that reaches it is still included.
 
-gRPC clients accept messages of up to 4 MiB by default.
+The limit is well below the 4 MiB that gRPC clients accept by default.
 """
 SWEEP_LIMIT = 1_000
 """The maximum number of expired keys that one command removes, so that it cannot stall the log."""
 MAX_READ_BYTES = 64 << 20
-"""The size of the stored keys and values that one command reads, once `Command.bound_reads` is in effect."""
+"""The maximum total size of the stored keys and values that one command may read, in bytes.
+
+The limit applies only after a command has enabled it by setting `Command.bound_reads`.
+"""
 _BYTES_PER_DROPPED_CHANGE = 2 << 10
-"""A new change evicts at most two old ones, plus one for each multiple of this size."""
+"""The number of bytes of a new change that allow one more old change to be evicted from the history.
+
+Recording a change evicts at most two old changes, plus one for each multiple of this size.
+"""
 _KEY_COST_US = 50
 """The estimated time to change one key, in microseconds."""
 _LATEST_US = (1 << 64) - 1
@@ -48,7 +54,10 @@ _LATEST_US = (1 << 64) - 1
 
 @dataclass(frozen=True)
 class HistoryBounds:
-    """Limits on the retained history. They affect command results, so they must match on all replicas."""
+    """Limits on how many past request IDs and key changes the store retains.
+
+    The limits affect the results of commands, so they must be the same on all replicas.
+    """
 
     requests: int = 100_000
     """The number of recent writes whose request IDs are retained to detect retries."""
@@ -58,7 +67,7 @@ class HistoryBounds:
 
 
 class KvMachine(TableMachine):
-    """The state machine that stores keys and leases in a table. Reads reflect the applied index."""
+    """The state machine that stores keys and leases in a table. Reads see all entries applied so far."""
 
     def __init__(self, table: RocksTable, bounds: HistoryBounds = HistoryBounds()) -> None:
         super().__init__(table)
@@ -67,8 +76,9 @@ class KvMachine(TableMachine):
         self._read_budget_bytes = math.inf
         """The size of the stored keys and values that the current command may still read."""
         self._swept_us = 0
-        """The time up to which all expiries are processed. Scans start here to skip tombstones of
-        renewals.
+        """The time up to which all expired keys and leases have been removed, in microseconds.
+
+        Scans for expired rows start here, to skip the RocksDB tombstones that lease renewals leave behind.
         """
 
     # -- Methods that raftcore calls
@@ -83,9 +93,9 @@ class KvMachine(TableMachine):
 
     @property
     def is_blank(self) -> bool:
-        """True if no command has been applied.
+        """Whether no command has been applied yet.
 
-        All replicas agree, even those that have not saved a state yet.
+        The value is the same on all replicas, whether or not they have saved their state to disk.
         """
         return not (self._at.version or self._at.clock_us)
 
@@ -143,12 +153,12 @@ class KvMachine(TableMachine):
 
     @property
     def clock_us(self) -> int:
-        """The newest command stamp that was applied, in microseconds."""
+        """The store's current time, in microseconds: the latest timestamp of any applied command."""
         return self._at.clock_us
 
     @property
     def first_index(self) -> int:
-        """The lowest log index from which all changes are still retained."""
+        """The oldest log index from which a watch can resume, because no later change has been evicted."""
         return self._at.dropped_index + 1
 
     @property
@@ -177,10 +187,10 @@ class KvMachine(TableMachine):
         return found
 
     def changes(self, from_index: int, limit: int) -> pb.Changes | None:
-        """Return the changes from the log index ``from_index`` on, or None if some were evicted.
+        """Return the key changes from the log index ``from_index`` onward, or None if some were evicted.
 
-        The changes of one entry are never split. The result ends with the entry that reaches ``limit``
-        changes or `MAX_RESPONSE_BYTES`. `first_index` is the oldest index that can be requested.
+        The result ends once it has ``limit`` changes or `MAX_RESPONSE_BYTES`, but it always includes all
+        changes of its last log entry. `first_index` is the oldest index that can be requested.
         """
         if from_index < self.first_index:
             return None
@@ -204,7 +214,9 @@ class KvMachine(TableMachine):
         return found
 
     def is_due(self, clock_us: int) -> bool:
-        """Return True if a sweep at the time ``clock_us`` would remove a key or a lease."""
+        """Return True if a key or a lease has expired by the time ``clock_us`` and still has to be
+        removed.
+        """
         ended = (
             self._scan_expired(b"x", clock_us),
             self._scan_expired(b"e", clock_us),
@@ -267,7 +279,10 @@ class KvMachine(TableMachine):
         result.version = self._at.version
 
     def _read_within_budget(self, keys: list[bytes]) -> Iterator[tuple[bytes, pb.Item | None]]:
-        """Yield each distinct key with its item, and stop once the command's read budget is negative."""
+        """Yield each distinct key with its stored item, or with None if the key does not exist.
+
+        Stop early if the current command has exceeded its limit on the number of bytes read.
+        """
         for key in dict.fromkeys(keys):
             if self._read_budget_bytes < 0:
                 return
@@ -277,9 +292,7 @@ class KvMachine(TableMachine):
             yield key, item
 
     def _has_lease(self, write: pb.Set, result: pb.WriteResult) -> bool:
-        """Return True if ``write`` names no lease or an existing one. Otherwise, mark ``result`` as
-        failed.
-        """
+        """Return False and mark ``result`` as failed if ``write`` refers to a lease that does not exist."""
         if write.lease and self.table.get(b"l" + write.lease) is None:
             result.done, result.missing_lease = False, write.lease
         return result.done
@@ -328,11 +341,11 @@ class KvMachine(TableMachine):
         return self.table.scan(_numbered(kind, lo), _numbered(kind, hi))
 
     def _get_lease(self, name: bytes) -> pb.KeptLease:
-        """Return the lease with this name. Its number is 0 if it does not exist."""
+        """Return the lease with this name. If there is none, return an empty record whose ``number`` is 0."""
         return pb.KeptLease.FromString(self.table.get(b"l" + name) or b"")
 
     def _renew_lease(self, write: pb.Lease) -> int:
-        """Create or renew a lease, and return its number."""
+        """Create or renew a lease, and return its ID number. Only a newly created lease gets a new number."""
         lease = self._get_lease(write.name)
         if lease.number:
             self.table.delete(_numbered(b"e", lease.expiry_us) + write.name)
@@ -420,7 +433,10 @@ class KvMachine(TableMachine):
 
 
 def _scoped_request_id(command: pb.Command) -> bytes:
-    """Return an ID that is equal for two commands only if they have the same request ID and the same keys."""
+    """Return a deduplication ID that combines the command's request ID with the keys that it uses.
+
+    Commands on different keys can then have the same request ID without being mistaken for retries.
+    """
     keys = {command.set.key, command.delete.key, command.lease.name, command.end_lease.name}
     keys.update(condition.key for condition in command.batch.conditions)
     keys.update(operation.set.key or operation.delete.key for operation in command.batch.operations)

@@ -25,8 +25,9 @@ class KvNode:
     def __init__(
         self, config: raft.HostConfig, *, in_memory: bool = False, max_bytes: int = MAX_STORE_BYTES
     ) -> None:
-        """Create a node whose state is stored next to ``config.data_dir``. See `KvShard` for
-        ``max_bytes``.
+        """Create a node whose state is stored next to ``config.data_dir``.
+
+        ``max_bytes`` limits the total size of the keys and values.
         """
         directory, table = config.data_dir.parent, raft.MemoryTable if in_memory else raft.RocksTable
         self.host = raft.Host(

@@ -43,9 +43,10 @@ _SIZES = {
 """The minimum and maximum size of each request field, in bytes."""
 _SWEEP_S = 0.2
 _CLOCK_PERSIST_INTERVAL_US = 2_000_000
-"""The interval at which the leader records its time in the log while keys or leases can expire.
+"""How often the leader records its clock in the log while keys or leases can expire, in microseconds.
 
-The next leader continues from the newest stamp, so a failover loses at most this many microseconds.
+The next leader continues from the last recorded time, so a failover sets the clock back by at most this
+interval.
 """
 _FOREVER_US = (1 << 63) - 1
 _NO_LEADER_TIMEOUT_S = 1.0
@@ -67,19 +68,22 @@ class LeaderClock:
         self._clock_us = clock_us
         self._led_us = 0
         self._counted_us = 0
-        """The monotonic clock reading up to which time has been added.
+        """The monotonic time up to which elapsed time has been added to the expiry clock, in microseconds.
 
-        It is in the future during a grace period.
+        The value is in the future while the expiry clock is paused.
         """
 
     def begin(self) -> None:
-        """Reset the clock and start a grace period, because the term or this host's role has changed."""
+        """Reset the clock and pause it for `GRACE_US`. Call this when the term or this host's role
+        changes.
+        """
         self._led_us, self._counted_us = 0, self._clock_us() + self.GRACE_US
 
     def now_us(self, applied_us: int) -> int:
-        """Return the current expiry time, which is at least the newest applied stamp ``applied_us``.
+        """Return the current time of the expiry clock, in microseconds.
 
-        The leader must call this several times per second, because a longer gap counts as a stall.
+        The result is at least ``applied_us``, the latest timestamp of any applied command. The leader must
+        call this several times per second, because a longer gap counts as a stall and pauses the clock.
         """
         clock_us = self._clock_us()
         if clock_us - self._counted_us > self._STALL_US:
@@ -91,15 +95,17 @@ class LeaderClock:
 
 
 class KvShard:
-    """The key-value store that ``host`` replicates as ``shard``. Call all methods on the host's event
-    loop.
+    """A key-value store that is replicated as one shard of a host.
+
+    Call all methods on the host's event loop.
     """
 
     def __init__(
         self, host: raft.Host, shard: raft.ShardId = raft.FIRST_SHARD, *, max_bytes: int = MAX_STORE_BYTES
     ) -> None:
-        """Attach to ``host``. While it is the leader, ``max_bytes`` limits the total size of keys and
-        values.
+        """Serve the shard ``shard`` of ``host``.
+
+        ``max_bytes`` limits the total size of the keys and values. Only the leader's limit is enforced.
         """
         self._host = host
         self._shard = shard
@@ -119,15 +125,11 @@ class KvShard:
         node: raft.NodeId,
         table: type[raft.RocksTable] = raft.RocksTable,
     ) -> KvMachine:
-        """Create the state machine for a replica under ``directory``. Use this in the host's machine
-        factory.
-        """
+        """Create a replica's state machine under ``directory``. Call this from the host's machine factory."""
         return KvMachine(table(raft.state_directory(directory, shard, node)))
 
     def start(self) -> None:
-        """Start the background task that removes expired keys on the leader. Call this after the host
-        starts.
-        """
+        """Start the background task that removes expired keys. Call this after the host has started."""
         self._sweeping = asyncio.create_task(self._sweep(), name=f"expiry sweep of shard {self._shard}")
 
     async def stop(self) -> None:
@@ -176,9 +178,10 @@ class KvShard:
         return result
 
     async def get(self, key: bytes, timeout_s: float, *, stale: bool = False) -> pb.Item | None:
-        """Return the item for a key, or None if it does not exist.
+        """Return the item for a key, or None if the key does not exist.
 
-        The read is linearizable, unless ``stale`` is set, in which case it uses the local state as it is.
+        The read is linearizable by default. If ``stale`` is true, it uses the local state without contacting
+        the leader, so the result may be out of date.
 
         Raises:
             BadRequest: If the key is empty or too long.
@@ -304,7 +307,10 @@ class KvShard:
 
 @contextmanager
 def _translate_bus_errors() -> Iterator[None]:
-    """Translate errors for the bus. It retries on another host if this one raises `NotAccepted`."""
+    """Convert errors in the ``with`` block to those that `raftcore.cluster.bus` expects.
+
+    Temporary errors become `NotAccepted`, which makes the bus retry the request on another host.
+    """
     try:
         yield
     except (NotTheLeader, Unavailable) as error:

@@ -22,36 +22,51 @@ from raftcore.kv.errors import Unavailable
 from raftcore.kv.machine import KvMachine
 
 _CHANGES = 1_000
-"""The number of changes per message. The changes of the last entry are always included in full."""
+"""The target number of changes per watch message.
+
+A message can have more, because the changes of one log entry are never split.
+"""
 _MAX_WAITING_CHANGES = 10_000
 _MAX_WAITING_BYTES = 4 << 20
-"""The size limit of a watcher's inbox, in addition to `_MAX_WAITING_CHANGES` changes.
+"""The maximum total size of the changes that are queued for one watcher, in bytes.
 
-A watcher that exceeds either limit rereads the changes from the state machine.
+If a watcher exceeds this limit or `_MAX_WAITING_CHANGES`, its queue is dropped, and it rereads the changes
+from the state machine.
 """
 WAKEUPS_PER_ITERATION = 128
 """The number of watchers that are woken in one iteration of the event loop."""
 MAX_CONCURRENT_READS = 4
-"""The number of watchers that read and send unshared messages, which take up to 10 MiB each, concurrently."""
+"""The maximum number of watchers that may catch up from the state machine concurrently.
+
+This limits memory use, because each such watcher builds a separate message of up to 10 MiB.
+"""
 _READ_SLOT_TIMEOUT_S = 0.25
-"""The time after which a watcher whose client does not read stops delaying the others."""
+"""How long one watcher may occupy one of the `MAX_CONCURRENT_READS` slots, in seconds.
+
+The timeout prevents a client that has stopped reading from blocking other watchers.
+"""
 _PROGRESS_S = 15.0
 """The interval between progress messages to an idle watcher, in seconds."""
 
 
 @dataclass
 class _ChangeBatch:
-    """The changes of one batch that match a prefix. All watchers with the same matches share one message."""
+    """The newly applied changes whose keys match a watched prefix.
+
+    All watchers whose prefixes match the same changes share one instance.
+    """
 
     index: int
     changes: list[tuple[int, bytes]]
-    """The position in the batch and the encoding of each change, ordered by key."""
+    """The encoded changes, sorted by key. Each is paired with its position in the order of application."""
     size_bytes: int
 
     @cached_property
     def message(self) -> pb.Changes:
-        """The changes as one message. It is built on first use, so that applying entries stays
-        fast.
+        """The changes as one protobuf message.
+
+        The message is built on first use, so that building it does not slow down the application of log
+        entries.
         """
         message = pb.Changes(index=self.index)
         for _, data in sorted(self.changes):
@@ -84,12 +99,16 @@ class _Inbox:
             self.mark_overflowed()
 
     def mark_overflowed(self) -> None:
-        """Drop the waiting changes and mark the inbox as incomplete."""
+        """Drop the queued changes, and record that the watcher must reread them from the state machine."""
         self.has_overflowed = True
         self.batches.clear()
 
     def take(self, index: int) -> pb.Changes:
-        """Remove and return the waiting changes. The watcher has seen everything else up to ``index``."""
+        """Dequeue all changes, and return them as one message.
+
+        ``index`` is the log index up to which changes have been distributed to the watchers. If the message
+        is built here, it reports that index as the watcher's new position.
+        """
         batches, self.batches, self.count, self.size_bytes = self.batches, [], 0, 0
         if len(batches) == 1:
             return batches[0].message
@@ -116,7 +135,9 @@ class _Inbox:
 
 
 class Watches:
-    """The watches of one replica. ``state`` returns its state machine, or raises `RaftError` if
+    """The set of active watches on one replica.
+
+    ``state`` is a function that returns the replica's state machine, or raises `RaftError` if the state is
     unavailable.
     """
 
@@ -125,16 +146,14 @@ class Watches:
         self._index = 0
         """The log index up to which changes have been distributed to the inboxes."""
         self._inboxes: dict[bytes, set[_Inbox]] = {}
-        """The inboxes of all current watchers, by prefix."""
+        """The queues of unsent changes of all up-to-date watchers, by watched key prefix."""
         self._lengths: Counter[int] = Counter()
         """The number of watchers for each prefix length."""
         self._wakeups = Pacer(WAKEUPS_PER_ITERATION)
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
 
     def notify(self, _applied: object = None) -> None:
-        """Distribute new changes to watchers. Call this after entries are applied or the state is
-        replaced.
-        """
+        """Distribute new changes to watchers. Call this after applying entries or installing a snapshot."""
         if not self._inboxes:
             return
         try:
@@ -153,7 +172,10 @@ class Watches:
                 self._wakeups.submit(inbox.has_changes.set)
 
     def _distribute(self, batch: pb.Changes) -> None:
-        """Add a batch to the inboxes. The work grows with changes plus watchers, not with their product."""
+        """Queue each change in ``batch`` for the watchers whose prefix matches its key.
+
+        The cost grows with the number of changes plus the number of watchers, not with their product.
+        """
         rows = sorted((item.key, at, item.SerializeToString()) for at, item in enumerate(batch.changes))
         keys, changes = [row[0] for row in rows], [row[1:] for row in rows]
         offsets = [0, *accumulate(len(data) for _, data in changes)]
@@ -174,7 +196,10 @@ class Watches:
                 inbox.add(batches[lo, hi])
 
     def end(self, reason: str) -> None:
-        """Close every watch that is waiting for changes, by raising `Unavailable` with ``reason`` in it."""
+        """Close every watch that is waiting for changes.
+
+        Each raises `Unavailable` with the message ``reason``.
+        """
         for inboxes in self._inboxes.values():
             for inbox in inboxes:
                 inbox.end = reason
@@ -211,7 +236,17 @@ class Watches:
     def _read_next(
         self, prefix: bytes, index: int, sent_index: bytes | None
     ) -> tuple[pb.Changes | None, int, bytes | None]:
-        """Read a watcher's next message, or None if it is current. Return it with the new position."""
+        """Build the next message for a watcher that is listing the current keys or catching up on changes.
+
+        Args:
+            prefix: The watched key prefix.
+            index: The log index up to which the watcher has received all changes.
+            sent_index: The last key that the listing has sent, or None if no listing is in progress.
+
+        Returns:
+            The message, followed by the new values of ``index`` and ``sent_index``. The message is None if
+            the watcher is up to date.
+        """
         state = self._state()
         # A watcher that is ahead of the state followed a store that was replaced by an older copy.
         found = state.changes(index + 1, _CHANGES) if 0 <= index <= state.applied else None
@@ -240,7 +275,11 @@ class Watches:
 
     @asynccontextmanager
     async def _read_slot(self) -> AsyncIterator[None]:
-        """Hold one of `MAX_CONCURRENT_READS` slots. It is freed in a later iteration of the event loop."""
+        """Limit the number of watchers that run the ``async with`` block to `MAX_CONCURRENT_READS`.
+
+        A watcher's slot is released in the event loop iteration after the block exits, or after
+        `_READ_SLOT_TIMEOUT_S` seconds.
+        """
         await self._read_slots.acquire()
         loop = asyncio.get_running_loop()
         reading = loop.create_future()
@@ -254,7 +293,10 @@ class Watches:
 
     @contextmanager
     def _register_inbox(self, prefix: bytes, index: int) -> Iterator[_Inbox]:
-        """Register an inbox for the changes after ``index``. The watcher must be up to date at ``index``."""
+        """Provide a queue that receives new changes to keys with ``prefix`` during the ``with`` block.
+
+        The watcher must already have received all changes up to the applied index ``index``.
+        """
         self.notify()
         self._index = index
         inbox = _Inbox()

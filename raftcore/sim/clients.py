@@ -20,7 +20,7 @@ _KEYS = 3
 
 
 def propose(host: SimHost, oracle: Oracle, padding: int) -> int:
-    """Propose one write on ``host``, padded with ``padding`` bytes, and return the oracle's call id."""
+    """Propose one write with ``padding`` extra bytes on ``host``, and return the call's ID in ``oracle``."""
     call = oracle.begin(host.node, host.life, CallKind.WRITE)
     replica = host.replica
     if replica is None:
@@ -34,7 +34,7 @@ def propose(host: SimHost, oracle: Oracle, padding: int) -> int:
 
 
 def read(host: SimHost, oracle: Oracle) -> int:
-    """Start one linearizable read on ``host``, and return the oracle's call id."""
+    """Start one linearizable read on ``host``, and return the call's ID in ``oracle``."""
     call = oracle.begin(host.node, host.life, CallKind.READ)
     replica = host.replica
     if replica is None:
@@ -179,7 +179,7 @@ class Oracle:
         Every start and completion of a call gets a distinct timestamp.
         """
         self._placed: dict[int, bytes] = {}
-        """The location at which each command was committed, as ``index.position``, by call id."""
+        """The position of each committed command, by call ID, as ``<log index>.<position in the entry>``."""
         self._rejected: set[int] = set()
         self.acknowledged_count = 0
         self.rejected_count = 0
@@ -188,7 +188,10 @@ class Oracle:
         self.change_count = 0
 
     def begin(self, node: NodeId, life: int, kind: CallKind | None = None) -> int:
-        """Record the start of a client call on incarnation ``life`` of host ``node``, and return its id."""
+        """Record the start of a client call on the host ``node``, and return the call's ID.
+
+        ``life`` identifies the current run of the host's process, and changes when the host restarts.
+        """
         self._event_count += 1
         self._calls.append(_Call(node, life, self._commit(), None, kind, self._event_count))
         return len(self._calls) - 1
@@ -285,7 +288,10 @@ class Oracle:
             )
 
     def stopped(self, node: NodeId, life: int) -> None:
-        """Check that a graceful shutdown of incarnation ``life`` of host ``node`` completed all its calls."""
+        """Check that the host ``node`` completed all of its calls when it shut down gracefully.
+
+        ``life`` identifies the run of the host's process that has stopped.
+        """
         open_calls = [
             number
             for number, call in enumerate(self._calls)
@@ -296,7 +302,10 @@ class Oracle:
         )
 
     def crashed(self, node: NodeId, life: int) -> None:
-        """Mark all open calls on incarnation ``life`` of the crashed host ``node`` as unknown."""
+        """Record an unknown outcome for all calls that were in flight when the host ``node`` crashed.
+
+        ``life`` identifies the run of the host's process that has crashed.
+        """
         for call in self._calls:
             if call.outcome is None and call.node == node and call.life == life:
                 call.outcome = OutcomeUnknown("the peer died")

@@ -40,7 +40,10 @@ from raftcore.transport.frames import decode_frame
 _PULL_ATTEMPTS = 10
 """The number of failed snapshot download attempts after which the failure is reported to the sender."""
 _WATERMARK_SYNC_EVERY = 16
-"""The number of recorded watermarks for each one that survives a power cut."""
+"""How often the simulated watermark file is synced: once per this many updates.
+
+The file records how much of the log is durable. A power failure reverts it to its last synced contents.
+"""
 
 
 class Damage(Enum):
@@ -76,7 +79,10 @@ class Environment(Protocol):
 
 @dataclass(slots=True)
 class AwaitedSync:
-    """Messages to send and a write token to report once the first ``batch_count`` batches are durable."""
+    """Work that must wait until the first ``batch_count`` write batches are durable.
+
+    The host then sends ``messages``, and reports to its replica that the write ``token`` is persisted.
+    """
 
     batch_count: int
     token: Token | None
@@ -156,18 +162,24 @@ class SimHost:
         self._finish_turn()
 
     def open_log(self) -> None:
-        """Compare the log with its watermarks, as a real host does."""
+        """Check the log for lost synced writes and start their repair, as a real host does at startup."""
         self.disk.opened()
         if self.disk.watermarks is not None:
             reconcile(self.store, self.disk.watermarks)
 
     def record_watermarks(self, batch_count: int, watermarks: Watermarks) -> None:
-        """Record the position of the store after its first ``batch_count`` batches, which are synced."""
+        """Record the synced positions of the logs in the simulated watermark file.
+
+        ``watermarks`` describes the store after its first ``batch_count`` write batches.
+        """
         if self._owns_store:
             self.disk.record(batch_count, watermarks)
 
     def damage_log(self, damage: Damage) -> None:
-        """Kill the process and damage its log. The power stays on, so the watermarks are current."""
+        """Kill the process and damage its log.
+
+        This is not a power failure, so the file that records the log's synced position stays up to date.
+        """
         watermarks = self.disk.watermarks
         self._world.kill(self)
         self.disk.watermarks = watermarks
@@ -336,7 +348,9 @@ class SimHost:
             )
 
     def _synced(self, batch_count: int, watermarks: Watermarks) -> None:
-        """Complete a sync of the ``batch_count`` batches written before it started, or make it fail."""
+        """Finish a simulated fsync that covers the first ``batch_count`` write batches, or inject its
+        failure.
+        """
         if self.disk.sync_fails():
             self._sync_failed()
             return
@@ -403,7 +417,10 @@ class SimHost:
         self._finish_turn()
 
     def compact(self) -> None:
-        """Flush part of the state, and compact the log up to there except for a random number of entries."""
+        """Flush part of the state machine to disk, and compact the log entries that the flush covers.
+
+        A random number of these entries is retained.
+        """
         replica = self.replica
         if replica is None or self.paused:
             return
@@ -476,9 +493,9 @@ class SimHost:
             self._finish_turn()
 
     def _install(self, replica: Replica, meta: SnapshotMeta, state: MachineState) -> bool:
-        """Install a snapshot, guarded by a marker on disk.
+        """Install a snapshot with the same crash-safe steps as a real host.
 
-        Return False if a simulated crash interrupts it.
+        Return False if a simulated crash interrupts the installation.
         """
         self._world.trace.note(self._world.now, "install", self.node, f"{meta.id} at {meta.index}")
         self._world.invariants.installing(self, replica.state, meta)
@@ -554,7 +571,10 @@ class SimDisk:
         self._record_count = 0
         self._recorded_batch_count = 0
         self._flushed_count = 0
-        """The number of batches in table files. The later ones are in the write-ahead log."""
+        """The number of write batches in simulated RocksDB table files.
+
+        Later ones are in the write-ahead log.
+        """
         self._rng = rng
         self._sync_us = sync_us
         self._slow_chance = slow_chance
@@ -573,7 +593,10 @@ class SimDisk:
         return 1 + int(self._rng.expovariate(1.0) * self._sync_us) * scale
 
     def crash(self) -> None:
-        """Lose a random suffix of the unsynced batches, and the unsynced watermarks."""
+        """Simulate a power failure, which loses a random number of the newest unsynced write batches.
+
+        The file that records the log's synced position also reverts to its last synced contents.
+        """
         self.store.crash(self._rng.randint(self.store.synced_count, self.store.written_count))
         self.watermarks = self._synced_watermarks
 
@@ -583,7 +606,11 @@ class SimDisk:
         self._recorded_batch_count = 0
 
     def record(self, batch_count: int, watermarks: Watermarks) -> None:
-        """Overwrite the watermark file, unless it already covers more than ``batch_count`` batches."""
+        """Update the simulated file that records the log's synced position after ``batch_count`` write
+        batches.
+
+        Do nothing if the file already records a later position.
+        """
         if batch_count < self._recorded_batch_count:
             return
         self._recorded_batch_count, self.watermarks = batch_count, watermarks

@@ -90,11 +90,18 @@ class Invariants:
         self._members: frozenset[NodeId] = frozenset()
         self._removed: set[NodeId] = set()
         self._before_damage: dict[NodeId, list[LogImage]] = {}
-        """The logs of each host before they were damaged. Acknowledgements of them may still arrive."""
+        """Copies of each host's log from before it was damaged.
+
+        They are needed to validate acknowledgments that the host sent before the damage and that are still in
+        flight.
+        """
         self._acknowledged: dict[NodeId, LogEnd] = {}
         """The last entry that each host has acknowledged to a leader."""
         self._lost: dict[NodeId, LogEnd] = {}
-        """The acknowledged end of each damaged log, until the log reaches it again."""
+        """For each host with a damaged log, the last entry that it had acknowledged before the damage.
+
+        A host is removed from this mapping once its log has reached that entry again.
+        """
 
     def begin(self, base_snapshot: SnapshotMeta) -> None:
         """Initialize the checker for a new shard, whose log starts after the snapshot ``base_snapshot``.
@@ -203,7 +210,9 @@ class Invariants:
                 pass
 
     def installing(self, host: CheckedHost, raft: RaftState, meta: SnapshotMeta) -> None:
-        """Check that a snapshot about to be installed matches the committed log and loses none of it."""
+        """Check that a snapshot matches the committed log, and that installing it deletes no committed
+        entry.
+        """
         image = host.store.image(host.shard, host.node)
         keeps_log = image.term_at(meta.index) == meta.term
         demand(
@@ -448,7 +457,11 @@ class Invariants:
         self._members = members
 
     def _check_durable_on_quorum(self, leader: NodeId, index: Index, term: Term, image: LogImage) -> None:
-        """Check that a committed entry is durable on a quorum of a membership the leader may have used."""
+        """Check that a committed entry is durable on a majority of the voters.
+
+        The majority may be that of the membership in effect at the entry, or of any later membership in the
+        leader's log.
+        """
         configs = [membership for at, membership in image.configs if at >= index]
         in_force = image.membership_at(index)
         if in_force is not None:
@@ -472,9 +485,9 @@ class Invariants:
     def _check_committed_retained(
         self, node: NodeId, image: LogImage, lost_from: Index, description: str
     ) -> None:
-        """Check that deleting the entries from ``lost_from`` on loses no committed entry.
+        """Check that deleting the entries at and after the index ``lost_from`` loses no committed entry.
 
-        By the Log Matching property, it is enough to check the first of them.
+        By Raft's Log Matching property, it is enough to check the first deleted entry.
         """
         if image.first_index <= lost_from <= min(image.last_index, len(self.truth)):
             demand(

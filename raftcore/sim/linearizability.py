@@ -22,12 +22,12 @@ from itertools import pairwise
 from typing import NamedTuple, assert_never
 
 MAX_STEPS = 2_000_000
-"""The maximum number of configurations that one check visits, which takes up to a minute.
+"""The maximum number of search states that one check visits. Reaching it takes up to a minute.
 
 Unlike a timeout, a step limit gives the same result on every machine.
 """
 _MAX_EXPLANATION_STEPS = 20_000
-"""The maximum number of configurations visited to explain a violation that is already known."""
+"""The maximum number of search states to visit when building the report of a known violation."""
 
 _ILLEGAL = object()
 
@@ -161,7 +161,10 @@ def _register_violation(key: Hashable, operations: list[Operation]) -> NotLinear
 
 
 def _value_after(operation: Operation, before: Hashable) -> Hashable:
-    """Return the key's value after ``operation``, or `_ILLEGAL` if its result contradicts ``before``."""
+    """Return a key's value after ``operation``, given the previous value ``before``.
+
+    Return `_ILLEGAL` if the operation could not have returned its recorded result with that previous value.
+    """
     is_known = operation.returned_at is not None
     result, value = operation.result, operation.value
     match operation.kind:
@@ -243,9 +246,10 @@ class _Search:
         return NotLinearizable(self._key, _listed(best.order), best.value, tuple(stuck))
 
     def _candidates(self, at: _Configuration) -> tuple[list[int], list[int]]:
-        """Return the indexes of the completed calls and of the unknown calls that may be linearized next.
+        """Return the calls that may be linearized next in the search state ``at``.
 
-        A call qualifies unless another call that is not yet linearized returned before it was invoked.
+        The result has two lists of indexes: one for completed calls, and one for calls with an unknown
+        outcome. A call is excluded if it started after the return of another call that is not linearized yet.
         """
         completed, first_return = self._completed, float("inf")
         candidates = []
@@ -291,9 +295,10 @@ class _Search:
         return following
 
     def _settle(self, at: _Configuration) -> _Configuration:
-        """Linearize every eligible call that is valid now and leaves the value unchanged.
+        """Advance the search state ``at`` past all calls that can come next and do not change the key's
+        value.
 
-        Deferring such a call cannot help the search.
+        Ordering such a call later cannot help, so the search need not branch on it.
         """
         while True:
             for index in self._candidates(at)[0]:
@@ -312,10 +317,11 @@ class _Search:
 
 
 def _is_informative(operations: list[Operation]) -> list[Operation]:
-    """Return the calls with an unknown outcome that the search has to consider.
+    """Return the calls whose outcome is unknown and that could affect whether the history is linearizable.
 
-    A plain write whose value was never read can be assumed not to have happened. That does not hold if the
-    history has creates, swaps or deletes, because their results can reveal a value that was never read.
+    Reads are omitted. An unconditional write is omitted if no read returned its value, because it can be
+    assumed not to have happened. That assumption is invalid if the history has create, swap or delete
+    operations, whose results can depend on such a write.
     """
     seen: set[Hashable] = set()
     is_informative = False
@@ -393,14 +399,14 @@ class _Cluster:
 
 
 def conflict(accesses: Iterable[RegisterAccess], initial: Hashable) -> list[RegisterAccess] | None:
-    """Check the history of a register in which every written value is unique.
+    """Check whether the history of a register is linearizable, given that every written value is unique.
 
     Args:
         accesses: The reads and writes, in any order.
         initial: The register's value before the first write.
 
     Returns:
-        A set of accesses that cannot be linearized together, or None if the history is linearizable.
+        A list of accesses that cannot be linearized together, or None if the history is linearizable.
 
     Raises:
         ValueError: If a value is written twice, in which case this algorithm does not apply.

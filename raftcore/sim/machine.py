@@ -66,14 +66,14 @@ class SimMachine:
     def __init__(self) -> None:
         self._base = Index(0)
         self._chains: list[bytes] = [b""]
-        """The hash chain's value at index ``_base`` and at every later index."""
+        """The cumulative hash of the applied entries at each log index, starting at the index ``_base``."""
         self._written: dict[int, list[tuple[Index, int]]] = {}
         """The (index, value) of each write, oldest first, by register key."""
         self.flushed = Index(0)
         self.created_shards: tuple[CreatedShard, ...] = ()
 
     def begin(self, index: Index) -> None:
-        """Set the applied index of an empty machine to ``index``, after which a new shard's log starts."""
+        """Initialize an empty machine for a new shard whose first log entry is ``index + 1``."""
         self._base = self.flushed = index
 
     @property

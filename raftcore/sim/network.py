@@ -1,4 +1,7 @@
-"""A simulated network that drops, duplicates, reorders and delays frames, and cuts links one or both ways."""
+"""A simulated network that drops, duplicates, reorders and delays frames, and partitions hosts.
+
+A partition can block traffic in one direction or in both.
+"""
 
 from __future__ import annotations
 

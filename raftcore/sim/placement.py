@@ -70,9 +70,10 @@ class PlacementWorld(ParentWorld):
         return swarm
 
     def founders(self, host: SimHost) -> Membership:
-        """Return the initial membership of the second shard, as the placement rules choose it on ``host``.
+        """Return the initial membership of the second shard, as the placement planner on ``host`` chooses it.
 
-        It has up to the desired number of replicas, or only the leader if no host is eligible.
+        The membership has at most the desired number of replicas. If no host is eligible, the leader is the
+        only member.
         """
         assert host.replica is not None
         first = host.replica.state.membership
@@ -138,7 +139,10 @@ class PlacementWorld(ParentWorld):
         return rests
 
     def _leaders(self) -> list[ParentHost]:
-        """Return the hosts that consider themselves the leader and know of every earlier shard creation."""
+        """Return the hosts that believe they lead the first shard and are ready to execute placement changes.
+
+        Such a host has applied an entry of its own term, so it knows of every shard that was created earlier.
+        """
         return [
             host
             for host in self._all_hosts()
@@ -184,9 +188,10 @@ class PlacementWorld(ParentWorld):
         return max(leaders)[2] if leaders else None
 
     def _other(self, name: str) -> SimHost | None:
-        """Return the second shard's replica on the host ``name`` if it is that shard's leader.
+        """Return the second shard's replica on the host ``name`` if that replica is the shard's leader.
 
-        Otherwise, take one step toward making it the leader (add, promote or transfer), and return None.
+        Otherwise return None, after requesting the next change that is needed to make it the leader: adding
+        the replica, promoting it, or transferring leadership to it.
         """
         for host in () if self.child is None else self.child.hosts.values():
             if host.replica is None or host.paused or not host.leads:
@@ -299,7 +304,7 @@ class PlacementWorld(ParentWorld):
 
 
 class _ChildPlacementWorld(ChildWorld):
-    """The simulation of the second shard, whose membership only the first shard's leader changes."""
+    """The simulation of the second shard. Its membership changes only through the placement planner."""
 
     def _change_members(self) -> None:
         pass

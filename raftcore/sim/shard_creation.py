@@ -27,7 +27,7 @@ _CREATED_WITHIN_US = 100 * ELECTION_TIMEOUT_US
 
 
 class ParentHost(SimHost):
-    """A host of the parent shard that creates its replica of a new shard once its state machine lists one."""
+    """A simulated host of the parent shard that also creates and runs a replica of the child shard."""
 
     def __init__(self, world: Environment, node: NodeId, membership: Membership | None) -> None:
         super().__init__(world, node, membership)
@@ -76,7 +76,7 @@ class ParentHost(SimHost):
         return installed
 
     def check_created_shards(self) -> None:
-        """Create a log for each new shard in the state machine that should have a replica on this host."""
+        """Create this host's log for each newly created shard of which it should have a replica."""
         identity = self.store.identity()
         if self.replica is None or identity is None:
             return
@@ -87,7 +87,10 @@ class ParentHost(SimHost):
                 self.await_creation(self.store.written_count)
 
     def await_creation(self, written_count: int) -> None:
-        """Sync the first ``written_count`` batches after a delay, and then start the new shard's replica."""
+        """Simulate the fsync that makes a new shard's log durable, and then start that shard's replica.
+
+        ``written_count`` is the number of write batches that the fsync covers.
+        """
 
         def synced() -> None:
             self.store.sync_to(written_count)
@@ -125,12 +128,15 @@ class ParentWorld(World):
         super().__init__(seed, duration_us=duration_us, without=without, host=host, echo=echo)
 
     def replica_created(self, parent: SimHost) -> None:
-        """Start the child shard's replica on host ``parent``, whose log for it is now durable."""
+        """Start the child shard's replica on the host ``parent``, once the replica's log is durable."""
         assert self.child is not None
         self.child.start(parent)
 
     def create_shard(self, hosts: list[SimHost]) -> None:
-        """Propose the child shard on each leader in ``hosts`` whose membership is committed."""
+        """Propose the creation of the child shard on each of ``hosts`` that is a leader.
+
+        A leader is skipped if it has a membership change or an earlier such proposal in progress.
+        """
         for host in hosts:
             replica = host.replica
             if replica is None or host.paused or not host.leads or not isinstance(host, ParentHost):
@@ -196,7 +202,11 @@ class ParentWorld(World):
             self.child.calm_down()
 
     def _choose_dead(self) -> set[NodeId]:
-        """Restart all hosts and return an empty set, because the two shards tolerate different failures."""
+        """Restart all hosts, and return an empty set of hosts to keep down during the liveness check.
+
+        The base class keeps a minority of the hosts down. That is unsafe here, because a minority of the
+        parent shard's voters could be a majority of the child shard's.
+        """
         self._start_all()
         return set()
 
@@ -232,7 +242,7 @@ class ChildWorld(World):
         self._schedule_faults()
 
     def choose(self, duration_us: int) -> Swarm:
-        """Return the parent's configuration and faults, with the child's shard id."""
+        """Return the parent simulation's configuration and faults, with the child shard's ID."""
         swarm = self._parent.swarm
         return replace(swarm, core=replace(swarm.core, shard=NEW_SHARD))
 
@@ -302,7 +312,11 @@ class ChildWorld(World):
         return node in all_members(self._created.membership)
 
     def _schedule_faults(self) -> None:
-        """Schedule client calls and faults, except for crashes and pauses, which the parent injects."""
+        """Schedule client calls and faults for the child shard.
+
+        Crashes and pauses are omitted, because the `ParentWorld` injects them into the hosts that both shards
+        share.
+        """
         faults = self.swarm.faults
         self._repeat(self.swarm.command_interval_us, lambda: self._clients.call(self._all_hosts()))
         self._repeat(faults.partition_interval_us, self._partition)

@@ -29,7 +29,7 @@ class Faults:
     reordering: bool = False
     delay_us: int = 300
     slow_links: float = 0.0
-    """The share of links that are fifty times slower."""
+    """The fraction of the connections between hosts whose latency is fifty times the usual value."""
     one_frame_per_message: bool = False
     partition_interval_us: int = 0
     one_way: bool = False
@@ -55,9 +55,10 @@ class Faults:
     bit_flip_interval_us: int = 0
     truncation_interval_us: int = 0
     lost_file_interval_us: int = 0
-    """The mean time between losses of a log file.
+    """The mean time between losses of a log file, in microseconds of virtual time.
 
-    This fault and the two above damage synced data, on only a minority of the hosts at a time.
+    Like bit flips and truncations, this fault damages synced data. Only a minority of the hosts is damaged at
+    a time.
     """
 
     def calm(self) -> None:
@@ -93,7 +94,9 @@ FAULT_NAMES = tuple(field.name for field in fields(Faults))
 
 @dataclass(slots=True)
 class Swarm:
-    """The configuration that a seed selects: cluster size, faults, limits and client load."""
+    """The randomly chosen configuration of one simulation run: cluster size, faults, limits and client
+    load.
+    """
 
     voter_count: int
     faults: Faults

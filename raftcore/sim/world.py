@@ -34,7 +34,9 @@ from raftcore.sim.trace import SimulationFailed, Trace, Violation, demand
 DURATION_US = 8_000_000
 _LIVENESS_BOUND_US = 150 * ELECTION_TIMEOUT_US
 _QUEUED_COMMAND_US = 40_000
-"""The time allowed per backlogged command, assuming one command per entry and the slowest disk and machine.
+"""The extra time that the cluster gets to recover for each pending command, in microseconds.
+
+The value assumes one command per log entry, and the slowest simulated disk and state machine.
 """
 _FINAL_ATTEMPT_US = 4 * ELECTION_TIMEOUT_US
 
@@ -254,7 +256,10 @@ class World:
         self._repeat(faults.lost_file_interval_us, partial(self._damage_log, Damage.LOST_FILE))
 
     def _repeat(self, interval_us: int, action: Callable[[], None]) -> None:
-        """Run ``action`` at random intervals with mean ``interval_us`` until faults stop. 0 disables it."""
+        """Run ``action`` repeatedly at random intervals until the fault injection phase ends.
+
+        ``interval_us`` is the mean interval. If it is 0, the action never runs.
+        """
         if not interval_us:
             return
 
@@ -297,7 +302,10 @@ class World:
         return self._damaged & all_members(self._membership)
 
     def _can_spare(self, nodes: set[NodeId]) -> bool:
-        """Return True if every membership that may be in force has a majority without ``nodes``."""
+        """Return True if the cluster would still have a quorum without the hosts ``nodes``.
+
+        This must hold for the committed membership, and for every uncommitted one in any host's log.
+        """
         memberships = [self._membership]
         for host in self._all_hosts():
             configs = host.store.image(host.shard, host.node).configs
@@ -354,9 +362,9 @@ class World:
             host.resume()
 
     def _choose_dead(self) -> set[NodeId]:
-        """Choose and return the hosts that stay down in the first liveness phase, and start all others.
+        """Choose a random minority of hosts to keep down during the first liveness check, and return it.
 
-        Every membership that may be in effect retains a majority.
+        All other hosts are started. They form a majority in every membership that may be in effect.
         """
         dead: set[NodeId] = set()
         for node in self.rng.sample(sorted(self.hosts), len(self.hosts)):
@@ -404,9 +412,11 @@ class World:
                 reader.need_turn()
 
     def _backlog(self) -> int:
-        """Return the amount of pending work, which extends the time limit of a liveness phase.
+        """Return the amount of pending work, which determines how much extra time the cluster gets to
+        recover.
 
-        It is the longest command queue of any host, plus the entries that the slowest member has not applied.
+        The amount is the length of the longest command queue, plus the number of entries that the slowest
+        member has not applied.
         """
         up = [host.replica for host in self._all_hosts() if host.replica is not None]
         queued_count = max((replica.status().queued_commands for replica in up), default=0)
@@ -415,7 +425,9 @@ class World:
         return queued_count + self.invariants.commit - applied
 
     def _settled_leader(self, dead: set[NodeId]) -> SimHost | None:
-        """Return the leader if every member outside ``dead`` has applied its whole log, otherwise None."""
+        """Return the leader if all members except ``dead`` have applied the leader's whole log, or else
+        None.
+        """
         voters = self._membership.voters
         leaders = [host for host in self.hosts.values() if host.leads and host.node in voters]
         if len(leaders) != 1 or leaders[0].replica is None:

@@ -42,22 +42,27 @@ class HostIdentity:
     name: str
     replicas: tuple[tuple[ShardId, NodeId], ...]
     former_cluster_ids: tuple[str, ...] = ()
-    """The clusters whose state this cluster continues.
+    """The IDs of the earlier clusters from whose data this cluster was restored or recovered.
 
-    Their members may still consider this host a member.
+    The members of those clusters may still consider this host a member.
     """
     is_removed: bool = False
     """Whether the host was removed from the cluster, in which case its replicas never run again."""
     log_starts: tuple[tuple[ShardId, Index], ...] = ()
-    """For each shard that the host ever joined, the index after which the log of its newest replica started.
+    """For each shard that the host has ever joined, the index that preceded its log's first entry.
+
+    If the host has had several replicas of a shard, the index is that of the newest replica.
     """
     replaced_cluster_ids: tuple[str, ...] = ()
-    """The former clusters that this cluster replaced, as opposed to those whose state it only copied."""
+    """The IDs of the earlier clusters that this cluster has replaced through disaster recovery.
+
+    A cluster from which only a backup was restored is not included, because it may still be running.
+    """
 
 
 @dataclass(slots=True, frozen=True)
 class Seed:
-    """A description of imported state, from which a host that belongs to no cluster forms a new one."""
+    """A description of state that was restored from a backup, and from which the host will form a cluster."""
 
     index: Index
     """The index of the last entry applied to the imported state. ``term`` is the term of that entry."""
@@ -152,7 +157,10 @@ class LogStore(Protocol):
         ...
 
     def compact(self, shard: ShardId, node: NodeId, first_index: Index) -> None:
-        """Delete the entries below ``first_index``, retaining the term and membership of the last of them."""
+        """Delete the entries before ``first_index``.
+
+        The term of the last deleted entry, and the membership in effect at that entry, are retained.
+        """
         ...
 
     def begin_install(self, shard: ShardId, node: NodeId, meta: SnapshotMeta) -> None:
@@ -217,7 +225,11 @@ def hard_state_after(meta: SnapshotMeta, state: HardState) -> HardState:
 def check_applied(
     node: NodeId, applied: Index, first_index: int, last_index: int, repair_target: LogEnd
 ) -> None:
-    """Raise `DataLost` if the state is behind the log, or ahead of a log that is not being repaired."""
+    """Raise `DataLost` if a state machine's applied index does not fit the bounds of its log.
+
+    The log must contain every entry that the state has not applied yet. The state may be ahead of the end of
+    the log only while the log is being repaired.
+    """
     if applied < first_index - 1 or (applied > last_index and repair_target == NO_LOG):
         raise DataLost(
             f"replica {node}: the applied index {applied} is outside the log's range [{first_index}, "

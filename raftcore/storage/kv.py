@@ -48,26 +48,29 @@ _REOPEN_TIMEOUT_S = 2.0
 _FULL = ("No space left", "quota exceeded", "Space limit", "Writer has previous error")
 """Substrings of RocksDB error messages that indicate a full disk.
 
-The last one is all that RocksDB reports after an earlier write found no space in the write-ahead log. If that
-write had failed for another reason, its error would already have stopped the process.
+RocksDB reports "Writer has previous error" after any failed write to the write-ahead log. That message
+implies a full disk here, because any other write error would already have stopped the process.
 """
 _CLOSING = "Already mutably borrowed"
 """The binding's error message for a store that another thread is closing."""
 _MISSING_FILE = ("No such file", "existing log file", "file size mismatch")
 """Substrings of RocksDB errors that indicate a missing or truncated file, often reported as corruption."""
 _WRITE_BUFFER_BYTES = 16 << 20
-"""The maximum memtable size. Inserts into a 64 MiB memtable cost 50% more and touch fresh memory pages."""
+"""The maximum size of a RocksDB memtable, in bytes.
+
+It is below the default of 64 MiB, at which inserts cost 50% more and touch more new memory pages.
+"""
 _MIN_WRITE_BUFFER_BYTES = 1 << 20
 _BUFFERS_PER_DISK = 64
 """The minimum ratio of disk size to memtable size.
 
-Small disks need small memtables to have space to flush.
+A small disk gets small memtables, so that it has enough free space to flush them.
 """
 _MANIFEST_BYTES = 256 << 10
 """The disk space that a store preallocates for its MANIFEST, the list of its files."""
 _FLUSH_ANYWAY_S = 30.0
 _RECOVERY_S = 7.0
-"""The delay before retrying a flush that failed because the disk was full.
+"""The delay before retrying a flush that failed because the disk was full, in seconds.
 
 RocksDB checks the free space every 5 s, and recovers only if no other flush is being attempted.
 """
@@ -75,23 +78,26 @@ _WRITE_BUFFERS = 16
 _MAX_WAL_BYTES = 512 << 20
 _MAX_INFO_LOG_BYTES = 4 << 20
 _RUNS = 8
-"""The number of sorted runs at which compaction starts."""
+"""The number of sorted runs (RocksDB's sets of non-overlapping table files) that triggers a compaction."""
 _RUNS_SLOW, _MAX_RUNS = 40, 56
 """The numbers of sorted runs at which RocksDB slows down and stops writes, which then raise `Stalled`.
 
 RocksDB's default of 20 is too low, because a single long compaction lets that many runs accumulate.
 """
 _RUN_SIZE_RATIO_PERCENT = 20
-"""The percentage by which a sorted run may exceed the total of all newer runs and still be merged with them.
+"""RocksDB's ``size_ratio`` for universal compaction, in percent.
+
+A sorted run is merged with the newer runs if it is at most this much larger than their total size.
 """
 _MIN_RECLAIM_FRACTION = 0.1
 _OPENING_BYTES = 512 << 10
 _VERIFY_STEP_ROWS = 256
 _VERIFY_READAHEAD_BYTES = 1 << 20
 _MAX_GARBAGE_PERCENT = 100
-"""The total size of the newer runs, as a percentage of the oldest, above which a full compaction runs.
+"""RocksDB's maximum size amplification for universal compaction, in percent.
 
-A full compaction reclaims the space of deleted rows.
+If the newer data exceeds this percentage of the oldest sorted run, RocksDB compacts the whole store, which
+reclaims the space of deleted rows.
 """
 
 
@@ -103,12 +109,15 @@ class StoreOptions:
     block_bytes: int = 16 << 10
     compressed: bool = True
     auto_compaction: bool = True
-    """Whether RocksDB compacts automatically.
+    """Whether RocksDB compacts the store automatically.
 
-    This is wasted work for data written and deleted in key order.
+    Disable this for data that is written and deleted in key order, which does not benefit from compaction.
     """
     stop_at_damage: bool = False
-    """Whether opening drops the write-ahead log from its first damaged record on, instead of failing."""
+    """Whether to open the store even if its write-ahead log is damaged.
+
+    The first damaged record and all later ones are then dropped.
+    """
     direct_reads: bool = False
     """Whether reads bypass the page cache of the operating system."""
 
@@ -319,7 +328,10 @@ class Store:
         self._short_since_s: float | None = None
         """The monotonic time since which there has been too little disk space to flush, or None."""
         self.damage: StorageError | None = None
-        """The first `Corrupt` or `DataLost` error that an operation raised, for the owner of the store."""
+        """The first `Corrupt` or `DataLost` error that any operation on this store has raised, or None.
+
+        It lets the store's owner detect damage that other readers have encountered.
+        """
         self._write_options = WriteOptions()
         # A stalled write would otherwise sleep inside RocksDB with the GIL held, and block heartbeats.
         self._write_options.no_slowdown = True
@@ -376,7 +388,10 @@ class Store:
             time.sleep(_LOCK_PAUSE_S)
 
     def _record_error(self, error: Exception) -> StorageError:
-        """Return the typed form of an exception of the binding, and record it if it indicates damage."""
+        """Return the `StorageError` that corresponds to an exception of the RocksDB binding.
+
+        The first error that indicates damaged data is also saved in ``damage``.
+        """
         problem = storage_error(error)
         if self.damage is None and isinstance(problem, Corrupt | DataLost):
             # A copy, because the traceback of the raised error would keep iterators and their files open.
@@ -401,9 +416,10 @@ class Store:
         self._database, self._get = fresh._database, fresh._get
 
     def _cancel_merges(self) -> None:
-        """Cancel background flushes and compactions. Call this only before a close that can lose no data.
+        """Cancel RocksDB's background flushes and compactions, so that the store closes quickly.
 
-        A flush that is failing on a full disk would otherwise delay the close by a second.
+        A flush that is failing on a full disk would otherwise delay the close by a second. Call this only if
+        closing without a flush loses no data.
         """
         try:
             self._database.cancel_all_background(False)
@@ -497,10 +513,11 @@ class Store:
             raise problem from error
 
     def _check_space_to_flush(self) -> None:
-        """Raise `DiskFull` if the disk has less free space than the memtables occupy in memory.
+        """Raise `DiskFull` if the disk may not have enough free space to flush the memtables.
 
-        That size is an upper bound, and after a purge a flush needs far less. One attempt is therefore
-        allowed every `_FLUSH_ANYWAY_S` seconds regardless.
+        The required space is estimated from the memtables' size in memory. That can be far too high, for
+        example after many deletions. The check therefore lets one flush through every `_FLUSH_ANYWAY_S`
+        seconds.
         """
         tables = ("active-mem-table", "imm-mem-tables")
         has_rows = any(self.property_int(f"rocksdb.num-entries-{table}") for table in tables)
@@ -551,10 +568,11 @@ class Store:
         return min(1.0, deletions / max(1, counted.get("entries", 0) - deletions))
 
     def resume_writes(self) -> None:
-        """Reopen the store if a background job has failed and at least 10% of its rows are deleted.
+        """Reopen the store after a background error, so that RocksDB can reclaim the space of deleted rows.
 
-        Until it is reopened, RocksDB skips compactions that it estimates not to fit on the disk, and its
-        estimate includes deleted rows.
+        Do nothing unless a background job has failed and at least 10% of the rows are deleted. After such a
+        failure, RocksDB skips compactions that it expects not to fit on the disk until the store is reopened.
+        Its estimate is too high, because it includes the deleted rows.
 
         Raises:
             DiskFull: If there is not enough free space to reopen the store.
@@ -847,11 +865,12 @@ def _walk_keys(
 
 
 def _require_end(origin: _Origin, lo: bytes, hi: bytes, last: bytes | None, backwards: bool) -> None:
-    """Raise `StorageError` if a scan stopped before the end of its range.
+    """Raise `StorageError` if a scan stopped before the end of its range because of a read error.
 
-    The binding's iterators treat a read error as the end of the data. A second iterator therefore continues
-    from the last key and reports RocksDB's status. It may find rows that were written after the scan started,
-    and a damaged block can follow those rows.
+    The binding's iterators treat a read error as the end of the data. This function therefore opens a second
+    iterator after the scan's last key, and checks RocksDB's status. If the store has been written since the
+    scan started, the second iterator may find new rows. It then reads to the end of the range, because the
+    damaged block may come after those rows.
     """
     store, source, sequence = origin
     options = _up_to(last if backwards and last is not None else hi)

@@ -70,7 +70,10 @@ _INDEX = struct.Struct(">Q")
 _HARD_STATE = struct.Struct("<QQQ")
 _BOUNDS = struct.Struct("<QQ")
 _SNAPSHOT = struct.Struct("<QQQH")
-"""The header of snapshot metadata: index, term, membership index and id length. Id and membership follow."""
+"""The binary header of stored snapshot metadata: index, term, membership index and length of the ID.
+
+The snapshot ID and the membership follow the header.
+"""
 _CRC = struct.Struct("<I")
 _IDENTITY_KEY = b"I"
 _SEED_KEY = b"F"
@@ -120,23 +123,27 @@ class RocksLogStore:
 
         Args:
             path: The directory of the store.
-            stop_at_damage: Drop the write-ahead log from its first damaged record on. This may drop synced
-                writes, so the caller must compare the result with its watermarks.
+            stop_at_damage: Whether to open the store even if its write-ahead log is damaged, by dropping the
+                first damaged record and all later ones. This may drop synced writes, so the caller must check
+                the store against its watermark file.
 
         Raises:
-            Corrupt: A file is damaged.
-            DataLost: A file is missing.
+            Corrupt: If a file is damaged.
+            DataLost: If a file is missing.
         """
         self.path = path
         options = replace(_LOG_OPTIONS, stop_at_damage=stop_at_damage)
         self._opened = Store.open(path, wal=True, options=options)
         self._header: tuple[int, HostIdentity | None] | None = None
-        """The cached generation and identity, or None if they must be read from the store."""
+        """A cache of `Watermarks.generation` and the host's identity, or None if they must be read again."""
         self._needs_reopen = False
         """Whether the store is closed because reopening it failed, for example on a full disk."""
         self._logs: dict[tuple[int, int], _Log] = {}
         self._syncing, self._reclaiming = threading.Lock(), threading.Lock()
-        """Locks that other threads hold while they use the store, so that it is not reopened meanwhile."""
+        """The locks that are held during `sync` and `reclaim`, which run in other threads.
+
+        They prevent the store from being reopened while it is in use.
+        """
         self._is_full = False
 
     @property
@@ -153,7 +160,7 @@ class RocksLogStore:
     def set_identity(
         self, identity: HostIdentity, writes: Sequence[tuple[ShardId, NodeId, WriteSet]] = ()
     ) -> None:
-        """Atomically store the host's identity and apply ``writes`` to its logs. Durable on return."""
+        """Atomically store the host's identity and apply ``writes`` to its logs, and then sync the store."""
         batch = Batch()
         self._put_identity(batch, identity)
         self._write(batch, writes)
@@ -177,7 +184,10 @@ class RocksLogStore:
         log.watermark = None
 
     def seed(self) -> Seed | None:
-        """Return the `Seed` from which to form a cluster, or None. Storing an identity deletes the seed."""
+        """Return the description of the restored state from which this host will form a cluster, or None.
+
+        The record is deleted when the host's identity is stored.
+        """
         stored = self._store.get(_SEED_KEY)
         if stored is None:
             return None
@@ -185,7 +195,7 @@ class RocksLogStore:
         return Seed(fields["index"], fields["term"], tuple(fields["former_cluster_ids"]))
 
     def set_seed(self, seed: Seed) -> None:
-        """Record the imported state from which this host will form a cluster. Durable on return."""
+        """Durably record that this host has restored state from which it will form a cluster."""
         batch = Batch()
         batch.put(_SEED_KEY, _with_checksum(json.dumps(asdict(seed)).encode()))
         self._commit(batch)
@@ -309,7 +319,7 @@ class RocksLogStore:
         self._logs.clear()
 
     def bounds(self, shard: ShardId, node: NodeId) -> tuple[Index, Index]:
-        """Return the first and last index of a replica's log. In an empty log, last is first minus one."""
+        """Return the first and the last index of a replica's log. If it is empty, ``last == first - 1``."""
         log = self._log(shard, node)
         return Index(log.first_index), Index(log.last_index)
 
@@ -346,7 +356,11 @@ class RocksLogStore:
             log.last_index, log.watermark = last_index, watermarks[replica]
 
     def _commit(self, batch: Batch) -> None:
-        """Write a batch, after recovering from any earlier full disk. If `Stalled`, nothing was written."""
+        """Write a batch to the store. If an earlier write found the disk full, reopen the store first.
+
+        Raises:
+            Stalled: If the store is temporarily rejecting writes. Nothing was written.
+        """
         self.resume_writes()
         try:
             self._store.write(batch)
@@ -365,12 +379,13 @@ class RocksLogStore:
     def resume_writes(self) -> None:
         """Recover from a full disk by reopening the store. Do nothing if the disk has not been full.
 
-        Reopening writes the contents of the write-ahead log to a new file and syncs it. RocksDB never resumes
-        a write-ahead log after a record did not fit, and a second fsync of that file would guarantee nothing.
+        RocksDB cannot continue a write-ahead log after a failed write, and a second fsync of that file would
+        guarantee nothing. Reopening copies the contents of the write-ahead log to a new file and syncs that
+        file.
 
         Raises:
             DiskFull: If there is still not enough space, or another thread is using the store.
-            DataLost: If entries that were written are missing after the reopen.
+            DataLost: If entries that were written are missing after the store is reopened.
         """
         if not self._is_full:
             return
@@ -569,7 +584,10 @@ class RocksLogStore:
         )
 
     def _finish_repair(self, batch: Batch, log: _Log, end: LogEnd) -> None:
-        """Delete the repair target in the same batch as the entries that reach it."""
+        """Mark the repair of a log as complete in ``batch``, if ``end`` reaches the position that was lost.
+
+        ``end`` is the end of the log after the batch is written.
+        """
         if NO_LOG < self._repair_target(log) <= end:
             batch.delete(log.repair_key)
 
@@ -604,7 +622,12 @@ class RocksLogStore:
         return _stored_entry(stored, index).term
 
     def _read_log(self, log: _Log, max_tail_bytes: int) -> tuple[list[tuple[Index, Term]], list[Entry]]:
-        """Verify every entry, and return the (first index, term) of each term and the newest entries."""
+        """Read and verify every entry of a log.
+
+        Returns:
+            A list with the first index and the number of each term in the log, and a list of the newest
+            entries up to a total size of ``max_tail_bytes``.
+        """
         term_runs: list[tuple[Index, Term]] = []
         tail: deque[Entry] = deque()
         tail_bytes = 0
@@ -644,7 +667,10 @@ class RocksLogStore:
         return configs
 
     def _truncate(self, batch: Batch, log: _Log, truncate_from: Index, last_index: int) -> int:
-        """Drop entries and memberships from ``truncate_from`` on; return the last index that is left."""
+        """Add to ``batch`` the deletion of all entries and memberships at or after ``truncate_from``.
+
+        Return the last index of the truncated log.
+        """
         require(
             truncate_from >= log.first_index,
             "compacted entries must not be truncated",
@@ -670,7 +696,10 @@ class RocksLogStore:
 
 @contextmanager
 def _acquire_nowait(lock: threading.Lock) -> Iterator[None]:
-    """Hold ``lock`` without waiting for it. Raise `DiskFull` if another thread holds it."""
+    """Acquire ``lock`` for the ``with`` block, or raise `DiskFull` immediately if it is already held.
+
+    This is used during the recovery from a full disk. `DiskFull` makes the caller retry that recovery later.
+    """
     if not lock.acquire(blocking=False):
         raise DiskFull("the store is still in use by another thread")
     try:
@@ -680,7 +709,11 @@ def _acquire_nowait(lock: threading.Lock) -> Iterator[None]:
 
 
 def _advance(watermark: Watermark | None, write: WriteSet) -> Watermark | None:
-    """Return the watermark after an ordinary write, or None if it must be read from the store."""
+    """Return the cached position of a log, updated for ``write``.
+
+    Return None if the position must be read from the store instead. That is the case if none was cached, if
+    the write truncates the log or changes the membership, or if the log is being repaired.
+    """
     if watermark is None or write.truncate_from or write.configs or watermark.repair_target != NO_LOG:
         return None
     end = LogEnd(write.entries[-1].term, write.entries[-1].index) if write.entries else watermark.end

@@ -116,9 +116,9 @@ class LogImage:
         self.first_index = first_index
 
     def install(self, meta: SnapshotMeta) -> None:
-        """Make the log start after a snapshot.
+        """Compact the log up to the snapshot ``meta``, as when that snapshot is installed.
 
-        Later entries are retained if the log matches it. Thesis §5.3.
+        Later entries are retained only if the log contains the snapshot's last entry (Raft thesis §5.3).
         """
         if self.term_at(meta.index) == meta.term:
             self.compact(Index(meta.index + 1))
@@ -175,7 +175,10 @@ class MemoryLogStore:
         self._synced_count = 0
         self._generation = 0
         self._history: list[tuple[_Batch, int]] = []
-        """Every batch that the disk holds or may hold, with the generation after it."""
+        """All batches that are on the simulated disk, including those that are not synced yet.
+
+        Each batch is paired with the value of `Watermarks.generation` after it was written.
+        """
 
     # The LogStore interface
 
@@ -316,7 +319,10 @@ class MemoryLogStore:
         return self._synced_count
 
     def sync_to(self, count: int) -> None:
-        """Make the first ``count`` batches durable, like a sync that started when that many were written."""
+        """Make the first ``count`` written batches durable.
+
+        This simulates the completion of a sync that started when ``count`` batches had been written.
+        """
         while self._synced_count < count and self._unsynced:
             for location, change in self._unsynced.popleft():
                 _change(self._image(self._durable, location), change)
@@ -325,7 +331,9 @@ class MemoryLogStore:
             self._synced_count += 1
 
     def crash(self, retained_count: int) -> None:
-        """Simulate a crash that loses the unsynced batches after the first ``retained_count`` batches."""
+        """Simulate a crash in which only the synced batches and the first ``retained_count`` batches
+        survive.
+        """
         self.sync_to(retained_count)
         del self._history[len(self._history) - len(self._unsynced) :]
         self._generation = self._history[-1][1] if self._history else 0
@@ -339,7 +347,10 @@ class MemoryLogStore:
         return len(self._history)
 
     def lose_synced(self, retained_count: int) -> None:
-        """Simulate damage that retains only the first ``retained_count`` batches. Call `crash` first."""
+        """Simulate disk damage that loses all but the first ``retained_count`` batches, even synced ones.
+
+        Call `crash` before this method.
+        """
         del self._history[retained_count:]
         self._durable = {location: LogImage.empty() for location in self._durable}
         for batch, _ in self._history:
@@ -393,7 +404,10 @@ def _change(image: LogImage, change: _Change) -> None:
 
 
 def _newest(entries: list[Entry], max_bytes: int) -> list[Entry]:
-    """Return the newest entries that fit in ``max_bytes``, and at least one unless there are none."""
+    """Return the newest entries whose total size is at most ``max_bytes``.
+
+    The last entry is always included, even if it exceeds the limit.
+    """
     size = 0
     for count, entry in enumerate(reversed(entries)):
         size += len(entry.data) + _ENTRY_OVERHEAD_BYTES

@@ -21,10 +21,16 @@ from raftcore.storage.directory import directory_bytes
 from raftcore.storage.kv import Store, StoreOptions
 
 _MAX_THREAD_BYTES: Final = 512 << 10
-"""The maximum checkpoint size to verify in a thread. Reading it is faster than starting a process."""
+"""The size of the largest checkpoint that is verified in a thread instead of a child process, in bytes.
+
+Reading such a small checkpoint is faster than starting a process.
+"""
 _SCRUB_SLICE_S: Final = 0.01
 _SCRUB_PAUSE_RATIO: Final = 3
-"""A scrub pauses three times as long as it reads, so it uses at most a quarter of a core and of the disk."""
+"""How long a periodic checksum verification (scrub) pauses, as a multiple of the time that it reads.
+
+With a ratio of 3, a scrub uses at most a quarter of a core and of the disk's time.
+"""
 _CACHE_BYTES: Final = 1 << 20
 _EXIT_DAMAGED: Final = 3
 

@@ -1,12 +1,13 @@
-"""Watermarks: a record, stored outside the log, of how much of the log has been synced.
+"""Detects the loss of synced log entries by comparing each log with its recorded position (watermark).
 
 A log that ends early looks the same whether a crash tore an unsynced write or the disk lost synced entries.
-The host therefore records the position of every log after each sync, before it acknowledges anything. A
-watermark is never ahead of what was synced, so a log that is behind its watermark has lost synced data. The
-watermark needs no sync on the commit path: a stale one detects less, but never reports a loss that did not
-happen. See Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018).
+The host therefore records the position of every log in a separate file after each sync, before it
+acknowledges anything. A watermark is never ahead of what was synced, so a log that is behind its watermark
+has lost synced data. The file needs no sync on the commit path, because an outdated watermark can miss a loss
+but never reports a false one. See Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage"
+(FAST 2018).
 
-This module decides what a host does about a loss. The real log store and the simulator's both use it.
+This module also decides how a host repairs a loss. Both the real log store and the simulator use it.
 """
 
 from __future__ import annotations
@@ -27,17 +28,21 @@ class Watermark(NamedTuple):
     hard_state: HardState
     end: LogEnd
     repair_target: LogEnd
-    """The end that the log must reach to complete a repair, or `NO_LOG`."""
+    """The term and index that the log must reach to regain its lost entries, or `NO_LOG` if none are lost."""
     is_sole_voter: bool
-    """Whether no other replica could become the leader and repair this log."""
+    """Whether this replica is its shard's only voter, in which case no other replica can repair its log."""
 
 
 @dataclass(slots=True)
 class Watermarks:
-    """The watermarks of all logs in a log store, together with the host's identity."""
+    """The positions (watermarks) of all logs in a log store, together with the host's identity."""
 
     generation: int
-    """The number of writes that replaced entries or the identity. Within a generation, logs only grow."""
+    """A counter that increases whenever a write replaces log entries or the host's identity.
+
+    Logs only grow while the counter is unchanged. Two positions of a log can therefore be compared only if
+    they have the same counter value.
+    """
     identity: HostIdentity | None
     logs: dict[ReplicaId, Watermark]
 
@@ -49,13 +54,16 @@ class Repair:
     hard_state: HardState
     """The hard state with the lost term and vote restored."""
     truncate_from: Index
-    """The first entry to delete, or 0."""
+    """The index from which the log's entries must be deleted, or 0 if none must be deleted."""
     target: LogEnd
-    """The end that the log must reach before the replica votes or campaigns, or `NO_LOG`."""
+    """The term and index that the log must reach before the replica may vote or campaign again.
+
+    It is `NO_LOG` if the replica need not wait.
+    """
 
 
 class RepairableStore(Protocol):
-    """The part of a log store that `reconcile` uses."""
+    """The log store methods that `reconcile` needs to detect lost writes and start their repair."""
 
     def watermark(self, shard: ShardId, node: NodeId) -> Watermark:
         """Return the position of a replica's log, including writes that are not synced yet."""
@@ -68,16 +76,19 @@ class RepairableStore(Protocol):
     def start_repair(
         self, generation: int, identity: HostIdentity | None, repairs: Mapping[ReplicaId, Repair]
     ) -> None:
-        """Write the generation, the identity and the repairs atomically. They are durable on return."""
+        """Atomically and durably apply ``repairs`` to the logs, and store ``identity`` and ``generation``.
+
+        ``generation`` is the new value of `Watermarks.generation`.
+        """
         ...
 
 
 def reconcile(store: RepairableStore, recorded: Watermarks) -> dict[ReplicaId, Repair]:
-    """Compare a store that was just opened with its watermarks, and start the repair of what it has lost.
+    """Detect synced writes that a newly opened log store has lost, and start their repair.
 
     Args:
         store: The log store, before any replica uses it.
-        recorded: The watermarks that the host recorded last.
+        recorded: The log positions that the host recorded after its last sync.
 
     Returns:
         The repair of each replica that has lost synced writes.
@@ -118,7 +129,7 @@ def make_watermark(
     repair_target: LogEnd,
     configs: Sequence[tuple[Index, Membership]],
 ) -> Watermark:
-    """Build the watermark of one replica's log from its stored hard state, bounds and memberships."""
+    """Build the `Watermark` that describes the current position of one replica's log."""
     # Compacted entries are committed, although the commit index is written lazily.
     commit = Index(max(hard_state.commit, first_index - 1))
     if end >= repair_target:

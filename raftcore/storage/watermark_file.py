@@ -1,7 +1,8 @@
-"""The file in which a host records its watermarks, and opening a log store against that file.
+"""Stores in a file how much of each log is synced, and checks a log store for losses when it is opened.
 
-The file holds a checksum, a header, one record for each replica and the host's identity as JSON. It is
-overwritten in place. The part that changes comes first, so up to seven replicas need only one disk sector.
+The file holds a checksum, a header, one record (watermark) for each replica, and the host's identity as JSON.
+It is overwritten in place. The fields that change come first, so that an update touches only one disk sector
+if there are at most seven replicas.
 """
 
 from __future__ import annotations
@@ -25,18 +26,24 @@ from raftcore.storage.watermark import Watermark, Watermarks, reconcile
 log = structlog.get_logger()
 
 DAMAGED = "damaged"
-"""The subdirectory of a log store that holds its damaged files until the first start after the repair."""
+"""The name of the subdirectory in which a log store's damaged files are preserved for inspection.
+
+The subdirectory is deleted when the host next starts with a fully repaired log.
+"""
 
 _STORE_FILES = ("CURRENT", "MANIFEST-*", "OPTIONS-*", "*.sst", "*.log")
 _CRC = struct.Struct("<I")
 _HEADER = struct.Struct("<QII")
-"""The file header: generation, number of records and length of the identity."""
+"""The binary file header: `Watermarks.generation`, the number of records and the identity's length."""
 _RECORD = struct.Struct("<8Q?")
 """One replica's record: shard, replica id, term, vote, log end, repair target and sole-voter flag."""
 
 
 class WatermarkFile:
-    """Reads and writes the watermark file. `sync` may run in another thread."""
+    """The file that records how much of each log is synced, so that lost entries are detected at startup.
+
+    `sync` may run in another thread.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -61,10 +68,10 @@ class WatermarkFile:
         return watermarks
 
     def write(self, watermarks: Watermarks) -> None:
-        """Record watermarks of writes that are synced, without waiting for the disk.
+        """Write the synced positions of the logs to the file, without syncing the file itself.
 
         Raises:
-            OSError: The file cannot be written.
+            OSError: If the file cannot be written.
         """
         if watermarks.identity is None:
             return
@@ -100,17 +107,22 @@ class WatermarkFile:
 
 
 def open_log_store(path: Path, recorded: Watermarks | None, *, accept_loss: bool = False) -> RocksLogStore:
-    """Open a log store, keep what is intact of it, and start the repair of what it has lost.
+    """Open a log store, salvage its intact data, and start the repair of any entries that it has lost.
 
     Args:
         path: The directory of the store.
-        recorded: The host's watermarks. Without them a loss cannot be measured, so any damage is an error.
-        accept_loss: Open the store even if no other replica can repair it. For disaster recovery.
+        recorded: The synced log positions from the host's `WatermarkFile`. If this is None, the extent of a
+            loss cannot be determined, so any damage is an error.
+        accept_loss: Whether to open the store even if no other replica can repair it, as disaster recovery
+            requires.
+
+    Returns:
+        The open store.
 
     Raises:
-        OnlyReplicaDamaged: The only voter of a shard has lost entries, and ``accept_loss`` is false.
-        Corrupt: The store is damaged, and there are no watermarks.
-        StorageError: The store cannot be opened for another reason.
+        OnlyReplicaDamaged: If the only voter of a shard has lost entries, and ``accept_loss`` is false.
+        Corrupt: If the store is damaged, and ``recorded`` is None.
+        StorageError: If the store cannot be opened for another reason.
     """
     if recorded is None or recorded.identity is None:
         return RocksLogStore(path)
@@ -146,7 +158,11 @@ def open_log_store(path: Path, recorded: Watermarks | None, *, accept_loss: bool
 
 
 def _is_same_host(found: HostIdentity | None, recorded: HostIdentity) -> bool:
-    """Return False if the watermarks describe another log, such as the one before a disaster recovery."""
+    """Return True if the watermark file, which holds the identity ``recorded``, applies to this log store.
+
+    ``found`` is the identity in the store. The file does not apply if, for example, it was written before a
+    disaster recovery.
+    """
     if found is None:
         return True
     clusters = (recorded.cluster_id, *recorded.replaced_cluster_ids)
@@ -156,7 +172,11 @@ def _is_same_host(found: HostIdentity | None, recorded: HostIdentity) -> bool:
 
 
 def _salvage(path: Path, *, may_discard: bool) -> RocksLogStore:
-    """Open the whole store, or else its writes up to the first damaged record, or else an empty store."""
+    """Open a log store, and recover as much of its data as possible if it is damaged.
+
+    If the store cannot be opened intact, drop the first damaged record and all later ones. If that also fails
+    and ``may_discard`` is true, replace the store with an empty one.
+    """
     try:
         return _open_verified(path, stop_at_damage=False)
     except (Corrupt, DataLost) as error:

@@ -105,11 +105,12 @@ fuzz: $(VENV)/.atheris-installed
 
 ## Fuzz the C accelerator under AddressSanitizer and UBSan for SANITIZE_S seconds. Needs GCC.
 SANITIZE_S ?= 600
+# Atheris supplies the sanitizer's runtime, so -static-libasan keeps GCC from linking its own.
 fuzz-accelerator: $(VENV)/.atheris-installed
 	mkdir -p .fuzz/accelerator
-	CC=gcc CFLAGS='-g -O1 -fsanitize=address,undefined -fno-sanitize-recover=all' \
+	CC=gcc CFLAGS='-g -O1 -fsanitize=address,undefined -fsanitize-undefined-trap-on-error -static-libasan' \
 		$(BIN)/python z4sql/tasks/accelerator/build.py .fuzz/sanitized.so
-	FUZZ_LIBRARY=.fuzz/sanitized.so LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libstdc++.so)" \
+	FUZZ_LIBRARY=.fuzz/sanitized.so LD_PRELOAD="$$($(BIN)/python -c 'import atheris; print(atheris.path())')/asan_with_fuzzer.so" \
 		ASAN_OPTIONS=detect_leaks=0 PYTHONMALLOC=malloc \
 		$(BIN)/python -m fuzz.accelerator -max_total_time=$(SANITIZE_S) -timeout=60 -rss_limit_mb=3000 -max_len=1024 \
 		-len_control=0 -verbosity=0 -print_final_stats=1 -artifact_prefix=.fuzz/accelerator- .fuzz/accelerator

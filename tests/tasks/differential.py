@@ -176,7 +176,7 @@ class Comparison:
             record.add_event(EventKind.NACKED, NOW_US, self._pick((b"", b"failed")))
         if self._one_in(12):
             record.extras[self._pick([kind for kind in Extra if kind > Extra.LIMIT_KEY], (200,))] = b"value"
-        record.flags |= self._pick((0,), (0x80, 0x8000))
+        record.flags |= self._pick((0,), (0x4000, 0x8000))
         return record.encode()
 
     def _compare_attempt(self, task_key: bytes, record: bytes, token: int) -> None:

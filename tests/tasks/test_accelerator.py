@@ -82,7 +82,7 @@ def test_accelerator_declines_unknown_fields_flags_and_extras(loops: Loops) -> N
     assert loops.encode_new_tasks(b"\x12%c%b" % (len(task), task), NOW_US, 0) is None
     data = record.new_record(created_at_us=1, due_us=1, metadata_text=b"{}", payload=b"", request_id=b"")
     flagged, extended = record.Record(data), record.Record(data)
-    flagged.flags |= 16
+    flagged.flags |= 0x4000
     extended.extras[max(record.Extra) + 1] = b"new"
     for unknown in (flagged.encode(), extended.encode()):
         assert loops.apply_lease(unknown, 1, 7, b"", 9, 1, 1) is None

@@ -1,1 +1,1 @@
-"""Coverage-guided fuzzing of what strangers send: ``make fuzz`` runs each target and fails on a finding."""
+"""Coverage-guided fuzzing of untrusted input. ``make fuzz`` runs the targets and fails on a finding."""

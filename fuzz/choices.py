@@ -1,12 +1,12 @@
-"""Decisions of a generator, taken by the fuzzer's bytes."""
+"""Derives the decisions of an input generator from the fuzzer's bytes."""
 
 from __future__ import annotations
 
 
 class Choices:
-    """Numbers out of the fuzzer's bytes; zero once they are used up.
+    """A source of numbers that reads the fuzzer's bytes, and returns 0 when they are exhausted.
 
-    ``narrow``: whether small numbers take one byte, and not two as others do.
+    A number consumes two bytes. If ``narrow`` is set, a number below 256 consumes only one.
     """
 
     def __init__(self, data: bytes, *, narrow: bool = True) -> None:
@@ -15,7 +15,7 @@ class Choices:
         self._at = 0
 
     @property
-    def left(self) -> bool:
+    def has_bytes(self) -> bool:
         return self._at < len(self._data)
 
     def below(self, bound: int) -> int:

@@ -1,7 +1,6 @@
-"""Connections to a gRPC port. python -m fuzz.connections [libFuzzer options]
+"""Fuzzes connections to the gRPC port. Usage: ``python -m fuzz.connections [libFuzzer options]``
 
-Whatever a client sends, over HTTP/2 or HTTP/1.1: nothing in the server fails, and a call on another
-connection is answered.
+No HTTP/2 or HTTP/1.1 input may cause a server error or prevent a call on another connection from succeeding.
 """
 
 from __future__ import annotations
@@ -36,14 +35,14 @@ _FIELDS = (
     (b"authorization", b"Bearer "),
     (b":path", b"*"),
 )
-_PATIENCE_S = 5.0
+_TIMEOUT_S = 5.0
 _loop = asyncio.new_event_loop()
 _problems: list[str] = []
 _ports: list[int] = []
 
 
-def one_input(data: bytes) -> None:
-    """The first byte chooses what the connection speaks."""
+def run_input(data: bytes) -> None:
+    """Send one input. Its first byte selects raw bytes, bytes after the HTTP/2 preface, or frames."""
     choices = Choices(data)
     match choices.below(4):
         case 0:
@@ -51,16 +50,16 @@ def one_input(data: bytes) -> None:
         case 1:
             sent = OPENING + choices.take(len(data))
         case _:
-            sent = OPENING + b"".join(_frames(choices))
-    _loop.run_until_complete(_conversation(sent))
+            sent = OPENING + b"".join(_generate_frames(choices))
+    _loop.run_until_complete(_run_session(sent))
     if _problems:
         raise AssertionError(_problems)
 
 
-def _frames(choices: Choices) -> list[bytes]:
-    """Frames that are often right, on few streams."""
+def _generate_frames(choices: Choices) -> list[bytes]:
+    """Return mostly valid frames for a small number of streams."""
     sent = []
-    while choices.left:
+    while choices.has_bytes:
         stream = 1 + 2 * choices.below(5)
         match choices.below(8):
             case 0 | 1:
@@ -83,14 +82,14 @@ def _frames(choices: Choices) -> list[bytes]:
     return sent
 
 
-async def _conversation(sent: bytes) -> None:
+async def _run_session(sent: bytes) -> None:
     _, writer = await asyncio.open_connection("127.0.0.1", _ports[0])
     client = Channel(f"127.0.0.1:{_ports[0]}", None, ConnectionLimits(), 1 << 20)
     try:
         writer.write(sent)
-        async with asyncio.timeout(_PATIENCE_S):
+        async with asyncio.timeout(_TIMEOUT_S):
             if await client.call_unary("/test.Service/Echo", sent) != sent:
-                raise AssertionError("another answer than was sent")
+                raise AssertionError("the echo response differs from the request")
         with suppress(ConnectionError):
             await writer.drain()
     finally:
@@ -98,18 +97,18 @@ async def _conversation(sent: bytes) -> None:
         writer.close()
 
 
-def _note(_logger: object, _name: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+def _record_failure(_logger: object, _name: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     if event["event"] in ("request_failed", "call_failed"):
         _problems.append(repr(event))
     raise structlog.DropEvent
 
 
 def main() -> None:
-    structlog.configure(processors=[_note])
+    structlog.configure(processors=[_record_failure])
     _loop.set_exception_handler(lambda _, context: _problems.append(repr(context)))
     server = serving(ListenerConfig(client_timeout_s=1.0, malformed=((b":status", b"400"),)))
     _ports.append(_loop.run_until_complete(server.__aenter__()).port)
-    atheris.Setup(sys.argv, one_input)
+    atheris.Setup(sys.argv, run_input)
     atheris.Fuzz()
 
 

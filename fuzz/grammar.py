@@ -1,6 +1,6 @@
-"""Queries out of a grammar: every function there is, with values that nobody would write."""
+"""Generates queries from a grammar that covers every SQL function, with extreme argument values."""
 
-# ruff: noqa: S608 - hostile on purpose
+# ruff: noqa: S608 - deliberately malicious input
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from fuzz.choices import Choices
-from fuzz.live import BOUND
+from fuzz.live import TASK_FILTER
 from z4sql.sql.values.signatures import SIGNATURES
 
 _LEAVES: Final = (
@@ -70,10 +70,10 @@ _FRAMES: Final = (
     " RANGE BETWEEN 1 PRECEDING AND UNBOUNDED FOLLOWING", " GROUPS CURRENT ROW",
 )  # fmt: skip
 _FUNCTIONS: Final = tuple(sorted(SIGNATURES))
-_LOOSE: Final = 4
-"""What a function without a greatest number of arguments is given at most."""
-_DEPTH_MAX: Final = 6
-_SHAPED: Final = (
+_MAX_OPTIONAL_ARGUMENTS: Final = 4
+"""The maximum number of optional arguments in a generated call."""
+_MAX_DEPTH: Final = 6
+_TEMPLATES: Final = (
     "CAST({0} AS {type})", "CONVERT({0}, {type})", "CONVERT({0} USING utf8mb4)",
     "CONVERT({0} USING latin1)", "EXTRACT({unit} FROM {0})", "DATE_ADD({0}, INTERVAL {1} {unit})",
     "{0} - INTERVAL {1} {unit}", "INTERVAL {0} {unit} + {1}", "TIMESTAMPADD({unit}, {0}, {1})",
@@ -107,43 +107,43 @@ _SHAPED: Final = (
     "COMPRESS({0})", "WEIGHT_STRING({0})", "AES_ENCRYPT({0}, {1})", "RANDOM_BYTES({number})",
 )  # fmt: skip
 _SOURCES: Final = (
-    "namespaces", f"tasks WHERE {BOUND}", "DUAL", "(SELECT {0} AS x, 2 AS y) d",
-    f"(SELECT * FROM tasks WHERE {BOUND}) d",
+    "namespaces", f"tasks WHERE {TASK_FILTER}", "DUAL", "(SELECT {0} AS x, 2 AS y) d",
+    f"(SELECT * FROM tasks WHERE {TASK_FILTER}) d",
     "namespaces a JOIN namespaces b ON {0}",
     "namespaces a LEFT JOIN (SELECT {0} AS x) b ON a.name = b.x",
-    f"task_events WHERE {BOUND.replace('deliver_at', 'at')}", "information_schema.tables",
+    f"task_events WHERE {TASK_FILTER.replace('deliver_at', 'at')}", "information_schema.tables",
     "information_schema.columns",
     "JSON_TABLE({0}, '$[*]' COLUMNS (n FOR ORDINALITY, x {type} PATH '$.a' DEFAULT '1' ON EMPTY)) j",
     "namespaces a NATURAL JOIN namespaces b", "namespaces a RIGHT JOIN namespaces b USING (name)",
     "members", "metrics", "leases", "consumers", "information_schema.processlist",
     "(VALUES ROW({0}, 1), ROW({1}, 2)) v", "namespaces, LATERAL (SELECT {0}) l",
     "tasks a JOIN tasks b USING (id) WHERE " + " AND ".join(
-        f"{name}.{BOUND.replace(' AND ', f' AND {name}.')}" for name in "ab"
+        f"{name}.{TASK_FILTER.replace(' AND ', f' AND {name}.')}" for name in "ab"
     ),
 )  # fmt: skip
 
 
 class Grammar:
-    """Queries as ``choices`` decide."""
+    """A query generator that takes its decisions from ``choices``."""
 
     def __init__(self, choices: Choices) -> None:
         self._choices = choices
         self._forms: tuple[Callable[[int], str], ...] = (
-            *(self._call, self._call, self._call, self._shaped, self._shaped, self._leaf, self._leaf),
+            *(self._call, self._call, self._call, self._template, self._template, self._leaf, self._leaf),
             *(self._binary, self._prefixed, self._suffixed, self._aggregate, self._window),
         )
 
     def statement(self) -> str:
-        """A query, most of the time of one expression."""
+        """Return a statement, which usually evaluates a single expression."""
         match self._choices.below(8):
             case 0:
                 return f"SELECT {self.expression()}"
             case 1:
                 return f"SELECT {self.expression()} FROM namespaces"
             case 2:
-                return f"SELECT COUNT(*) FROM tasks WHERE {BOUND} AND {self.expression()}"
+                return f"SELECT COUNT(*) FROM tasks WHERE {TASK_FILTER} AND {self.expression()}"
             case 3:
-                return f"SELECT {self.expression()} FROM tasks WHERE {BOUND}"
+                return f"SELECT {self.expression()} FROM tasks WHERE {TASK_FILTER}"
             case 4:
                 return self._set(0)
             case 5:
@@ -154,8 +154,8 @@ class Grammar:
                 return self._query(0)
 
     def expression(self, depth: int = 0) -> str:
-        """Any expression; leaves when it is deep enough."""
-        if depth >= _DEPTH_MAX or not self._choices.left:
+        """Return an expression, which is a literal or a column at the maximum depth."""
+        if depth >= _MAX_DEPTH or not self._choices.has_bytes:
             return self._leaf(depth)
         return self._forms[self._choices.below(len(self._forms))](depth + 1)
 
@@ -165,25 +165,27 @@ class Grammar:
     def _call(self, depth: int) -> str:
         name = self._choices.one_of(_FUNCTIONS)
         least, most = SIGNATURES[name].least, SIGNATURES[name].most
-        count = least + self._choices.below(min(most, least + _LOOSE) - least + 1)
+        count = least + self._choices.below(min(most, least + _MAX_OPTIONAL_ARGUMENTS) - least + 1)
         if self._choices.below(40) == 1:
             count += self._choices.below(3) - 1
         return f"{name}({', '.join(self.expression(depth) for _ in range(count))})"
 
-    def _shaped(self, depth: int) -> str:
-        return self._filled(self._choices.one_of(_SHAPED), depth)
+    def _template(self, depth: int) -> str:
+        return self._fill(self._choices.one_of(_TEMPLATES), depth)
 
-    def _filled(self, shape: str, depth: int) -> str:
-        pieces = shape.split("{0}")
+    def _fill(self, template: str, depth: int) -> str:
+        pieces = template.split("{0}")
         if len(pieces) > 1:
-            shape = self.expression(depth).join(pieces)
-        for place in ("{1}", "{2}"):
-            if place in shape:
-                shape = shape.replace(place, self.expression(depth))
-        while "{number}" in shape:
-            shape = shape.replace("{number}", self._choices.one_of(_NUMBERS), 1)
-        shape = shape.replace("{type}", self._choices.one_of(_TYPES)) if "{type}" in shape else shape
-        return shape.replace("{unit}", self._choices.one_of(_UNITS)) if "{unit}" in shape else shape
+            template = self.expression(depth).join(pieces)
+        for placeholder in ("{1}", "{2}"):
+            if placeholder in template:
+                template = template.replace(placeholder, self.expression(depth))
+        while "{number}" in template:
+            template = template.replace("{number}", self._choices.one_of(_NUMBERS), 1)
+        template = (
+            template.replace("{type}", self._choices.one_of(_TYPES)) if "{type}" in template else template
+        )
+        return template.replace("{unit}", self._choices.one_of(_UNITS)) if "{unit}" in template else template
 
     def _binary(self, depth: int) -> str:
         operator = self._choices.one_of(_BINARY)
@@ -200,7 +202,7 @@ class Grammar:
         return f"{self._choices.one_of(_AGGREGATES)}({distinct}{self.expression(depth)})"
 
     def _window(self, depth: int) -> str:
-        called = self._filled(self._choices.one_of(_WINDOWS), depth)
+        called = self._fill(self._choices.one_of(_WINDOWS), depth)
         partition = f"PARTITION BY {self.expression(depth)} " if self._choices.below(2) else ""
         order = f"ORDER BY {self.expression(depth)}" if self._choices.below(2) else ""
         return f"{called} OVER ({partition}{order}{self._choices.one_of(_FRAMES)})"
@@ -213,7 +215,7 @@ class Grammar:
     def _query(self, depth: int) -> str:
         distinct = ("", "", "", "DISTINCT ", "SQL_CALC_FOUND_ROWS ", "STRAIGHT_JOIN ")[self._choices.below(6)]
         columns = [self.expression(depth + 1) for _ in range(1 + self._choices.below(3))]
-        source = self._filled(self._choices.one_of(_SOURCES), depth + 2)
+        source = self._fill(self._choices.one_of(_SOURCES), depth + 2)
         if self._choices.below(3) == 1:
             source += f" {'AND' if ' WHERE ' in source else 'WHERE'} {self.expression(depth + 1)}"
         if self._choices.below(4) == 1:

@@ -1,4 +1,4 @@
-"""The whole front end over a store of a few tasks, in this process: what a connection's statement passes."""
+"""Runs SQL statements through the whole front end, in this process and on a small task store."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.tasks.model import NewTask
 
-BOUND: Final = "namespace = 'n' AND deliver_at >= '2022-04-16' AND deliver_at < '2022-04-18'"
-"""Holds of all tasks of one namespace."""
+TASK_FILTER: Final = "namespace = 'n' AND deliver_at >= '2022-04-16' AND deliver_at < '2022-04-18'"
+"""A condition that matches all tasks of one namespace."""
 
 _DAY_US: Final = us("2022-04-16")
 _HOUR_US: Final = 3_600_000_000
 _TIME_MS: Final = 2_000
 _INTERNAL: Final = 1105
-_TOOK_MAX_S: Final = 4.0
-_GROWN_MAX_MB: Final = 200
+_MAX_CPU_S: Final = 4.0
+_MAX_GROWTH_MB: Final = 200
 _METADATA: Final[tuple[dict[str, str], ...]] = (
     {"user": "ann", "n": "1", "ok": "true"},
     {"user": "bob@example.com", "n": "-2.5e3", "list": "[1, {\"a\": null}]"},
@@ -45,12 +45,12 @@ _METADATA: Final[tuple[dict[str, str], ...]] = (
 
 
 class LiveFront:
-    """Statements against it, one after the other, each in a session of its own."""
+    """A SQL front end that uses a new session for each call."""
 
     def __init__(self) -> None:
         structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
-        self._folder = tempfile.TemporaryDirectory(prefix="z4-fuzz-")
-        machine = open_machine(Path(self._folder.name) / "state")
+        self._directory = tempfile.TemporaryDirectory(prefix="z4-fuzz-")
+        machine = open_machine(Path(self._directory.name) / "state")
         machine.observer = SegmentCache()
         for namespace in ("n", "Other"):
             add_tasks(
@@ -67,33 +67,33 @@ class LiveFront:
         self._front = Front(self.service, Z4Catalog(), ConnectionRegistry(), lambda: NOW_US, limits=limits)
 
     async def run(self, *statements: str) -> SqlError | None:
-        """Run all of them in one session; the error of the last."""
+        """Run the statements in one session, and return the error of the last one, if any."""
         session = self._front.open_session(1, "root", "localhost", "z4", {})
         error: SqlError | None = None
         for sql in statements:
             error = None
             try:
-                await _drained(await self._front.execute(session, sql))
+                await _drain(await self._front.execute(session, sql))
             except SqlError as raised:
                 error = raised
         self._front.close_session(session)
         return error
 
     async def run_prepared(self, sql: str, values: Sequence[Parameter]) -> SqlError | None:
-        """Prepare, run twice with as many of ``values`` as there are places; the second is a repetition."""
+        """Prepare a statement and execute it twice, with placeholders filled from ``values``."""
         session = self._front.open_session(1, "root", "localhost", "z4", {})
         with suppress(SqlError):
             prepared = await self._front.prepare(session, sql)
             given = [values[at % len(values)] for at in range(prepared.parameter_count)] if values else []
             try:
                 for _ in range(2):
-                    await _drained(await self._front.execute_prepared(session, prepared, given))
+                    await _drain(await self._front.execute_prepared(session, prepared, given))
             except SqlError as error:
                 return error
         return None
 
 
-async def _drained(result: Result) -> None:
+async def _drain(result: Result) -> None:
     if isinstance(result, Ok):
         return
     try:
@@ -105,26 +105,26 @@ async def _drained(result: Result) -> None:
             await close()
 
 
-def require_sound(error: SqlError | None, sql: str) -> None:
-    """:raises AssertionError: an internal error."""
+def check_not_internal(error: SqlError | None, sql: str) -> None:
+    """Raise `AssertionError` if ``error`` is an internal error."""
     if error is not None and error.code == _INTERNAL:
         raise AssertionError(f"{error.message}: {sql}")
 
 
 class Budget:
-    """What one statement may take: time, and memory that stays."""
+    """A context manager that fails if a statement uses too much CPU time or raises peak memory too far."""
 
     def __enter__(self) -> Budget:
-        self._began_s = time.process_time()
+        self._started_s = time.process_time()
         self._before_mb = _peak_mb()
         return self
 
     def __exit__(self, *_: object) -> None:
-        took_s, grown_mb = time.process_time() - self._began_s, _peak_mb() - self._before_mb
-        if took_s > _TOOK_MAX_S:
-            raise AssertionError(f"{took_s:.1f} s of processor time")
-        if grown_mb > _GROWN_MAX_MB:
-            raise AssertionError(f"{grown_mb} MB more")
+        cpu_s, growth_mb = time.process_time() - self._started_s, _peak_mb() - self._before_mb
+        if cpu_s > _MAX_CPU_S:
+            raise AssertionError(f"the statement used {cpu_s:.1f} s of CPU time")
+        if growth_mb > _MAX_GROWTH_MB:
+            raise AssertionError(f"peak memory grew by {growth_mb} MB")
 
 
 def _peak_mb() -> int:

@@ -1,7 +1,7 @@
-"""Lowering: what is parsed is planned, lowered and run, or is an `SqlError` that says why; none is internal.
+"""Fuzzes planning and lowering. Usage: ``python -m fuzz.lowering [libFuzzer options]``
 
-The lowered text must be one statement that reads: the client's text may not break out of it.
-python -m fuzz.lowering [libFuzzer options]
+A parsed statement must either run or raise an `SqlError` that is not internal. The lowered SQL must be a
+single SELECT, which shows that client text cannot inject another statement.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import duckdb
 with atheris.instrument_imports(include=["z4sql.sql.binder", "z4sql.sql.planner", "z4sql.sql.lowering"]):
     from fuzz.choices import Choices
     from fuzz.grammar import Grammar
-    from fuzz.live import Budget, LiveFront, require_sound
-    from fuzz.texts import text_of
+    from fuzz.live import Budget, LiveFront, check_not_internal
+    from fuzz.texts import generate_sql
     from tests.sql.planner_tables import NOW_US
     from z4sql.sql.binder.bind import bind
     from z4sql.sql.catalog.catalog import Z4Catalog
@@ -33,15 +33,15 @@ _live = LiveFront()
 _loop = asyncio.new_event_loop()
 
 
-def one_input(data: bytes) -> None:
-    """Every second first byte is for the grammar, whose queries are run too; the others are texts."""
+def run_input(data: bytes) -> None:
+    """Execute a generated query or lower a mutated statement, depending on the first byte."""
     if data[:1] and data[0] & 4:
         text = Grammar(Choices(data[1:])).statement()
         with Budget():
-            require_sound(_loop.run_until_complete(_live.run(text)), text)
+            check_not_internal(_loop.run_until_complete(_live.run(text)), text)
         return
     try:
-        text = text_of(data)
+        text = generate_sql(data)
         context = StatementContext(NOW_US)
         bound = bind(parse(text), _catalog, context.database)
     except (SqlError, RecursionError):
@@ -55,11 +55,11 @@ def one_input(data: bytes) -> None:
 def _check(sql: str) -> None:
     statements = _engine.extract_statements(sql)
     if len(statements) != 1 or statements[0].type != duckdb.StatementType.SELECT:
-        raise AssertionError(f"not one query: {sql}")
+        raise AssertionError(f"the lowered SQL is not a single SELECT: {sql}")
 
 
 def main() -> None:
-    atheris.Setup(sys.argv, one_input)
+    atheris.Setup(sys.argv, run_input)
     atheris.Fuzz()
 
 

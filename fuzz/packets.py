@@ -1,7 +1,7 @@
-"""Packets: the login, every command's body, prepared executions. python -m fuzz.packets [libFuzzer options]
+"""Fuzzes MySQL protocol packets. Usage: ``python -m fuzz.packets [libFuzzer options]``
 
-Whatever the bytes, the readers give a value or an `SqlError`, and never take more than the packet holds.
-Whole conversations with a server: it answers or ends them, none of its errors is internal, and it goes on.
+Each packet reader must return a value or raise `SqlError`, and must not read past the end of the packet. In a
+whole session, the server must respond or disconnect, report no internal error, and continue to run.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ _STATEMENTS = (
     b"syntax",
 )
 _INTERNAL = b"internal error"
-_PATIENCE_S = 5.0
+_TIMEOUT_S = 5.0
 _loop = asyncio.new_event_loop()
 _port = 0
 
 
-def one_input(data: bytes) -> None:
-    """The first byte chooses the reader and the capabilities, or a conversation."""
+def run_input(data: bytes) -> None:
+    """Run one input. Its first byte selects the capabilities, and a packet reader or a whole session."""
     if not data:
         return
     choice, packet = data[0], data[1:]
@@ -60,25 +60,25 @@ def one_input(data: bytes) -> None:
                 statement.add_long_data(choice & 4, packet[:10], 1 << 20)
                 execution = read_execution(PacketReader(packet), statement, capabilities, "utf-8")
                 if len(execution.parameters) != prepared.parameter_count:
-                    raise AssertionError("as many values as placeholders")
+                    raise AssertionError("the number of values differs from the number of placeholders")
             case 5:
-                _loop.run_until_complete(_conversation(_commands(Choices(packet)), choice))
+                _loop.run_until_complete(_run_session(_generate_commands(Choices(packet)), choice))
             case _:
-                _loop.run_until_complete(_conversation(packet, choice))
+                _loop.run_until_complete(_run_session(packet, choice))
     except SqlError:
         pass
 
 
-def _commands(choices: Choices) -> bytes:
-    """Commands in whole packets: statements are prepared, executed, fetched from, reset and closed."""
+def _generate_commands(choices: Choices) -> bytes:
+    """Return well-framed commands that prepare, execute, fetch from, reset and close statements."""
     sent = b""
-    while choices.left:
-        body = _command(choices)
+    while choices.has_bytes:
+        body = _generate_command(choices)
         sent += struct.pack("<I", len(body)) + body
     return sent
 
 
-def _command(choices: Choices) -> bytes:
+def _generate_command(choices: Choices) -> bytes:
     statement = struct.pack("<I", 1 + choices.below(3))
     match choices.below(12):
         case 0 | 1:
@@ -91,8 +91,10 @@ def _command(choices: Choices) -> bytes:
             rows = struct.pack("<I", (0, 1, 7, 300, 0xFFFFFFFF)[choices.below(5)])
             return bytes((Commands.COM_STMT_FETCH.value,)) + statement + rows
         case 5:
-            place = struct.pack("<H", choices.below(4))
-            return bytes((Commands.COM_STMT_SEND_LONG_DATA.value,)) + statement + place + choices.take(9)
+            placeholder = struct.pack("<H", choices.below(4))
+            return (
+                bytes((Commands.COM_STMT_SEND_LONG_DATA.value,)) + statement + placeholder + choices.take(9)
+            )
         case 6:
             return bytes((Commands.COM_STMT_RESET.value,)) + statement
         case 7:
@@ -105,10 +107,10 @@ def _command(choices: Choices) -> bytes:
             return bytes((choices.below(256),)) + choices.take(choices.below(20))
 
 
-async def _conversation(sent: bytes, choice: int) -> None:
-    """Log in, send that, read all that comes. The server ends it, or waits for the rest of a packet."""
+async def _run_session(sent: bytes, choice: int) -> None:
+    """Log in, send ``sent`` followed by end-of-file, and read until the server closes the connection."""
     if b"crash" in sent or b"hang" in sent or b"sleep" in sent:
-        return  # what the stand-in behind the server does when it is told to
+        return  # The test backend obeys these words.
     reader, writer = await asyncio.open_connection("127.0.0.1", _port)
     client = Raw(reader, writer)
     extra = (DEPRECATE_EOF if choice & 8 else 0) | (QUERY_ATTRIBUTES if choice & 16 else 0)
@@ -121,21 +123,21 @@ async def _conversation(sent: bytes, choice: int) -> None:
             await client.log_in(capabilities=PLAIN | extra)
         writer.write(sent)
         writer.write_eof()
-        async with asyncio.timeout(_PATIENCE_S):
-            told = await reader.read(-1)
+        async with asyncio.timeout(_TIMEOUT_S):
+            response = await reader.read(-1)
     except (ConnectionError, asyncio.IncompleteReadError):
         return
     finally:
         writer.close()
-    if _INTERNAL in told:
-        raise AssertionError(f"an internal error: {told!r}")
+    if _INTERNAL in response:
+        raise AssertionError(f"the server reported an internal error: {response!r}")
 
 
 def main() -> None:
     global _port
     server = serving()
     _port, _ = _loop.run_until_complete(server.__aenter__())
-    atheris.Setup(sys.argv, one_input)
+    atheris.Setup(sys.argv, run_input)
     atheris.Fuzz()
 
 

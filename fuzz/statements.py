@@ -1,7 +1,7 @@
-"""Statements: whatever the text, the front end answers or raises an `SqlError` that is not internal.
+"""Fuzzes SQL statements. Usage: ``python -m fuzz.statements [libFuzzer options]``
 
-Through the whole front end over a store of a few tasks: queries run, SHOW shows, SET sets, names prepared
-before are executed. python -m fuzz.statements [libFuzzer options]
+Each input runs through the whole front end, directly and as a prepared statement. It must return a result or
+raise an `SqlError` that is not internal.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import sys
 import atheris
 
 with atheris.instrument_imports(include=["z4sql.sql.statements"]):
-    from fuzz.live import Budget, LiveFront, require_sound
-    from fuzz.texts import text_of
+    from fuzz.live import Budget, LiveFront, check_not_internal
+    from fuzz.texts import generate_sql
 
 _VALUES = ("it's \\ ' ?", 7, None, 1.5e300, b"\0'")
 _AFTER = ("SHOW WARNINGS", "SELECT @@sql_mode, @@time_zone, DATABASE(), FOUND_ROWS(), NOW(6)", "EXECUTE p")
@@ -23,24 +23,24 @@ _loop = asyncio.new_event_loop()
 
 async def _run(text: str) -> None:
     with Budget():
-        require_sound(await _live.run(text), text)
+        check_not_internal(await _live.run(text), text)
     with Budget():
-        # Whatever it did to its session, the session can be used.
-        require_sound(await _live.run("PREPARE p FROM 'SELECT 1'", text, *_AFTER[:2]), text)
-        require_sound(await _live.run(f"PREPARE p FROM {_quoted(text)}", _AFTER[2]), text)
-        require_sound(await _live.run_prepared(text, _VALUES), text)
+        # The session must remain usable after the statement.
+        check_not_internal(await _live.run("PREPARE p FROM 'SELECT 1'", text, *_AFTER[:2]), text)
+        check_not_internal(await _live.run(f"PREPARE p FROM {_quote(text)}", _AFTER[2]), text)
+        check_not_internal(await _live.run_prepared(text, _VALUES), text)
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     return "'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
-def one_input(data: bytes) -> None:
-    _loop.run_until_complete(_run(text_of(data)))
+def run_input(data: bytes) -> None:
+    _loop.run_until_complete(_run(generate_sql(data)))
 
 
 def main() -> None:
-    atheris.Setup(sys.argv, one_input)
+    atheris.Setup(sys.argv, run_input)
     atheris.Fuzz()
 
 

@@ -55,8 +55,9 @@ def estimate_cost_us(data: bytes) -> int:
 
 
 def _estimate_create_us(create: pb.CreateTasks) -> int:
+    if create.requests or create.unique_tasks or create.orders:
+        return len(create.task_keys) * _KEYED_TASK_US
     task_keys = create.task_keys[:]
-    is_plain = not (create.requests or create.unique_tasks or create.orders)
-    if is_plain and (len(task_keys) <= 1 or max(task_keys).startswith(min(task_keys)[:-TIME_BYTES])):
+    if len(task_keys) <= 1 or max(task_keys).startswith(min(task_keys)[:-TIME_BYTES]):
         return len(task_keys) * _PLAIN_TASK_US
     return len(task_keys) * _KEYED_TASK_US

@@ -174,9 +174,19 @@ _MAX_FIRST: Final = 7  # 26 characters hold 130 bits, so the first one has only 
 
 def format_id(deliver_at_us: int, sequence: int) -> str:
     """Return the 26-character ID of the task created with this delivery time and sequence number."""
-    number = (deliver_at_us + BIAS) << 64 | sequence
-    pairs = _PAIRS
-    return "".join([pairs[number >> shift & 1023] for shift in range(120, -1, -10)])
+    pairs, time = _PAIRS, deliver_at_us + BIAS
+    # Of the 130 bits, the first 40 change about once a minute, and another 40 only with the log entry.
+    middle = (time & (1 << 26) - 1) << 4 | sequence >> 60
+    start, entry = _format_40_bits(time >> 26), _format_40_bits(sequence >> 20 & (1 << 40) - 1)
+    return (
+        f"{start}{pairs[middle >> 20]}{pairs[middle >> 10 & 1023]}{pairs[middle & 1023]}"
+        f"{entry}{pairs[sequence >> 10 & 1023]}{pairs[sequence & 1023]}"
+    )
+
+
+@lru_cache(maxsize=4_096)
+def _format_40_bits(bits: int) -> str:
+    return _PAIRS[bits >> 30] + _PAIRS[bits >> 20 & 1023] + _PAIRS[bits >> 10 & 1023] + _PAIRS[bits & 1023]
 
 
 def parse_id(text: str) -> tuple[int, int]:

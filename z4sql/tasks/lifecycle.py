@@ -30,6 +30,7 @@ from z4sql.tasks.record import (
     FINISHED,
     FLAG_AWAITS_BATCH,
     FLAG_BY_CLOCK,
+    FLAG_EXTRAS,
     FLAG_IN_BATCH,
     FLAGS_AT,
     MAX_LAST_ERROR_BYTES,
@@ -331,7 +332,8 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
     owner, until_us = truncate_utf8(command.owner, MAX_LEASE_OWNER_BYTES), command.lease_until_us
     task_keys, until = list(command.task_keys), time_bytes(until_us)
     tokens = [0] * len(task_keys)
-    taken: set[bytes] = set()
+    taken: dict[bytes, bytes] = {}
+    old_index_entries: list[bytes] = []
     expired: set[bytes] = set()
     counted: set[bytes] = set()
     limited, loops, (stamp_us, clock_us) = table.lanes.limited, accelerator.loops, now
@@ -355,7 +357,8 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
             stamp_us=stamp_us,
             clock_us=clock_us,
         )
-        order = order_of(data)
+        flags = data[FLAGS_AT]
+        order = order_of(data) if flags & FLAG_EXTRAS else b""
         if record is None:
             if order and _expire(table, task_key, Record(data), now):
                 expired.add(task_key)
@@ -369,13 +372,12 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
             # Update the count now, because the limit check for the next task depends on it.
             table.count([task_key], State.SCHEDULED, State.LEASED)
             counted.add(task_key)
-        taken.add(task_key)
+        taken[task_key] = record
         tokens[ordinal] = token + ordinal
-        old_index_entry = b""
         if not order:
-            old_index_entry = index_key(index_of(_SCHEDULED, record[FLAGS_AT]), task_key, next_attempt_at_us)
-        table.put_encoded(task_key, record, old_index_entry, DUE, until)
-    table.count([*(taken - counted)], State.SCHEDULED, State.LEASED)
+            old_index_entries.append(index_key(index_of(_SCHEDULED, flags), task_key, next_attempt_at_us))
+    table.put_encoded(taken, old_index_entries, DUE, until)
+    table.count(taken.keys() - counted if counted else taken, State.SCHEDULED, State.LEASED)
     return lease_result(tokens)
 
 
@@ -397,7 +399,8 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     task_keys, finished = list(command.task_keys), time_bytes(stamp_us)
     outcomes = bytearray([SettleOutcome.STALE]) * len(task_keys)
     seen: set[bytes] = set()
-    done: list[bytes] = []
+    done: dict[bytes, bytes] = {}
+    old_index_entries: list[bytes] = []
     errors, results = dict(command.errors), dict(command.results)
     loops = accelerator.loops
     revoked = table.revoked.leases
@@ -405,7 +408,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         task_keys, table.find_many(task_keys), command.tokens, command.kinds, command.at_us, strict=True
     )
     for position, (task_key, found, token, number, at_us) in enumerate(items):
-        data = table.find(task_key) if task_key in seen else found
+        data = (done.get(task_key) or table.find(task_key)) if task_key in seen else found
         seen.add(task_key)
         if token in revoked:
             _settle_revoked(
@@ -421,10 +424,10 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         if number == _ACK and is_plain:
             acked = (loops and loops.apply_ack(data, token, stamp_us)) or apply_ack(data, token, stamp_us)
             if acked is not None:
-                table.put_encoded(task_key, acked[0], index_key(DUE, task_key, acked[1]), FINISH, finished)
-                if order := order_of(data):
+                done[task_key] = acked[0]
+                old_index_entries.append(index_key(DUE, task_key, acked[1]))
+                if data[FLAGS_AT] & FLAG_EXTRAS and (order := order_of(data)):
                     table.lanes.ended(task_key, order)
-                done.append(task_key)
                 outcomes[position] = _OUTCOME_DONE
             continue
         record = Record(data)
@@ -444,6 +447,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         _record_end(record, end)
         table.put(task_key, record)
         outcomes[position] = _OUTCOME_DONE
+    table.put_encoded(done, old_index_entries, FINISH, finished)
     table.count(done, State.LEASED, State.DONE)
     return bytes(outcomes)
 

@@ -107,6 +107,7 @@ from z4sql.versions import NEWEST, OLDEST, OLDEST_REPLAYED, describe_required_re
 
 _SEQUENCE = struct.Struct(">Q")
 _MAX_TASKS = 1 << SEQUENCE_BITS
+_CREATED = ItemOutcome.CREATED
 _OVER_QUOTA = frozenset({ItemOutcome.OVER_QUOTA})
 _COMMANDS = int(EntryKind.COMMANDS)
 _LOOKUP_COMMANDS = frozenset({"lease", "settle", "change_task", "change_tasks", "retire", "set_quota"})
@@ -811,40 +812,47 @@ class _ApplyBatch:
         parts = [CREATED.pack(CreateOutcome.MIXED, first, _delay_base_us(command))]
         created: Counter[bytes] = Counter()
         has_quotas, exceeded = bool(self._quotas.by_name), ExceededLimits()
+        # Every access to a protobuf field is a call, so each one is read only once.
+        request_ids, unique_tasks, payloads = dict(create.requests), set(create.unique_tasks), create.payloads
+        orders, has_payloads = create.orders[:], bool(payloads)
+        # Plain tasks are written together at the end, unless a later task may look them up by unique key.
+        is_deferred, deferred = not (orders or unique_tasks), dict[bytes, bytes]()
         for position, (task_key, record) in enumerate(zip(create.task_keys, create.records, strict=True)):
             suffix = _SEQUENCE.pack(first + position)
             result_id = task_key[-8:] + suffix
-            outcome, key = ItemOutcome.CREATED, b""
-            if position in create.requests:
-                request = create.requests[position]
-                key = requests.task_request_key(task_key[:-8], request.id)
+            outcome, key, fingerprint = _CREATED, b"", b""
+            if (request := request_ids.get(position)) is not None:
+                key, fingerprint = requests.task_request_key(task_key[:-8], request.id), request.fingerprint
                 known = table.find(key, self._clock_us)
                 if known is not None:
-                    is_retry = known.fingerprint == request.fingerprint
+                    is_retry = known.fingerprint == fingerprint
                     outcome = ItemOutcome.KNOWN if is_retry else ItemOutcome.CONFLICT
                     result_id, key = known.result, b""
             try:
-                if outcome is ItemOutcome.CREATED and position in create.unique_tasks:
+                if position in unique_tasks and outcome is _CREATED:
                     outcome, result_id = self._take_unique_key(create, position, result_id)
-                elif outcome is ItemOutcome.CREATED and has_quotas:
+                elif has_quotas and outcome is _CREATED:
                     self._check_quotas(task_key[:-8], 1, task_size(record))
             except QuotaExceeded as violation:
                 outcome, result_id, key = ItemOutcome.OVER_QUOTA, exceeded.encode_item(violation), b""
             if key and outcome is not ItemOutcome.HELD:
-                table.remember(batch, key, self._clock_us, create.requests[position].fingerprint, result_id)
+                table.remember(batch, key, self._clock_us, fingerprint, result_id)
             parts += (bytes((outcome,)), result_id)
-            if outcome is not ItemOutcome.CREATED:
+            if outcome is not _CREATED:
                 continue
             created[task_key[:-8]] += 1
             if has_quotas:
                 self._quotas.count(task_key + suffix, 1, task_size(record))
             self._created.append(task_key + suffix)
-            order = create.orders[position] if create.orders else b""
-            self._tasks.put_new([task_key + suffix], [record], [order])
-            if position in create.payloads:
-                self._tasks.put_large_payload(task_key + suffix, create.payloads[position])
+            if is_deferred:
+                deferred[task_key + suffix] = record
+            else:
+                self._tasks.put_new([task_key + suffix], [record], [orders[position] if orders else b""])
+            if has_payloads and position in payloads:
+                self._tasks.put_large_payload(task_key + suffix, payloads[position])
             if self._looked_up:
                 self._tasks.cache_new([task_key + suffix], [record])
+        self._put_plain(create, [*deferred], [*deferred.values()])
         self._has_unreadable_tasks = self._has_unreadable_tasks or not self._looked_up
         self._count(created, command.stamp_us)
         return b"".join(parts) + exceeded.encode_list()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from heapq import merge
 from itertools import islice
 from typing import Final
@@ -369,30 +369,33 @@ class TaskTable:
                 batch.put(index_key(index, task_key, at_us), b"" if index is FINISH else due_value(data))
 
     def put_encoded(
-        self, task_key: bytes, data: bytes, old_index_entry: bytes, index: bytes, time: bytes
+        self, records: Mapping[bytes, bytes], old_index_entries: Sequence[bytes], index: bytes, time: bytes
     ) -> None:
-        """Store a task that was just leased or acknowledged. This is a faster form of `put`.
+        """Store tasks that were just leased or acknowledged. This is a faster form of `put`.
 
         The caller must update the counters with `count`.
 
         Args:
-            task_key: The task key.
-            data: The new record.
-            old_index_entry: The task's previous index key, or empty if its lane managed that entry.
-            index: The kind byte of the index for the new entry.
-            time: The encoded time of the new entry.
+            records: The new records by task key.
+            old_index_entries: The previous index keys of the tasks, except those that a lane managed.
+            index: The kind byte of the index for the new entries.
+            time: The encoded time of the new entries.
         """
-        batch = self._batch
-        batch.put(TASK + task_key, data)
-        self._records[task_key] = data
-        self.unwritten_bytes += len(data)
-        if self._indexed:
-            ns_prefix, tail = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:]
-            if old_index_entry:
-                batch.delete(old_index_entry)
-            batch.put(index + ns_prefix + time + tail, data[DUE_VALUE] if index is DUE else b"")
+        put, delete = self._batch.put, self._batch.delete
+        self._records.update(records)
+        self.unwritten_bytes += sum(map(len, records.values()))
+        # Each kind of key has its own loop, because RocksDB inserts a key faster next to the previous one.
+        for task_key, data in records.items():
+            put(TASK + task_key, data)
+        if not self._indexed:
+            return
+        for key in old_index_entries:
+            delete(key)
+        for task_key, data in records.items():
+            key = b"".join((index, task_key[:-SUFFIX_BYTES], time, task_key[-SUFFIX_BYTES:]))
+            put(key, data[DUE_VALUE] if index is DUE else b"")
 
-    def count(self, task_keys: Sequence[bytes], before: State, after: State) -> None:
+    def count(self, task_keys: Iterable[bytes], before: State, after: State) -> None:
         """Update the counters for tasks that changed from the state ``before`` to the state ``after``."""
         for ns_prefix, count in Counter([task_key[:-SUFFIX_BYTES] for task_key in task_keys]).items():
             self._counters.moved(ns_prefix, before, after, count)

@@ -175,7 +175,7 @@ class Comparison:
         for _ in range(self._pick((0, 0, 1, 2), (14, 15, 16))):
             record.add_event(EventKind.NACKED, NOW_US, self._pick((b"", b"failed")))
         if self._one_in(12):
-            record.extras[self._pick([kind for kind in Extra if kind > Extra.LIMIT_KEY], (200,))] = b"value"
+            record.extras[self._pick((Extra.UNIQUE_KEY, Extra.RESULT, Extra.PROGRESS), (200,))] = b"value"
         record.flags |= self._pick((0,), (0x4000, 0x8000))
         return record.encode()
 

@@ -83,7 +83,7 @@ def test_accelerator_declines_unknown_fields_flags_and_extras(loops: Loops) -> N
     data = record.new_record(created_at_us=1, due_us=1, metadata_text=b"{}", payload=b"", request_id=b"")
     flagged, extended = record.Record(data), record.Record(data)
     flagged.flags |= 0x4000
-    extended.extras[max(record.Extra) + 1] = b"new"
+    extended.extras[200] = b"new"
     for unknown in (flagged.encode(), extended.encode()):
         assert loops.apply_lease(unknown, 1, 7, b"", 9, 1, 1) is None
         leased = record.apply_lease(unknown, 1, 7, owner=b"", until_us=9, stamp_us=1, clock_us=1)

@@ -39,16 +39,19 @@ from z4sql.sql.planner.requests import TimeRange
 from z4sql.sql.values.temporal import find_time_zone, fixed_offset_us, from_utc_us, transitions
 
 PERIOD: Final = "period"
-"""The name of the relation that has one row per period.
+"""The name of the table of candidate time periods that the planner tests a condition against.
 
-Its columns are the period's first and last timestamps in the session's local time.
+Each row holds the first and last timestamp of one period, in the session's local time.
 """
 FIRST: Final = "first_at"
 LAST: Final = "last_at"
 
 
 class Order(Enum):
-    """The kind of ordering under which a value is monotonic in time, from strongest to weakest."""
+    """The way in which an expression's values must be compared for them to sort in chronological order.
+
+    The members are listed from the strongest guarantee to the weakest.
+    """
 
     TIME = auto()
     """A date or datetime. Its string form has fixed-width fields, so it also sorts correctly as a string."""
@@ -62,13 +65,15 @@ class Order(Enum):
 
 @dataclass(slots=True, frozen=True)
 class Enclosure:
-    """A lower and an upper bound on the value of an expression, both given as SQL expressions.
+    """A lower and an upper bound on an expression's value while `deliver_at` is within a time period.
+
+    Both bounds are SQL expressions over the period's endpoints.
 
     Attributes:
         order: The ordering under which the bounds hold. It is None for a constant, and for a string that is
             either known exactly or NULL.
-        bounds: Whether the value follows deliver_at over all time, unlike a cyclic value such as the month.
-            Only then can a comparison with it bound deliver_at.
+        bounds: Whether a comparison with the value can restrict the `deliver_at` range to scan. This is False
+            for a cyclic value such as the month, which recurs every year.
     """
 
     least: exp.Expression
@@ -87,7 +92,8 @@ class PeriodCondition:
 
     Attributes:
         condition: An expression over the period's endpoints. If it is FALSE, no row in the period matches.
-        bounds: Whether the condition can bound deliver_at. See `Enclosure`.
+        bounds: Whether the condition can restrict the `deliver_at` range to scan. This is False if it tests
+            only a cyclic value such as the month.
     """
 
     condition: exp.Expression
@@ -97,13 +103,13 @@ class PeriodCondition:
 PERIOD_ENCLOSURE: Final = Enclosure(
     exp.column(FIRST, PERIOD), exp.column(LAST, PERIOD), Order.TIME, bounds=True
 )
-"""The enclosure of deliver_at itself, which is the period's endpoints."""
+"""The lower and upper bound of `deliver_at` within a time period, which are the period's endpoints."""
 
 SELECTING_AGGREGATES: Final = frozenset({"MIN", "MAX", "ANY_VALUE"})
 """Aggregate functions that return one of their input values, or NULL."""
 
 EnclosureLookup = Callable[[exp.Expression], Enclosure | None]
-"""A callback that returns the enclosure of a column or of a subquery that reads tables, if known."""
+"""A callback that returns the lower and upper bound of a column or subquery, or None if they are unknown."""
 
 _TIMES: Final = frozenset({Order.TIME, Order.DATED})
 _TEXTS: Final = frozenset({Order.TIME, Order.DATED, Order.DIGITS})
@@ -246,9 +252,9 @@ def _call(node: exp.Expression) -> _Call | None:
 
 
 class Enclosures:
-    """Computes lower and upper bounds (enclosures) for expressions.
+    """A calculator of lower and upper bounds for SQL expressions, based on interval arithmetic.
 
-    The ``known`` callback supplies the enclosures of columns and subqueries.
+    The ``known`` callback supplies the bounds of columns and subqueries.
     """
 
     def __init__(self, folder: ConstantFolder, known: EnclosureLookup) -> None:
@@ -289,9 +295,10 @@ class Enclosures:
     def can_hold(
         self, operator: str, left: exp.Expression, right: exp.Expression | Enclosure
     ) -> PeriodCondition | None:
-        """Return a condition that a period must meet for ``left operator right`` to be TRUE in it.
+        """Return a condition that a time period must meet to contain a row for which a comparison is TRUE.
 
-        Return None if no condition can be derived. ``operator`` must not be ``<>``.
+        The comparison is ``left operator right``, and ``operator`` must not be ``<>``. Return None if no
+        condition can be derived.
         """
         if operator == "=" and isinstance(right, exp.Expression):
             left, right = self._by_date(left, right)
@@ -341,7 +348,11 @@ class Enclosures:
         return orders <= _TIMES or orders <= _COUNTED
 
     def constant(self, enclosure: Enclosure) -> object:
-        """Return the value of a constant string or number enclosure, or None for any other enclosure."""
+        """Return the string or number that ``enclosure`` represents if both of its bounds are the same
+        constant.
+
+        Otherwise return None.
+        """
         found = self._folder.fold(enclosure.least) if enclosure.is_constant else None
         return found.value if isinstance(found, (Text, Number)) else None
 
@@ -361,10 +372,10 @@ def _enclose_monotone(call: _Call, arguments: Sequence[Enclosure], monotone: _Mo
 
 
 def _enclose_date_part(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """Compute the enclosure of a date or time part, such as MONTH() or HOUR().
+    """Return lower and upper bounds for a date or time part, such as MONTH() or HOUR(), over a time period.
 
-    A date part is exact if the period lies within one day. In all other cases, the bounds are the part's full
-    range.
+    A date part is known exactly if the period lies within one day. In all other cases, the bounds are the
+    part's full range.
     """
     name, changing = call.name.removeprefix("EXTRACT "), [item for item in arguments if not item.is_constant]
     if [item.order for item in changing] != [Order.TIME]:
@@ -385,7 +396,7 @@ def _enclose_date_part(_: Enclosures, call: _Call, arguments: Sequence[Enclosure
 
 
 def _enclose_sum(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """Compute the enclosure of ``+`` or ``-``, applied to numbers or to a time and an interval."""
+    """Return lower and upper bounds for ``+`` or ``-``, applied to numbers or to a time and an interval."""
     first, second = call.arguments
     if isinstance(second, exp.Interval):
         return _enclose_date_shift(enclosures, call, arguments)
@@ -396,7 +407,7 @@ def _enclose_sum(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclos
 
 
 def _enclose_date_shift(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """Compute the enclosure of a time shifted by an interval or by a number of days."""
+    """Return lower and upper bounds for a time that is shifted by an interval or by a number of days."""
     base, amount = arguments
     if not base.is_constant and base.order not in _TIMES:
         return None
@@ -416,10 +427,9 @@ def _enclose_date_shift(_: Enclosures, call: _Call, arguments: Sequence[Enclosur
 
 
 def _widen(enclosure: Enclosure, after: exp.Expression, before: exp.Expression) -> Enclosure:
-    """Widen the enclosure of a function that is monotonic except for backward jumps of less than a day.
+    """Widen the bounds of a time function that increases except for backward jumps of less than a day.
 
-    Without a jump, ``after`` and ``before`` leave the bounds unchanged. With a jump, they widen the bounds
-    enough to cover it.
+    If the function has no jump near the period's endpoints, the bounds are unchanged.
 
     Args:
         enclosure: The bounds computed as if the function were monotonic.
@@ -435,7 +445,7 @@ def _widen(enclosure: Enclosure, after: exp.Expression, before: exp.Expression) 
 def _enclose_convert_tz(
     enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]
 ) -> Enclosure | None:
-    """Compute the enclosure of CONVERT_TZ(), allowing for every UTC offset that either zone has had."""
+    """Return lower and upper bounds for CONVERT_TZ() that allow for every UTC offset of either time zone."""
     timestamp = arguments[0]
     zones = [find_time_zone(str(enclosures.constant(zone))) for zone in arguments[1:]]
     if timestamp.order not in _TIMES or None in zones:
@@ -494,7 +504,7 @@ def _unix_time(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosur
 
 
 def _enclose_product(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """Compute the enclosure of ``*``, ``/`` or DIV.
+    """Return lower and upper bounds for the result of ``*``, ``/`` or DIV.
 
     A negative operand swaps the bounds, so both endpoints are evaluated and compared.
     """
@@ -509,7 +519,7 @@ def _enclose_product(_: Enclosures, call: _Call, arguments: Sequence[Enclosure])
 
 
 def _enclose_abs(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """Compute the enclosure of ABS()."""
+    """Return lower and upper bounds for the result of ABS(), given the bounds of its argument."""
     found = _enclose_monotone(call, arguments, _NUMERIC)
     if found is None:
         return None
@@ -520,7 +530,7 @@ def _enclose_abs(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> 
 
 
 def _enclose_min_max(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """Compute the enclosure of GREATEST() or LEAST().
+    """Return lower and upper bounds for the result of GREATEST() or LEAST().
 
     Return None if an argument is a string constant, because the collation would then determine the order.
     """
@@ -555,14 +565,14 @@ def _enclose_cast(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclo
 
 
 def _enclose_prefix(call: _Call, arguments: Sequence[Enclosure], length: int) -> Enclosure | None:
-    """Compute the enclosure of a call that preserves the first ``length`` characters of a string."""
+    """Return lower and upper bounds for a call that preserves the first ``length`` characters of a string."""
     whole_date = arguments[0].order in _TIMES and length >= _DATE_LENGTH
     result_order = Order.DATED if whole_date else Order.DIGITS
     return _enclose_monotone(call, arguments, _Monotone(input_orders=_TEXTS, result_order=result_order))
 
 
 def _enclose_left(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """Compute the enclosure of ``LEFT(text, length)`` or ``SUBSTRING(text, 1, length)``."""
+    """Return lower and upper bounds for ``LEFT(text, length)`` or ``SUBSTRING(text, 1, length)``."""
     *starts, length = [enclosures.constant(item) for item in arguments[1:]]
     if call.name != "LEFT" and len(arguments) == 2:
         starts, length = [length], Decimal(_DATE_LENGTH)
@@ -574,7 +584,7 @@ def _enclose_left(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclo
 def _enclose_substring_index(
     enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]
 ) -> Enclosure | None:
-    """Compute the enclosure of ``SUBSTRING_INDEX(text, delimiter, count)`` for a positive count."""
+    """Return lower and upper bounds for ``SUBSTRING_INDEX(text, delimiter, count)`` with a positive count."""
     count = enclosures.constant(arguments[2])
     if not isinstance(count, Decimal) or count <= 0:
         return None
@@ -583,13 +593,13 @@ def _enclose_substring_index(
 
 
 def _enclose_concat(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """Compute the enclosure of CONCAT() of a chronologically sorted string followed by constants."""
+    """Return lower and upper bounds for a CONCAT() that appends constants to a formatted time."""
     suffix = "".join(str(enclosures.constant(item)) for item in arguments[1:])
     return _enclose_prefix(call, arguments, 0 if suffix[:1].isdecimal() else _DATE_LENGTH)
 
 
 def _enclose_replace(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """Compute the enclosure of a REPLACE() that only replaces or removes separator characters."""
+    """Return lower and upper bounds for a REPLACE() that only replaces or removes separator characters."""
     old, new = (enclosures.constant(item) for item in arguments[1:])
     if not isinstance(old, str) or not isinstance(new, str) or re.search(r"\w", old + new):
         return None
@@ -599,7 +609,7 @@ def _enclose_replace(enclosures: Enclosures, call: _Call, arguments: Sequence[En
 def _enclose_date_format(
     enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]
 ) -> Enclosure | None:
-    """Compute the enclosure of DATE_FORMAT() for a format that sorts chronologically."""
+    """Return lower and upper bounds for DATE_FORMAT(), or None unless the format sorts chronologically."""
     format_ = enclosures.constant(arguments[1])
     if not isinstance(format_, str) or not _SORTED.fullmatch(format_):
         return None
@@ -610,7 +620,7 @@ def _enclose_date_format(
 def _enclose_str_to_date(
     enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]
 ) -> Enclosure | None:
-    """Compute the enclosure of STR_TO_DATE() for a format that sorts chronologically."""
+    """Return lower and upper bounds for STR_TO_DATE(), or None unless the format sorts chronologically."""
     format_ = enclosures.constant(arguments[1])
     if not isinstance(format_, str) or not _SORTED.fullmatch(format_):
         return None
@@ -701,7 +711,11 @@ class Values:
         of_expression: Callable[[exp.Expression, _Within], Iterable[_T] | None],
         of_constant: Callable[[Constant | None], _T | None],
     ) -> list[_T] | None:
-        """Collect the known values from every source of a column or subquery, or None if any is unknown."""
+        """Return the possible values of a column or subquery, collected from everything that it selects from.
+
+        The three callbacks return the values of a table column, an expression and a constant. Return None if
+        the values of any source are unknown.
+        """
         column = column_of(node)
         table = None if column is None else column.table
         if table is not None and table in within:

@@ -121,7 +121,10 @@ def _from_datetime(value: datetime, *, is_date: bool = False) -> DateTime:
 
 
 def to_expression(constant: Constant) -> exp.Expression:
-    """Build an expression node that evaluates to ``constant`` and is not one of the query's literals."""
+    """Build an expression node that evaluates to ``constant``.
+
+    The node is newly created, so it is not one of the literals that were parsed from the query.
+    """
     match constant:
         case Null():
             return exp.Null()
@@ -243,7 +246,7 @@ PeriodTest = Callable[[Sequence[Period]], list[bool]]
 """A function that evaluates a condition for each given period and returns True where it is not FALSE."""
 
 _YEARS: Final = (*range(1970, 2101), *range(2200, 9901, 100))
-"""The years at which the initial search periods start.
+"""The years at which the timeline is first divided when searching for times that can match a condition.
 
 Task times range from 1970 to 9999. The years up to 2100 are searched individually because queries most often
 refer to them.
@@ -277,9 +280,10 @@ def find_periods(can_hold: PeriodTest) -> list[Period]:
 
 
 def _runs(cells: Iterable[Period]) -> list[list[Period]]:
-    """Group ordered periods into at most `_MAX_RUNS` runs of adjacent periods.
+    """Group sorted time periods into lists of adjacent periods.
 
-    Once the limit is reached, all remaining periods are added to the last run.
+    At most `_MAX_RUNS` lists are returned. Once that limit is reached, all remaining periods are added to the
+    last list.
     """
     runs: list[list[Period]] = []
     for cell in cells:
@@ -291,7 +295,11 @@ def _runs(cells: Iterable[Period]) -> list[list[Period]]:
 
 
 def _narrow_runs(runs: list[list[Period]], length_us: int, can_hold: PeriodTest) -> list[list[Period]]:
-    """Split the first and last period of each run into ``length_us`` parts and drop non-matching parts."""
+    """Narrow each list of time periods in ``runs`` by testing its two ends at a finer granularity.
+
+    The first and last period of each list are split into parts of ``length_us`` microseconds. The parts for
+    which ``can_hold`` returns False are dropped.
+    """
     ends = {cell for run in runs for cell in (run[0], run[-1]) if cell[1] - cell[0] > length_us}
     if not ends:
         return runs
@@ -323,7 +331,10 @@ class Evaluator(Protocol):
         ...
 
     def compile_period_test(self, condition: exp.Expression, context: StatementContext) -> PeriodTest | None:
-        """Return a function that tests ``condition`` on periods, or None if it cannot be evaluated."""
+        """Return a function that evaluates ``condition`` for each time period in a list.
+
+        ``condition`` is an expression over a period's endpoints. Return None if it cannot be evaluated.
+        """
         ...
 
 
@@ -389,13 +400,17 @@ class ConstantFolder:
         return None if values is None else list(map(computed, values))
 
     def compile_period_test(self, condition: exp.Expression) -> PeriodTest | None:
-        """Return a function that tests ``condition`` on periods, or None if it cannot be evaluated."""
+        """Return a function that evaluates ``condition`` for each time period in a list.
+
+        ``condition`` is an expression over a period's endpoints. Return None if it cannot be evaluated.
+        """
         return None if self._engine is None else self._engine.compile_period_test(condition, self._context)
 
     def periods(self, condition: exp.Expression) -> list[Period] | None:
-        """Return the periods outside of which ``condition`` is FALSE, or None if it cannot be evaluated.
+        """Return time periods that cover every time at which ``condition`` can be TRUE.
 
-        ``condition`` is an expression over a period's endpoints. Results are cached.
+        ``condition`` is an expression over a period's endpoints. Return None if it cannot be evaluated.
+        Results are cached.
         """
         if condition not in self._periods:
             can_hold = self.compile_period_test(condition)

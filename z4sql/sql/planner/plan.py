@@ -51,21 +51,22 @@ _MAX_BRANCH_CHARS: Final = 80
 _MAX_PASSES: Final = 4
 
 _Roles: TypeAlias = dict[BoundColumn, str]
-"""Maps each column that can bound a table to its role: namespace, deliver_at or id.
+"""A mapping from each column that can restrict a table's scan to the key column that it stands for.
 
-It includes the table's own columns and the columns that the query requires to equal them.
+The key columns are namespace, deliver_at and id. The mapping includes the table's own key columns and any
+other columns that the query requires to equal them.
 """
 
 
 @dataclass(slots=True, frozen=True)
 class TablePlan:
-    """The scan plan for one reference to a table that requires bounds.
+    """The scan plan for one reference to a table that must be restricted by namespace and time.
 
     Attributes:
         needles: Byte strings that must occur in the stored metadata of a matching row.
-        exact: Whether the predicate is TRUE for every row in the ranges.
-        exact_with_needles: Whether the predicate is TRUE for every row in the ranges that satisfies the
-            conditions from which the needles were derived.
+        exact: Whether every row in the ranges satisfies the query's conditions.
+        exact_with_needles: Whether every row in the ranges satisfies the query's conditions, apart from the
+            metadata conditions from which `needles` was derived.
     """
 
     source: str
@@ -81,7 +82,7 @@ class TablePlan:
     implied: tuple[int, ...] = ()
     """The indexes of the conditions that are TRUE for every row in the ranges and need not be evaluated."""
     first: TopN | None = None
-    """If set, the query needs only these first rows in the given order."""
+    """The query's ORDER BY and LIMIT if the scan may omit rows beyond the limit, otherwise None."""
 
     @property
     def has_both_ends(self) -> bool:
@@ -103,11 +104,11 @@ class Plan:
     """The scan plan for a whole query.
 
     Attributes:
-        references: The plan for each reference to a bounded table, keyed by source name.
+        references: The plan for each reference to a table that is scanned by key range, keyed by source name.
         shortcut: If set, the result can be computed from keys alone.
         sorted: Whether the scan returns rows in the query's order, so that ORDER BY can be dropped.
-        sorted_by_id: Whether that order includes the ID, in which case it holds only if no task has been
-            moved.
+        sorted_by_id: Whether that order includes the task ID. If so, the scan order is correct only if no
+            task has been rescheduled.
     """
 
     references: dict[str, TablePlan]
@@ -115,7 +116,7 @@ class Plan:
     sorted: bool = False
     sorted_by_id: bool = False
     views: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    """The namespaces to which the query restricts each view that needs no bounds, keyed by source name."""
+    """The namespaces to which the query restricts each task view that it reads, keyed by source name."""
     live: frozenset[str] = frozenset()
     """The names of the tables whose rows are fetched from the peer process when the query runs."""
     stored: bool = True
@@ -123,7 +124,7 @@ class Plan:
 
     @property
     def ranges(self) -> tuple[TimeRange, ...]:
-        """All ranges that the query scans, across all references to bounded tables."""
+        """All namespace and time ranges that the query scans, across all of its table references."""
         return tuple(time_range for table in self.references.values() for time_range in table.ranges)
 
 
@@ -139,9 +140,12 @@ class Planner:
         self._folder = ConstantFolder(context, engine)
         self._types = Types(context)
         self._conditions: dict[str, tuple[TableReference, list[exp.Expression], _Roles]] = {}
-        """For each bounded table, the planning inputs that do not depend on literal values."""
+        """The table reference, conditions and key columns of each table that is scanned by key range.
+
+        These do not depend on the values of literals, so they are reused when the query is replanned.
+        """
         self._views: dict[str, tuple[TableReference, list[exp.Expression], _Roles]] = {}
-        """The same inputs for views that need no bounds, limited to conditions on the namespace."""
+        """The table reference, namespace conditions and namespace columns of each task view in the query."""
         self._read: dict[TableReference, tuple[TimeRange, ...]] = {}
         """The ranges of the tables that have been planned so far."""
 
@@ -177,7 +181,10 @@ class Planner:
         return self._build_plan()
 
     def conditions(self, name: str) -> list[exp.Expression]:
-        """Return the conditions on the bounded table ``name``, as indexed by `TablePlan.implied`."""
+        """Return the query's conditions on the table ``name``.
+
+        `TablePlan.implied` holds indexes into this list.
+        """
         return self._conditions[name][1]
 
     def _build_plan(self) -> Plan:
@@ -214,7 +221,10 @@ class Planner:
     def _table_plan(
         self, name: str, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
     ) -> TablePlan | None:
-        """Return the scan plan for one table reference, or None if it lacks a required bound."""
+        """Return the scan plan for one table reference.
+
+        Return None if the conditions do not restrict both the namespace and `deliver_at`.
+        """
         assert table.definition is not None
         found = [self._bounds(condition, table, roles) for condition in table_conditions]
         bounds = resolve_pending(reduce(and_, found, TRUE), self._folder)
@@ -281,7 +291,11 @@ class Planner:
         return UnboundedReference(table, [*missing, DELIVER_AT], branches, suggestion)
 
     def _optimize_single_table(self, plans: dict[str, TablePlan]) -> Plan:
-        """Build the plan, adding the optimizations that apply to a single SELECT of one bounded table."""
+        """Combine the per-table ``plans`` into the plan for the whole query.
+
+        If the query is a single SELECT of one table, add optimizations such as skipping the sort or reading
+        only keys.
+        """
         single = self._single_table
         if single is None:
             return Plan(plans)
@@ -303,7 +317,10 @@ class Planner:
 
     @cached_property
     def _single_table(self) -> _SingleTableQuery | None:
-        """The query's analysis if it is a single SELECT of one bounded table with one row per key."""
+        """The analysis used to optimize a single-table SELECT, or None if the query does not qualify.
+
+        The table must be scanned by key range and have one row per key.
+        """
         block = self._bound.blocks[0]
         is_single_table = len(self._bound.blocks) == len(block.tables) == 1
         if not is_single_table or block.select is not self._bound.query:
@@ -442,7 +459,10 @@ class KeyAggregate(Enum):
 
 @dataclass(slots=True, frozen=True)
 class Shortcut:
-    """A plan for a one-row result that consists of ``facts``, computed from the keys of ``source``."""
+    """A plan for a query whose single result row can be computed from task keys, without reading records.
+
+    ``facts`` lists the aggregate in each result column, and ``source`` names the table reference to read.
+    """
 
     source: str
     facts: tuple[KeyAggregate, ...]
@@ -455,10 +475,10 @@ _ORDERED_COLUMNS: Final = frozenset({"attempts", "lateness_ms", *_TIMES})
 
 
 def needle(condition: exp.Expression, table: TableReference) -> bytes | None:
-    """Return bytes that occur in the stored metadata of every row that satisfies ``condition``.
+    """Return a byte string that occurs in the stored metadata of every row that satisfies ``condition``.
 
-    The scan uses this "needle" as a substring prefilter. Return None unless the condition tests a metadata
-    member for equality with a string literal.
+    The scan searches for this substring to discard rows before it decodes them. Return None unless the
+    condition tests the value of a metadata key for equality with a string literal.
     """
     node = strip_parentheses(condition)
     if isinstance(node, exp.In) and len(node.expressions) == 1 and not node.args.get("query"):
@@ -498,7 +518,10 @@ def _parse_member(node: exp.Expression, table: TableReference) -> tuple[str | No
 
 
 class _SingleTableQuery:
-    """Finds scan optimizations for a single-table SELECT that do not depend on its conditions' literals."""
+    """An analysis of a single-table SELECT that determines which scan optimizations apply.
+
+    The results do not depend on the literal values in the query's conditions.
+    """
 
     def __init__(self, block: QueryBlock) -> None:
         self._block = block

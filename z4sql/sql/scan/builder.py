@@ -36,7 +36,7 @@ _POLL_INTERVAL_S: Final = 0.01
 _MAX_RANGES: Final = 16
 _MAX_NAMESPACES: Final = 1_000
 _MIN_FREE_DISK_DIVISOR: Final = 10
-"""Segments are saved only while at least 1/N of the disk is free."""
+"""The divisor N such that the column cache is saved to disk only while 1/N of the disk is free."""
 _MAX_INDEX_CHUNKS: Final = 16
 """The maximum number of chunks of tasks that one `SegmentBuilder.visit` loads into the state index."""
 _REREAD_GROWTH_FACTOR: Final = 2
@@ -76,10 +76,12 @@ class BuilderSettings:
 
 @dataclass(slots=True, frozen=True)
 class _Pass:
-    """A record of the last time that the builder finished reading a namespace.
+    """A record of the last time that the builder finished loading a namespace into the column cache.
+
+    The builder uses this record to decide whether the namespace must be read again.
 
     Attributes:
-        started_s: When the pass started, in `time.monotonic` seconds.
+        started_s: When the builder started to read the namespace, in `time.monotonic` seconds.
         columns: The columns that were read.
         rows: The number of tasks in the namespace at that time.
         has_skipped_ranges: Whether some time ranges were skipped because they were being written to.
@@ -98,9 +100,9 @@ class CopySource(Protocol):
 
 
 class _BackgroundLimits(QueryLimits):
-    """Limits for a background scan that pause it while queries run.
+    """Query limits that make a background scan pause while client queries are running.
 
-    The scan is aborted if the cache is retired or the builder is stopped.
+    The scan is aborted if the builder is stopped or the column cache is permanently disabled.
     """
 
     def __init__(self, builder: SegmentBuilder, cache: SegmentCache) -> None:
@@ -108,7 +110,10 @@ class _BackgroundLimits(QueryLimits):
         self._builder = builder
         self._cache = cache
         self.max_wait_s = builder.settings.max_wait_s
-        """The remaining time, in seconds, that the scan may pause. This bounds how long it pins files."""
+        """The total time, in seconds, for which the scan may still pause.
+
+        Pauses are limited because an open scan prevents the store from deleting obsolete files.
+        """
 
     def check(self, rows: int) -> None:
         self.scanned_rows += rows
@@ -137,7 +142,10 @@ class SegmentBuilder:
         self._cache: SegmentCache | None = None
         self._passes: dict[str, _Pass] = {}
         self._sizes: dict[str, int] = {}
-        """The task counts of the largest namespaces, largest first, as of change number `_sized_at`."""
+        """The number of tasks in each of the largest namespaces, largest first.
+
+        The numbers were read when the cache's write counter, `SegmentCache.changes`, was `_sized_at`.
+        """
         self._sized_at = -1
         self._changes = (0.0, 0)
         self._flushed = (time.monotonic(), 0)
@@ -214,7 +222,10 @@ class SegmentBuilder:
                 self._stopped.wait(elapsed_s * self.settings.rest / (1 - self.settings.rest))
 
     def _save(self, store: Store, cache: SegmentCache) -> bool:
-        """Save unchanged segments to disk and flush the store if needed. Return True if any were saved."""
+        """Save the cached columns that have not changed recently to disk, and flush the store if needed.
+
+        Return True if any rows were saved.
+        """
         disk = shutil.disk_usage(store.path)
         if disk.free < disk.total // _MIN_FREE_DISK_DIVISOR:
             return False
@@ -286,9 +297,10 @@ class SegmentBuilder:
 
 
 def _find_idle_ranges(namespace: str, unsettled: list[tuple[int, int]]) -> tuple[TimeRange, ...]:
-    """Return the time ranges of `namespace` that are outside the sorted `unsettled` intervals.
+    """Return the `deliver_at` ranges of `namespace` that have not been written to recently.
 
-    Only the latest `_MAX_RANGES` ranges are returned.
+    `unsettled` lists the recently written ranges in ascending order, in microseconds. Only the latest
+    `_MAX_RANGES` of the remaining ranges are returned.
     """
     ranges = []
     at_us = MIN_TIMESTAMP_US

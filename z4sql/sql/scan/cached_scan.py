@@ -70,7 +70,7 @@ from z4sql.tasks.table import decoded_counts
 
 _GROWTH_FACTOR: Final = 4
 _SELECTIVITY_DIVISOR: Final = 32
-"""Matching rows are fetched individually if they are at most 1/N of the rows in the range."""
+"""The divisor N such that matching rows are fetched by key if they make up at most 1/N of a range."""
 _READ_CHUNK_ROWS: Final = 512
 _KEY_CHUNK_ROWS: Final = 2_048
 """The number of keys that a keys-only scan reads between two checks of the query limits."""
@@ -86,10 +86,11 @@ Items = Iterator[bytes] | Iterator[Item]
 
 
 def is_selective(request: ScanRequest) -> bool:
-    """Return True if the scan should select a few rows by a cached column and fetch their records.
+    """Return True if `request` is best served by filtering a cached column and then fetching records by key.
 
-    This applies to ORDER BY ... LIMIT requests, and to metadata filters that need wide columns or start with
-    a small batch. Such a scan cannot return metadata members as columns.
+    This applies to ORDER BY ... LIMIT requests. It also applies to requests with a metadata filter that need
+    a large column, such as the payload, or that start with a small batch. Such a scan cannot return
+    individual metadata keys as columns.
     """
     narrow = all(map(is_narrow, request.columns))
     sample_states = not narrow or request.batch_rows < MAX_BATCH_ROWS
@@ -98,9 +99,10 @@ def is_selective(request: ScanRequest) -> bool:
 
 @dataclass(slots=True)
 class CachedPiece:
-    """A piece of a range that a cached segment covers: rows ``[first, last)`` of `segment`.
+    """A part of a scanned key range whose rows are already in the column cache.
 
-    If `selected` is set, only the segment rows with these indexes are needed.
+    The part consists of the rows ``[first, last)`` of the cache entry `segment`. If `selected` is set, the
+    scan needs only the rows of `segment` with those indexes.
     """
 
     segment: Segment
@@ -111,13 +113,13 @@ class CachedPiece:
 
 @dataclass(slots=True)
 class UncachedPiece:
-    """A piece of a range, ``[lo, hi)``, that must be read from the store.
+    """A part of a scanned key range, ``[lo, hi)``, that must be read from the store instead of the cache.
 
     Attributes:
-        segments: Cached segments that cover the piece but lack needed columns. Empty if nothing is cached.
-        cacheable: Whether to cache the rows. If not, records are filtered by the needles before they are
-            decoded.
-        walk: The store iterator over the piece, once it is opened.
+        segments: Cache entries that cover this part but lack needed columns. Empty if nothing is cached.
+        cacheable: Whether to cache the rows. If False, the query's metadata filters are applied before the
+            records are decoded.
+        walk: The store iterator over this part, once it has been opened.
         cache_fill: The handle for adding the rows to the cache, if they are to be cached.
     """
 
@@ -149,7 +151,10 @@ Piece = CachedPiece | UncachedPiece
 
 @dataclass(slots=True)
 class OpenedRange:
-    """One range of a scan, with the segments, iterators and snapshot for a consistent read."""
+    """A key range that is ready to be scanned, with the cache entries and store iterators that cover it.
+
+    All of these reflect the same point in time, as does the store snapshot `view`.
+    """
 
     namespace: str
     pieces: list[Piece]
@@ -176,7 +181,10 @@ class ScanState:
         """The number of rows to read in the next batch."""
         self.first = TopNSelector(request.first) if request.first is not None and not is_prefetch else None
         self.is_selective = not is_prefetch and is_selective(request)
-        """Whether rows are selected by filter or sort columns, so that only these columns are cached."""
+        """Whether the scan picks rows by a filter or sort column and then fetches their records by key.
+
+        Such a scan caches only the filter or sort columns.
+        """
         self.needles = [MemberFilter.of(needle) for needle in request.needles]
         self.filters = (
             list(dict.fromkeys(needle.column for needle in self.needles)) if self.is_selective else []
@@ -185,13 +193,16 @@ class ScanState:
             self.filters = [request.first.column]
         stored = dict.fromkeys(map(stored_column, request.columns))
         self.cacheable = [name for name in stored if name not in KEY_COLUMNS]
-        """The columns that a segment must have if `is_selective` is False. Key columns come from key
-        suffixes.
+        """The requested columns that can be stored in the column cache.
+
+        The namespace and `deliver_at` are excluded, because they are derived from each task's key.
         """
         units = [name for name in request.columns if name in _UNITS]
         counts = ROWS in request.columns and "deliver_at" not in request.columns and len(units) < 2
         self.grouping = Grouping(tuple(self.cacheable), *units) if counts and not self.is_selective else None
-        """The grouping by which rows are counted, or None if the query needs individual rows."""
+        """The GROUP BY key for which the scan returns row counts, or None if the query needs individual
+        rows.
+        """
         self.tally: GroupCounts = {}
         """The row counts per group that have been collected for the current range."""
         self.keys_only = not self.is_selective and not self.cacheable
@@ -200,7 +211,10 @@ class ScanState:
         """The columns to decode from records. The state is always included, as it takes only one byte."""
 
     def grow(self, found: RawBatch) -> None:
-        """Adjust the size of the next batch after reading `found`, within the row and byte limits."""
+        """Choose the size of the next batch from the batch just read, `found`.
+
+        The size grows with each batch until it reaches the row limit or the byte limit.
+        """
         self.size = min(max(found.rows, self.size) * _GROWTH_FACTOR, self.settings.max_rows)
         if found.read_bytes > BATCH_BYTES // _GROWTH_FACTOR:
             self.size = max(1, min(self.size, BATCH_BYTES * found.rows // found.read_bytes))
@@ -212,11 +226,11 @@ class ScanState:
     def select_in_segments(
         self, ranged: Sequence[tuple[Segment, int, int]]
     ) -> dict[Segment, NDArray[np.int64]]:
-        """Return the indexes of the candidate rows in each segment, as `selected` does for one segment.
+        """Return, for each cached segment, the indexes of the rows that may be part of the query's result.
 
         Args:
-            ranged: Tuples ``(segment, first, last)`` of row ranges. Segments that lack a needed column are
-                omitted from the result.
+            ranged: Tuples ``(segment, first, last)`` that specify the rows to examine. Segments that lack a
+                needed column are omitted from the result.
         """
         known = [entry for entry in ranged if self.is_covered_by(entry[0])]
         if self.first is None:
@@ -364,10 +378,10 @@ def pieces(scan_state: ScanState, segments: list[Segment], lo: bytes, hi: bytes)
 
 
 def find_uncached_pieces(scan_state: ScanState, segments: list[Segment], lo: bytes, hi: bytes) -> list[Piece]:
-    """Return the pieces of ``[lo, hi)`` that a prefetch must read from the store.
+    """Return the parts of the key range ``[lo, hi)`` that a background prefetch must read from the store.
 
-    Segments that extend beyond the range are skipped, because a partial read cannot add columns to them. They
-    are also removed from `segments`.
+    `segments` lists the cache entries that overlap the range. An entry that extends beyond the range is
+    skipped and removed from the list, because reading only some of its rows cannot add a column to it.
     """
     if segments and segments[0].lo < lo:
         lo = segments.pop(0).hi
@@ -389,7 +403,10 @@ def find_uncached_pieces(scan_state: ScanState, segments: list[Segment], lo: byt
 # reading the rows (see `_tally`).
 
 _MAX_ITERATORS: Final = 48
-"""The maximum number of open iterators per range. A query that needs more reads the whole range."""
+"""The maximum number of store iterators that a scan opens for the uncached parts of one key range.
+
+If there are more uncached parts, the query reads the whole range from the store with one iterator.
+"""
 _MAX_RANGES: Final = 16
 """The maximum number of ranges per scan that use the cache. Further ranges are read from the store."""
 _MAX_FETCH_ROWS: Final = 1_024
@@ -398,9 +415,11 @@ _OUTSIDE_SAMPLE_ROWS: Final = 32
 
 _UNCACHED: Final = frozenset({"payload", "events"})
 _MAX_SPECULATIVE_MEMBERS: Final = 4
-"""The maximum number of metadata members to cache speculatively, before any query requests them."""
+"""The maximum number of metadata keys to cache as columns before any query has requested them."""
 _MIN_ROWS_PER_VALUE: Final = 2
-"""A member is cached speculatively only if its values occur in at least N rows each, on average."""
+"""The minimum average number of rows per distinct value for caching a metadata key that no query
+requested.
+"""
 _PLAIN_KEY: Final = re.compile(r"\w+")
 _NAME_TYPE: Final = pa.dictionary(pa.int8(), pa.string())
 _BY_STATE: Final = Grouping((_STATE,))
@@ -408,7 +427,10 @@ _ZEROS: Final = pa.array(np.zeros(MAX_BATCH_ROWS, np.int8))
 
 
 class CachedSource(TaskSource):
-    """A `TableSource` for tasks that uses the column cache and can return metadata members as columns."""
+    """A `TableSource` that reads tasks through the column cache.
+
+    In addition to the regular columns, it can return the value of a single metadata key as a column.
+    """
 
     def __init__(
         self, store: Store, limits: QueryLimits | None, cache: SegmentCache, extractors: ExtractorSource
@@ -431,8 +453,8 @@ class CachedSource(TaskSource):
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
         """Return the requested rows as Arrow batches, using and filling the column cache.
 
-        If the request needs only narrow columns, the batches may include rows that do not match its metadata
-        filters.
+        If the request needs only small columns (see `is_narrow`), the batches may include rows that do not
+        match the request's metadata filters.
 
         Raises:
             SqlError: If a query limit is reached or the store cannot be read.
@@ -478,9 +500,10 @@ class CachedSource(TaskSource):
         return total
 
     def _tally(self, entry: TimeRange) -> GroupCounts | None:
-        """Return the number of tasks per state in a range, computed from the namespace's counters.
+        """Return the number of tasks in each state in the range `entry`, without reading the range.
 
-        The tasks outside the range are read and subtracted. Return None if there are too many of them.
+        The result is the namespace's stored totals minus the tasks outside the range, which are read instead.
+        Return None if too many tasks are outside the range.
         """
         lo, hi = task_bounds(entry.namespace, entry.from_us, entry.to_us)
         first, last = task_bounds(entry.namespace, MIN_TIMESTAMP_US, MAX_TIMESTAMP_US + 1)
@@ -528,7 +551,7 @@ class CachedSource(TaskSource):
     def prefetch(self, ranges: tuple[TimeRange, ...], columns: tuple[str, ...]) -> Generator[int, None, None]:
         """Load `columns` into the cache for the uncached parts of `ranges`, latest tasks first.
 
-        Metadata members that later queries are likely to request are cached as well.
+        The values of metadata keys that later queries are likely to request are cached as well.
 
         Yields:
             The number of rows in each batch that was read.
@@ -634,7 +657,10 @@ class CachedSource(TaskSource):
     def _fetch_selected(
         self, scan_state: ScanState, opened: OpenedRange, piece: CachedPiece, rows: NDArray[np.int64]
     ) -> Iterator[Item]:
-        """Yield the key and record of the given segment rows, from the snapshot taken at scan start."""
+        """Fetch the tasks at the indexes `rows` of a cached segment, and yield the key and record of each.
+
+        The records are read from the store snapshot that was taken when the scan started.
+        """
         self._limits.check(piece.last - piece.first)
         self._cache.rows_found += piece.last - piece.first
         prefix = TASK + namespace_prefix(opened.namespace.encode())
@@ -674,7 +700,10 @@ class CachedSource(TaskSource):
         items: Items,
         segment: Segment,
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Read the rows of a segment that lacks needed columns from the store, and yield them as batches."""
+        """Yield the rows of a cached `segment` as batches, reading them from the store again.
+
+        This is necessary if the segment lacks a column that the scan needs.
+        """
         lo, hi = max(segment.lo, piece.lo), min(segment.hi, piece.hi)
         remaining = segment.position(hi) - segment.position(lo)
         while remaining:
@@ -793,10 +822,10 @@ class CachedSource(TaskSource):
     def _columns(
         self, scan_state: ScanState, rows: Rows, extra_names: Sequence[str] = (), *, cacheable: bool
     ) -> dict[str, pa.Array]:
-        """Decode the columns that the scan needs, and those in `extra_names`, from `rows`.
+        """Decode the columns that the scan needs, and the columns in `extra_names`, from `rows`.
 
-        If the rows will be cached (`cacheable`), other metadata members with few distinct values may be
-        included, since they cost little to extract at the same time.
+        If the rows will be cached (`cacheable`), the result may also have columns for other metadata keys
+        with few distinct values, because extracting them at the same time costs little.
         """
         wanted = dict.fromkeys((*scan_state.read, *extra_names))
         columns = {
@@ -827,10 +856,10 @@ class CachedSource(TaskSource):
             return extractor.members(metadata, legs)
 
     def _find_speculative_members(self, metadata: pa.Array, members: Sequence[str]) -> list[str]:
-        """Return the column names of other metadata members that are worth caching along with `members`.
+        """Return the column names of additional metadata keys to cache along with the requested `members`.
 
-        The names come from a sample of the documents. A dashboard's next panel is likely to query them, and
-        most of the cost is in reading the records, which is already done.
+        The keys come from a sample of the JSON documents in `metadata`. A dashboard's next query is likely to
+        use them, and caching them now is cheap because the records have already been read.
         """
         if len(metadata) < self._cache.settings.min_cached_rows or not self._cache.has_spare_capacity:
             return []

@@ -86,19 +86,22 @@ class AccessStatistics:
 
 
 _SCAN_SHARE: Final = 2
-"""One scan may fill about 1/N of the cache, so that it does not evict its own segments."""
+"""The divisor N such that one scan may fill about 1/N of the cache.
+
+The limit prevents a large scan from evicting the data that it has just cached.
+"""
 _SPARE_SHARE: Final = 4
-"""Columns are cached speculatively only while less than 1/N of the cache is in use."""
+"""The divisor N such that unrequested columns are cached only while less than 1/N of the cache is used."""
 _PREFETCH_SHARE: Final = 2
-"""Rows are prefetched only while less than 1/N of the cache is in use."""
+"""The divisor N such that rows are prefetched only while less than 1/N of the cache is used."""
 _SEGMENT_BYTES: Final = 1_000
 """The approximate memory overhead of a segment, in bytes, excluding its rows."""
 _MAX_TALLIES: Final = 4
-"""The maximum number of grouped row counts cached per segment. Each is smaller than a column."""
+"""The maximum number of GROUP BY count results that are cached with one segment."""
 _MAX_CHANGED_BUCKETS: Final = 4_096
 _PAUSE_S: Final = 0.0001
 _MAX_CHECKED_BUCKETS: Final = 64
-"""The maximum number of recently written buckets to examine when validating a cached result.
+"""The maximum number of recently written time ranges to examine when validating a cached query result.
 
 A longer search would cost more than the cached result saves.
 """
@@ -128,13 +131,16 @@ class SegmentSettings:
 
 @dataclass(slots=True, eq=False)
 class Segment:
-    """The cached columns of all tasks of one namespace whose key suffixes are in ``[lo, hi)``.
+    """An entry of the column cache, which holds decoded columns for a contiguous key range of one namespace.
+
+    The entry covers every task whose key suffix is in ``[lo, hi)``. A key suffix is the last 16 bytes of a
+    task's key, which encode its `deliver_at` and its sequence number.
 
     Attributes:
         space: The namespace, as it is encoded in keys.
-        lo: The inclusive lower bound. Bounds are compared with 16-byte key suffixes but may have any length.
+        lo: The inclusive lower bound. Bounds are compared with key suffixes but may have any length.
         hi: The exclusive upper bound.
-        places: The concatenated 16-byte key suffixes of the tasks.
+        places: The concatenated key suffixes of the tasks.
         columns: The columns by name, with rows in key order.
         size_bytes: The approximate memory usage, in bytes.
     """
@@ -153,9 +159,9 @@ class Segment:
     _tallies: dict[Grouping, GroupCounts | None] = field(default_factory=dict)
 
     def tally(self, grouping: Grouping) -> GroupCounts | None:
-        """Return the segment's row counts per group, or None if they cannot be grouped compactly.
+        """Return the number of this segment's rows in each group of `grouping`, and cache the result.
 
-        The result is cached.
+        Return None if counting is not worthwhile, for example because there are too many groups.
         """
         if grouping not in self._tallies:
             if len(self._tallies) == _MAX_TALLIES:
@@ -175,7 +181,9 @@ class Segment:
         return len(self.places) // SUFFIX_BYTES
 
     def place(self, row: int) -> bytes:
-        """Return the 16-byte key suffix of the row with the given index."""
+        """Return the last 16 bytes of the key (`deliver_at` and sequence number) of the task at index
+        `row`.
+        """
         return self.places[row * SUFFIX_BYTES : (row + 1) * SUFFIX_BYTES]
 
     def position(self, bound: bytes) -> int:
@@ -189,10 +197,12 @@ class Segment:
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class CacheFill:
-    """A handle that lets a running scan cache rows of ``[lo, hi)`` and tracks concurrent writes.
+    """A handle through which a running scan adds rows of the key range ``[lo, hi)`` to the column cache.
+
+    The handle records concurrent writes to the range, so that the scan does not cache outdated rows.
 
     Attributes:
-        touched: The key suffixes in the range that were written since the scan started.
+        touched: The last 16 bytes of each key in the range that was written since the scan started.
         cached_bytes: The number of bytes that the scan has added to the cache through this handle.
     """
 
@@ -206,23 +216,24 @@ class CacheFill:
 
 
 class _Change(NamedTuple):
-    """The time of a write (`time.monotonic`) and the value of `SegmentCache.changes` after it."""
+    """A record of one write: its `time.monotonic` time and the cache's total write count after it."""
 
     at_s: float
     number: int
 
 
 class CacheContents(NamedTuple):
-    """The cached data that outlives its store while the SQL replica is idle."""
+    """The cached columns and the state index, which stay in memory when an idle SQL replica is deleted."""
 
     segments: list[Segment]
     states: StateIndex
 
 
 class SegmentCache:
-    """A thread-safe LRU cache of decoded column segments for one store.
+    """A thread-safe LRU cache of decoded task columns for one store.
 
-    The `reading` and `changing` context managers are mutually exclusive.
+    Each entry, called a segment, covers a contiguous key range of one namespace. Scans start inside `reading`
+    and writes run inside `changing`, and the two context managers exclude each other.
     """
 
     def __init__(
@@ -242,12 +253,12 @@ class SegmentCache:
         """The number of task writes and clock adjustments since this cache was created."""
         self.retired = False
         self.states = StateIndex()
-        """The index of tasks by state. Access it only inside `reading`."""
+        """The in-memory index of tasks by state. Access it only inside a ``with cache.reading()`` block."""
         self._saved: SavedColumns | None = None
         self._changed: dict[bytes, _Change] = {}
-        """The latest write to each bucket, keyed by namespace and bucket, with the most recent last."""
+        """The latest write to each 71-minute `deliver_at` interval of each namespace, most recent last."""
         self._history_start = 0
-        """The value of `changes` up to which writes may be missing from `_changed`."""
+        """The write count (`changes`) after which the write history in `_changed` is complete."""
 
     def __len__(self) -> int:
         return len(self._used)
@@ -309,7 +320,10 @@ class SegmentCache:
             yield
 
     def load_state_index(self, store: Store) -> bool:
-        """Load the next chunk of `store` into the state index. Return False if it was already complete."""
+        """Load the next chunk of tasks from `store` into the in-memory index of tasks by state.
+
+        Return False if all tasks had already been loaded.
+        """
         with self.reading():
             has_more = self.states.read(store)
         if has_more:
@@ -338,11 +352,17 @@ class SegmentCache:
             self.clear()
 
     def changed_since(self, space: bytes, since_s: float) -> dict[tuple[int, int], float]:
-        """Return the buckets of a namespace that were written to at or after `since_s`.
+        """Return the time ranges of a namespace whose tasks were written at or after `since_s`.
+
+        Writes are tracked per 71-minute interval of `deliver_at`.
+
+        Args:
+            space: The namespace, as it is encoded in keys.
+            since_s: A time in `time.monotonic` seconds.
 
         Returns:
-            A mapping from each bucket's `deliver_at` range ``[from, to)``, in microseconds, to the
-            `time.monotonic` time of its latest write. It is sorted by range.
+            A sorted mapping from each `deliver_at` range ``[from, to)``, in microseconds, to the
+            `time.monotonic` time of the latest write to that range.
         """
         with self._lock:
             found = [
@@ -353,7 +373,7 @@ class SegmentCache:
         return {_bucket_times(bucket): changed_s for bucket, changed_s in sorted(found)}
 
     def unchanged(self, ranges: Collection[tuple[bytes, int, int]], since: int) -> bool:
-        """Return True if no task in `ranges` was written after `changes` had the value `since`.
+        """Return True if no task in `ranges` was written since the write counter `changes` was `since`.
 
         The check is conservative. It also returns False if the write history is incomplete or too long to
         search.
@@ -376,13 +396,14 @@ class SegmentCache:
             return True
 
     def cache_gaps(self, found: Mapping[bytes, Gap], since: int, farthest_us: int) -> None:
-        """Store in the state index the time ranges in which a view query found no waiting tasks.
+        """Remember the time ranges in which a query found no waiting tasks, so that later queries skip them.
 
         Args:
             found: The empty time range of each key-encoded namespace.
-            since: The value of `changes` when the search started. Namespaces written after that are skipped.
-            farthest_us: The distance from now of the query's farthest row, in microseconds. The next search
-                starts with twice this radius.
+            since: The value of the write counter `changes` when the search started. Namespaces that were
+                written to after that are ignored.
+            farthest_us: The largest difference between the current time and the time of a returned task, in
+                microseconds. The next search starts by covering twice this distance.
         """
         with self._lock:
             self.states.due_within_us = min(2 * farthest_us, MAX_TIMESTAMP_US)
@@ -454,7 +475,9 @@ class SegmentCache:
             self._evict()
 
     def restore(self, store: Store) -> None:
-        """Load the segments that an earlier process saved in `store`, and enable `save` to that store.
+        """Load the cache entries that an earlier process saved in `store`.
+
+        After this call, `save` writes cache entries to the same store.
 
         Raises:
             StorageError: If the store cannot be read.
@@ -471,7 +494,10 @@ class SegmentCache:
             self._evict()
 
     def detach(self) -> CacheContents:
-        """Return the segments and the state index for `adopt`. No query may use this cache afterward."""
+        """Return this cache's contents, so that a new cache can reuse them through `adopt`.
+
+        No query may use this cache afterward.
+        """
         with self._lock:
             contents = CacheContents(list(self._used), self.states)
             self.states = StateIndex()
@@ -482,7 +508,8 @@ class SegmentCache:
 
         Args:
             contents: The contents of a cache that matched an earlier state of the tasks.
-            changed: The buckets of all tasks that were written since that state.
+            changed: The key prefixes under which tasks were written since that state. Each prefix identifies
+                a namespace and a 71-minute interval of `deliver_at`.
         """
         with self._lock:
             self.states = contents.states
@@ -529,9 +556,10 @@ class SegmentCache:
         return rows
 
     def find_merge_columns(self, cache_fill: CacheFill, lo: bytes, hi: bytes, rows: int) -> list[str] | None:
-        """Return the columns that `rows` new rows in ``[lo, hi)`` need to merge with an adjacent segment.
+        """Return the columns that newly read rows must have to be merged into an adjacent cache entry.
 
-        Return None if there is no adjacent segment to merge with.
+        The new rows cover the key range ``[lo, hi)``, and `rows` is their number. Return None if there is no
+        adjacent entry to merge them into.
         """
         with self._lock:
             space = self._spaces.get(cache_fill.space)
@@ -613,7 +641,10 @@ class CopyView:
 
 
 class _NamespaceSegments:
-    """The disjoint segments of one namespace in key order, with their upper bounds in `ends`."""
+    """The cache entries of one namespace, sorted by their non-overlapping key ranges.
+
+    `ends` holds the upper bound of each entry's range, for binary search.
+    """
 
     __slots__ = ("ends", "segments")
 
@@ -652,14 +683,17 @@ class _NamespaceSegments:
 
 
 def _bucket_times(bucket: bytes) -> tuple[int, int]:
-    """Return the `deliver_at` range ``[from, to)`` of a bucket, in microseconds."""
+    """Return the `deliver_at` range ``[from, to)``, in microseconds, that the key prefix `bucket` covers."""
     shift = 8 * (TIME_BYTES - BUCKET_BYTES)
     number = int.from_bytes(bucket[-BUCKET_BYTES:], "big")
     return (number << shift) - BIAS, (number + 1 << shift) - BIAS
 
 
 def _detach_values(column: pa.Array) -> pa.Array:
-    """Return `column` with its values copied if necessary, so that it does not pin whole records."""
+    """Return `column` in a form that does not keep whole task records in memory.
+
+    An Arrow view column points into the records, so its values are copied. Other columns are unchanged.
+    """
     owning_type = OWNING_TYPES.get(column.type)
     return column if owning_type is None else column.cast(owning_type).cast(column.type)
 

@@ -24,13 +24,16 @@ A key holds the start of the time interval, if rows are grouped by time, followe
 """
 
 MAX_GROUPS: Final = 512
-"""The maximum number of groups per segment. With more, counting is no faster than returning rows."""
+"""The maximum number of GROUP BY groups for which a scan returns counts instead of individual rows.
+
+The limit applies to each cached segment. With more groups, counting is no faster than returning rows.
+"""
 _MAX_CODES: Final = 1 << 16
 
 
 @dataclass(slots=True, frozen=True)
 class Grouping:
-    """The grouping by which a scan counts rows.
+    """The GROUP BY key of a query for which the scan returns row counts instead of individual rows.
 
     Attributes:
         columns: The stored columns to group by.
@@ -42,11 +45,15 @@ class Grouping:
     unit: str = ""
 
     def of(self, deliver_at_us: NDArray[np.int64], columns: Mapping[str, pa.Array]) -> GroupCounts | None:
-        """Return the number of rows per group, or None if the rows cannot be grouped compactly.
+        """Count the given rows by group.
 
         Args:
             deliver_at_us: The `deliver_at` of each row in microseconds, in ascending order.
             columns: The columns of the same rows, by name.
+
+        Returns:
+            The number of rows in each group. The result is None if the rows are unsuitable for counting, for
+            example because there are too many groups or a column has an unsupported type.
         """
         parts: list[_Part] = []
         if self.unit:

@@ -71,7 +71,7 @@ class Part:
 
 
 class TopNSelector:
-    """A selector for the top N rows by one column.
+    """A helper that finds the rows for ``ORDER BY column LIMIT n`` without sorting the whole column.
 
     NULL sorts before all other values. See "Working with NULL Values" in the MySQL manual.
     """
@@ -81,10 +81,15 @@ class TopNSelector:
         self._best: list[Any] = []
         """The top non-NULL values in sort order, at most as many as the requested number of rows."""
         self._ties = self._nulls = 0
-        """The numbers of rows still to be picked that equal the last top value, and that are NULL."""
+        """How many more rows `select` may return that tie with the last of the top values, and that are
+        NULL.
+        """
 
     def search(self, parts: Sequence[Part]) -> None:
-        """Find the top N values across `parts`. Then call `select` for each part, in the same order."""
+        """Find the N values that sort first across all column slices in `parts`.
+
+        To get the matching rows, the caller must then call `select` for each slice, in the same order.
+        """
         count, descending = self._order.count, self._order.descending
         min_max = [
             [part.min_max.greatest] * part.min_max.greatest_rows

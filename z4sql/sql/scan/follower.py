@@ -60,16 +60,25 @@ _STALLED_PAUSE_S: Final = 0.02
 _SLICE_BYTES: Final = 64 << 10
 _NEVER: Final = 1 << 64
 _CATCH_UP_S: Final = 2.0
-"""The time, in seconds, that a reused copy may take to catch up. After that, a checkpoint is faster."""
+"""The time, in seconds, that a replica left by the previous SQL process may take to catch up.
+
+If it takes longer, it is discarded, because starting from a new checkpoint is faster.
+"""
 _CONTACT_REPORT_TIMEOUT_S: Final = 5 * CONTACT_INTERVAL_S
-"""The time, in seconds, without a contact report after which the peer is assumed to be cut off."""
+"""How long to wait, in seconds, for the peer's periodic report on its contact with the cluster.
+
+If no report arrives in this time, the peer is assumed to have lost contact.
+"""
 
 _log = structlog.get_logger()
 
 
 @dataclass(slots=True, eq=False)
 class _Generation:
-    """One copy of the store: a checkpoint and the entries applied to it. Its readers keep it open."""
+    """One local copy of the task store, made of a checkpoint and the log entries applied since then.
+
+    After a newer copy replaces it, this copy stays open until the last query has finished reading it.
+    """
 
     machine: TaskMachine
     segments: SegmentCache
@@ -81,13 +90,14 @@ class _Generation:
     failed: bool = False
     """Whether the store or state machine failed. The copy can still be read but no longer updated."""
     ready_from: int = 0
-    """The applied index that the copy must reach before queries may read it.
+    """The log index that the copy must have applied before queries may read it.
 
-    Clients may already have seen this index, for example through the previous SQL process.
+    Clients may already have seen the data at this index, for example through the previous SQL process.
+    Serving an older state would make their reads go back in time.
     """
     ready_by_s: float = math.inf
     is_handover_written: bool = False
-    """Whether the copy has been recorded in the handover file for the next SQL process."""
+    """Whether this copy is recorded in the file that tells the next SQL process which copy to reuse."""
     keep_files: bool = False
     """Whether to leave the copy's files on disk for the next SQL process."""
 
@@ -140,14 +150,20 @@ class FollowerCopy:
             idle_after_s: The time without queries after which the follower becomes idle, or 0 for never.
         """
         self.activity = QueryActivity()
-        """The queries that read the copy. Each must be registered here before it calls `wake`."""
+        """The tracker of queries that are reading the copy.
+
+        A query must register here before it calls `wake`.
+        """
         self.is_idle = False
         """Whether the follower has paused the change feed because no query reads the copy."""
         self._idle_after_s = idle_after_s or math.inf
         self._started_s = time.monotonic()
         self._is_waking = False
         self._idle_cache: CacheContents | None = None
-        """The contents of the column cache when the feed was paused on the current connection."""
+        """The contents of the column cache, retained for reuse while the change feed is paused.
+
+        They are discarded if the connection to the peer is lost.
+        """
         self._socket_path = socket_path
         self._handover_file = handover_file
         self._name = secrets.token_hex(8)
@@ -167,7 +183,7 @@ class FollowerCopy:
         self._peer_applied = 0
         self._pause_s = _INITIAL_BACKOFF_S
         self._unavailable_reason = ""
-        """The peer's reason for having no state to follow, or an empty string if it has state."""
+        """The reason that the peer reported for having no task data to replicate, or "" if it has data."""
 
     @property
     def applied_index(self) -> int:
@@ -223,7 +239,11 @@ class FollowerCopy:
                 self._dispose(generation)
 
     def _release(self, generation: _Generation) -> _Generation | None:
-        """Decrement the reader count. Return the generation if it is replaced and has no readers left."""
+        """Record that one reader has finished with the store copy `generation`.
+
+        Return the copy if it can now be closed, because it has been replaced and has no readers left.
+        Otherwise return None.
+        """
         with self._lock:
             generation.readers -= 1
             return generation if generation.replaced and generation.readers == 0 else None
@@ -271,12 +291,13 @@ class FollowerCopy:
         return self._generation is not None and self._generation.is_ready
 
     async def wake(self, timeout_s: float) -> None:
-        """Resume the change feed if the follower is idle, and wait for the new copy.
+        """Resume replication if it was paused for lack of queries, and wait until the new copy is ready.
 
         Concurrent callers share one checkpoint.
 
         Raises:
-            CopyUnavailable: If the peer has no state, or the copy is not ready within `timeout_s` seconds.
+            CopyUnavailable: If the peer has no task data, or the copy is not ready within `timeout_s`
+                seconds.
         """
         if self.is_idle:
             self.is_idle, self._is_waking = False, True
@@ -298,12 +319,17 @@ class FollowerCopy:
         self._is_waking = False
 
     def _request_resume(self) -> None:
-        """Request a checkpoint. Without a connection, the next handshake requests it instead."""
+        """Request a new checkpoint from the peer, so that the paused change feed resumes.
+
+        If there is no connection, do nothing, because the next handshake requests the checkpoint.
+        """
         if self._writer is not None and not self._writer.is_closing():
             self._writer.write(frame(FrameType.RESUME, self._hello().encode()))
 
     def _pause_if_unused(self, writer: asyncio.StreamWriter) -> None:
-        """Become idle if no query has read the copy for the configured time."""
+        """Request that the peer pause the change feed if no query has read the copy for the configured
+        time.
+        """
         generation = self._generation
         unused_s = min(self.activity.idle_s, time.monotonic() - self._started_s)
         if generation is None or not generation.is_ready or unused_s < self._idle_after_s:
@@ -482,12 +508,15 @@ class FollowerCopy:
         )
 
     def _on_absent(self, reason: bytes) -> None:
-        """Handle an ABSENT frame. The peer has no state, so the copy is outdated."""
+        """Discard the local copy after the peer reports, in an ABSENT frame, that it has no task data."""
         self._unavailable_reason = reason.decode()
         self._dispose_later(self._replace(None))
 
     def _on_checkpoint(self, body: bytes) -> None:
-        """Handle a CHECKPOINT frame by replacing the copy, and reuse the cached columns that are valid."""
+        """Replace the local copy with the checkpoint that the peer announces in a CHECKPOINT frame.
+
+        Cached columns that are still valid are carried over to the new copy.
+        """
         reply = decode_object(body)
         try:
             path, cluster, replica = Path(reply["path"]), str(reply["cluster"]), int(reply["replica"])
@@ -508,7 +537,9 @@ class FollowerCopy:
         _log.info("sql_replica_started", index=index, cached_segments=len(generation.segments))
 
     def _open_generation(self, path: Path, cluster: str, replica: int) -> _Generation:
-        """Open the copy at `path`, and restore its saved column cache if handover is enabled.
+        """Open the copy of the task store at `path`.
+
+        If copies are reused across restarts of the SQL process, also load the column cache saved in the copy.
 
         Raises:
             StorageError: If the store cannot be opened or read.
@@ -549,7 +580,9 @@ class FollowerCopy:
         self._replace(generation)
 
     def _open_previous_copy(self, handover_file: Path) -> _Generation:
-        """Open the copy that the handover file `handover_file` describes, and delete that file."""
+        """Open the store copy that the previous SQL process recorded in `handover_file`, and delete the
+        file.
+        """
         response = decode_object(handover_file.read_bytes())
         # Delete the file first, so that if the copy crashes this process, the next one starts with a new
         # copy.
@@ -576,7 +609,11 @@ class FollowerCopy:
         self._write_handover_file(generation)
 
     def _write_handover_file(self, generation: _Generation) -> None:
-        """Record the copy in the handover file for the next SQL process, if it is ready and undamaged."""
+        """Write the location of the store copy `generation` to a file, so that the next SQL process can reuse
+        it.
+
+        Nothing is written if the copy is damaged or has not caught up yet.
+        """
         is_usable = generation.is_ready and generation.machine.store.damage is None
         if self._handover_file is None or generation.is_handover_written or not is_usable:
             return
@@ -607,7 +644,7 @@ class FollowerCopy:
         return True
 
     async def _scrub(self, generation: _Generation) -> None:
-        """Verify the checksums of a copy that a former process left. Queries continue in the meantime."""
+        """Verify the checksums of a store copy left by the previous SQL process, without blocking queries."""
         store, path = generation.machine.store, generation.path / "scrub"
         with self._lock:
             generation.readers += 1
@@ -625,14 +662,20 @@ class FollowerCopy:
             self._dispose_later(self._release(generation))
 
     def _dispose_later(self, unused: _Generation | None) -> None:
-        """Dispose of an unused copy in a worker thread, so that its flush does not block queries."""
+        """Close an unused store copy in a worker thread, so that flushing it to disk does not block
+        queries.
+        """
         if unused is not None:
             disposal = asyncio.get_running_loop().run_in_executor(None, self._dispose, unused)
             self._disposals.add(disposal)
             disposal.add_done_callback(self._disposals.discard)
 
     def _replace(self, generation: _Generation | None) -> _Generation | None:
-        """Install `generation` as the current copy. Return the previous one if it has no readers left."""
+        """Make `generation` the store copy that new queries read.
+
+        Return the previous copy if no query is reading it, so that the caller can close it. Otherwise return
+        None.
+        """
         with self._lock:
             previous, self._generation = self._generation, generation
             if generation is not None:

@@ -31,7 +31,7 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import HEADER_BYTES, STATE_AT, State, read_header
 
 _MAX_INDEX_CHUNKS: Final = 32
-"""The maximum number of chunks that a query loads into an incomplete state index.
+"""The maximum number of chunks of tasks that one query loads into the in-memory index of tasks by state.
 
 If the index is still incomplete after that, the query also searches the store around the current time.
 """
@@ -42,9 +42,9 @@ _MIN_SKIPPED_TASKS: Final = 32
 
 
 class NearestSource:
-    """A `TableSource` for one view, which returns the tasks closest to now first.
+    """A `TableSource` for one task view, which returns the tasks whose timestamps are closest to now.
 
-    It ignores the ranges of a scan request.
+    The view determines which timestamp column is used. The time ranges of a scan request are ignored.
     """
 
     def __init__(
@@ -137,9 +137,10 @@ class NearestSource:
         return self._sorted(known | searcher.found, clock)[0]
 
     def _records(self, suffixes: Iterator[bytes]) -> dict[bytes, bytes]:
-        """Fetch the records for `suffixes`, and return by key those that are still in the view's states.
+        """Fetch task records, and return the records whose state the view shows, by store key.
 
-        Fetching stops once at least `MAX_VIEW_ROWS` records have been found.
+        `suffixes` yields task keys without their first byte. Fetching stops once at least `MAX_VIEW_ROWS`
+        records have been found.
         """
         found: dict[bytes, bytes] = {}
         while len(found) < MAX_VIEW_ROWS and (
@@ -152,7 +153,10 @@ class NearestSource:
         return found
 
     def _sorted(self, items: Mapping[bytes, bytes], clock: ClockSteps) -> tuple[list[Item], list[int]]:
-        """Return up to `MAX_VIEW_ROWS` items closest to now, and their distances in microseconds."""
+        """Return the `MAX_VIEW_ROWS` tasks in `items` whose timestamps are closest to now, closest first.
+
+        The result is a list of (key, record) pairs and a list of their distances from now, in microseconds.
+        """
         headers = decode_headers([record[:HEADER_BYTES] for record in items.values()])
         distances = compute_distances(self._view, headers, self._now_us, clock)
         order = np.argsort(distances, kind="stable")[:MAX_VIEW_ROWS]
@@ -187,7 +191,10 @@ class NearestSearch:
         self._now_us = now_us
         self._reach_us = reach_us
         self._nearest = [-distance for distance in distances]
-        """A heap of the negated distances of the closest tasks so far, with the farthest on top."""
+        """A heap of how far from now each of the closest tasks found so far is, in microseconds.
+
+        The values are negated, so that the farthest task is on top.
+        """
         heapify(self._nearest)
         self._known = known
         self._gaps = gaps
@@ -233,8 +240,9 @@ class NearestSearch:
 
     @property
     def farthest_us(self) -> int:
-        """The distance from now of the farthest result in microseconds, or `MAX_TIMESTAMP_US` until
-        `is_full`.
+        """How far from now the timestamp of the farthest task in the result is, in microseconds.
+
+        The value is `MAX_TIMESTAMP_US` while fewer than `MAX_VIEW_ROWS` tasks have been found.
         """
         return -self._nearest[0] if self.is_full else MAX_TIMESTAMP_US
 

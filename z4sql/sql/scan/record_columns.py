@@ -264,7 +264,10 @@ class Rows:
         return pa.DictionaryArray.from_arrays(pa.array(self._header["state"].astype(np.int8)), STATES)
 
     def payload_suffix(self, row: int) -> bytes:
-        """Return the 16-byte key suffix of a row's separately stored payload, which follows from its ID."""
+        """Return the last 16 bytes of the key under which the payload of the task at index `row` is stored.
+
+        These bytes encode the task's original `deliver_at` and its sequence number, as the task's ID does.
+        """
         return struct.pack(">QQ", int(self._original_deliver_at[row]) + BIAS, int(self._sequence[row]))
 
     @cached_property
@@ -387,8 +390,9 @@ MAX_SMALL_BATCH_ROWS: Final = 48
 
 
 class SmallRowBatch:
-    """A row-by-row alternative to `Rows` for small batches of 1 to `MAX_SMALL_BATCH_ROWS` (key, record)
-    pairs.
+    """A small batch of stored tasks that is converted to Arrow columns one row at a time.
+
+    For 1 to `MAX_SMALL_BATCH_ROWS` tasks, this is faster than the vectorized conversion in `Rows`.
     """
 
     def __init__(
@@ -507,9 +511,10 @@ class ExtractorSource(Protocol):
 
 
 class Extractor(Protocol):
-    """An extractor of metadata members into columns, with the same semantics as the query engine.
+    """An interface that extracts the values of given keys from task metadata, as one column per key.
 
-    Each item of `legs` is a metadata key, escaped as a JSON Pointer segment.
+    The results match those of the query engine. Each item of `legs` is a metadata key, escaped as a JSON
+    Pointer segment.
     """
 
     def members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]: ...
@@ -528,7 +533,7 @@ def trimmed(member: pa.DictionaryArray) -> pa.DictionaryArray:
 
 
 def member_key(column: str) -> str:
-    """Return the metadata key, escaped as a JSON Pointer segment, from a member column's name."""
+    """Return the metadata key whose values `column` holds, escaped as a JSON Pointer segment."""
     return column[len(MEMBER_PREFIX) :]
 
 
@@ -537,10 +542,10 @@ MAX_PYTHON_PARSED_DOCUMENTS: Final = 1_000
 
 
 def extract_members(metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
-    """Extract metadata members into dictionary-encoded columns by parsing each document in Python.
+    """Extract the values of the metadata keys `legs` by parsing each JSON document in Python.
 
-    This replaces `Extractor.members` for small batches. Each item of `legs` is a metadata key, escaped as a
-    JSON Pointer segment.
+    Return one dictionary-encoded column per key. For small batches, this is faster than `Extractor.members`.
+    Each key must be escaped as a JSON Pointer segment.
     """
     documents = list(map(json.loads, metadata.to_pylist()))
     keys = [leg.replace("~1", "/").replace("~0", "~") for leg in legs]
@@ -551,7 +556,10 @@ def extract_members(metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
 
 
 class MemberFilter:
-    """A filter on one metadata member: its value must equal `text`, or start with it if `is_prefix`."""
+    """A filter on the value of one metadata key.
+
+    The value must equal `text`, or start with `text` if `is_prefix` is True.
+    """
 
     __slots__ = ("column", "is_prefix", "text")
 

@@ -23,7 +23,10 @@ _SUFFIXES_COLUMN: Final = "places"
 """The name of the saved column that holds the key suffixes. No task column has this name."""
 _READ_OPTIONS: Final = pa.ipc.IpcReadOptions(use_threads=False)
 _WRITE_OPTIONS: Final = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
-"""Options for saving. With compression, a loaded column does not pin the buffer that it was read from."""
+"""The Arrow IPC options for saving cached columns to disk.
+
+Compression makes loading copy each column, so a column does not keep the whole read buffer in memory.
+"""
 
 
 class SavedSegment(NamedTuple):
@@ -40,7 +43,7 @@ class SavedSegment(NamedTuple):
 
 
 class SavedColumns:
-    """The cache segments that are saved in one store.
+    """The entries of the column cache that are saved in a store, so that they survive a restart.
 
     The store's tasks must not change while any method except `serialize` is running.
     """
@@ -72,7 +75,10 @@ class SavedColumns:
             yield key, SavedSegment(metadata[b"space"], metadata[b"lo"], metadata[b"hi"], places, columns)
 
     def serialize(self, segment: SavedSegment) -> bytes:
-        """Serialize a segment for `put`. Its timestamps must reflect the current clock adjustments."""
+        """Serialize a cache entry into the bytes that `put` writes to the store.
+
+        The entry's timestamps must have been converted with the cluster's current clock adjustments.
+        """
         rows = len(segment.places) // SUFFIX_BYTES
         places = pa.Array.from_buffers(pa.binary(SUFFIX_BYTES), rows, [None, pa.py_buffer(segment.places)])
         metadata = {

@@ -29,25 +29,28 @@ from z4sql.tasks.keys import BUCKET_BYTES, SUFFIX_BYTES, TASK, buckets_of, decod
 from z4sql.tasks.record import FLAG_BY_CLOCK, HEADER_BYTES, NONE, STATE_AT, Header, State, read_header
 
 NEVER: Final = np.iinfo(np.int64).max
-"""The sentinel distance from now of a task that does not belong to the view."""
+"""The value used as a task's distance from the current time if the task does not belong to the view."""
 _HEADER: Final = np.dtype(Header)
 _END: Final = bytes([TASK[0] + 1])
 _READ_CHUNK_ROWS: Final = 4_096
 """The number of tasks to load per chunk. No log entries are applied while a chunk is loaded."""
 _SEEK_ROWS: Final = 16
-"""The number of tasks that take as long to load as it takes to open a range."""
+"""The cost of opening an iterator over a key range, as the number of tasks that load in the same time."""
 _MAX_DONE_TASKS: Final = 16_384
-"""The number of most recently completed tasks to index. The limit exists as most tasks end up done."""
-_MAX_HEADERS: Final = 200_000
-"""The maximum number of indexed tasks that are not done. Above it, about the older half is evicted.
+"""The maximum number of completed tasks in the index, which retains the most recent ones.
 
-Leased tasks are never evicted.
+Most tasks eventually complete, so indexing all completed tasks would use too much memory.
+"""
+_MAX_HEADERS: Final = 200_000
+"""The maximum number of indexed tasks in states other than done.
+
+If the limit is exceeded, about half of these tasks are evicted, oldest first. Leased tasks are never evicted.
 """
 _DONE: Final = int(State.DONE)
 
 
 class Gap(NamedTuple):
-    """A `deliver_at` range without tasks that await their first attempt.
+    """A `deliver_at` range in which no task is waiting for its first attempt, so that a search can skip it.
 
     Both bounds are exclusive and in microseconds.
     """
@@ -79,17 +82,23 @@ class StateIndex:
         self.gaps: dict[bytes, Gap] = {}
         """For each key-encoded namespace, a `deliver_at` range in which no task awaits its first attempt."""
         self.due_within_us = NEVER
-        """The initial search radius for waiting tasks, in microseconds, estimated by the previous query."""
+        """How far before and after now the next search for waiting tasks starts looking, in microseconds.
+
+        The previous query estimates this value from its own result.
+        """
         self._reach_us = 0
-        """How far clock adjustments can shift a first attempt from `deliver_at`, in microseconds."""
+        """The most by which clock adjustments can move a first attempt away from `deliver_at`, in
+        microseconds.
+        """
         self.is_truncated = False
         """Whether the index is incomplete because older tasks were evicted to limit its size."""
 
     def changing(self, places: Collection[bytes]) -> None:
-        """Discard each cached `Gap` that contains one of the tasks about to be created or modified.
+        """Discard each time range that is recorded as having no waiting tasks if a task in it is being
+        written.
 
         Args:
-            places: The keys of the tasks, without their first byte.
+            places: The keys of the tasks about to be created or modified, without their first byte.
         """
         gaps = self.gaps
         if not gaps:
@@ -139,7 +148,11 @@ class StateIndex:
         return True
 
     def reload(self, changed: Collection[bytes]) -> None:
-        """Discard the tasks of the buckets that were `changed` without notice, so that `read` loads them."""
+        """Remove outdated tasks from the index, and schedule their key ranges to be loaded again by `read`.
+
+        Args:
+            changed: The key prefixes under which tasks were written while the index was not being updated.
+        """
         # `_done` has no finish times by which to merge it with later completions, so it is loaded again too.
         buckets, end = buckets_of(self._done).union(changed), BUCKET_BYTES - SUFFIX_BYTES
         self._headers = {key: header for key, header in self._headers.items() if key[:end] not in buckets}

@@ -164,7 +164,10 @@ class TaskSource:
         return (min(found), max(found)) if found else None
 
     def has_rescheduled_tasks(self, request: ScanRequest) -> bool:
-        """Return True if a requested namespace has a rescheduled task, whose key and ID disagree."""
+        """Return True if any namespace in `request` has a rescheduled task.
+
+        A rescheduled task has a new key but retains its ID, so key order may then differ from ID order.
+        """
         for namespace in dict.fromkeys(time_range.namespace for time_range in request.ranges):
             part = MOVED + namespace_prefix(namespace.encode())
             keys = self._store.keys(part, part + b"\xff" * 17)
@@ -195,10 +198,10 @@ class TaskSource:
                 iterator.close()
 
     def parts(self, request: ScanRequest, iterator: Scan | Keys) -> Iterator[list[Any]]:
-        """Read `iterator` in batches of growing size, and yield each as a list of keys or (key, record)
-        pairs.
+        """Read `iterator` in batches of growing size, and yield each batch as a list.
 
-        Records that do not contain all of the request's metadata filters (`needles`) are dropped.
+        The items are keys or (key, record) pairs, depending on the iterator. Records that do not contain
+        every byte string in `request.needles` are dropped.
         """
         items: Iterator[Any] = iter(iterator)
         size, rows = max(1, min(request.batch_rows, MAX_BATCH_ROWS)), 1
@@ -224,15 +227,19 @@ class TaskSource:
     def _scan_first(
         self, request: ScanRequest, wanted: TopN, cursor: StoreCursor
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Yield a superset of the first `wanted.count` tasks by `deliver_at` across all ranges.
+        """Yield the tasks needed for ``ORDER BY deliver_at LIMIT n`` across all of the request's ranges.
 
-        Each range is read only until its tasks sort after the top N found so far. Ties are included.
+        The output is unsorted and may include extra tasks. Each range is read only until its tasks sort after
+        the first `wanted.count` tasks found so far. Ties are included.
         """
         seek, step = (
             (cursor.seek_before, cursor.previous) if wanted.descending else (cursor.seek, cursor.next)
         )
         first: list[int] = []
-        """A heap of the top N times so far, signed so that the one that sorts last is on top."""
+        """A heap of the `deliver_at` values that sort first so far.
+
+        The values are negated for an ascending sort, so that the value that sorts last is always on top.
+        """
         found: list[_Item] = []
         for time_range in request.ranges:
             self._limits.check(0)
@@ -307,9 +314,10 @@ class TaskSource:
     def _batches(
         self, request: ScanRequest, namespace: str | None, found: Sequence[_Item], clock: ClockSteps
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Convert (key, record) pairs to one batch, or several if separate payloads would make it too large.
+        """Convert the (key, record) pairs in `found` to Arrow batches.
 
-        If `namespace` is None, each task's namespace is taken from its key.
+        The result is normally one batch. It is split if payloads that are stored under separate keys would
+        make it too large. If `namespace` is None, each task's namespace is taken from its key.
         """
         names = namespace or [key[_NAME_OFFSET:-SUFFIX_BYTES].decode() for key, _ in found]
         with_payloads = "payload" in request.columns
@@ -500,7 +508,7 @@ def build_lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
 
 
 def build_batches_table(definition: TableDefinition, store: Store) -> pa.Table:
-    """Return a table of the batches of all namespaces, with the number of members in each state."""
+    """Return a table with one row per task batch in any namespace, including its task counts by outcome."""
     clock = TaskReader(store).clock()
     rows: list[Row] = []
     batches = ((lane, lane.progress) for lane in all_lanes(store) if lane.progress is not None)

@@ -384,11 +384,24 @@ class _Ledger:
                 if is_known and final is not None and final.steps and final.over_us > leases_us[0]:
                     yield f"I5: {callback.task_id} was leased before {member.task_id} of {batch} finished"
 
+    def _is_first_try(self, delivery: Delivered) -> bool:
+        """Return True if a delivery is no retry. A retry after a lost lease can also be attempt 1."""
+        final = self._one_peer.get(delivery.task_id)
+        was_lost = final is not None and any(
+            step.kind in {"nacked", "lease_expired"} and step.at_us <= delivery.leased_us
+            for step in final.steps
+        )
+        is_repeated = any(
+            earlier.token < delivery.token and earlier.request_id == delivery.request_id
+            for earlier in self._deliveries[delivery.task_id]
+        )
+        return delivery.attempt == 1 and not was_lost and not is_repeated
+
     def disordered(self) -> Iterator[str]:
         # A log entry may contain several commands, each with its own timestamp.
         commands: dict[tuple[int, str, int], list[Delivered]] = defaultdict(list)
         for delivery in self._history.deliveries:
-            if delivery.attempt == 1 and self._lane(delivery) == _NO_LANE:
+            if self._is_first_try(delivery) and self._lane(delivery) == _NO_LANE:
                 entry = delivery.token >> SEQUENCE_BITS
                 commands[entry, delivery.consumer, delivery.leased_us].append(delivery)
         for together in commands.values():
@@ -406,7 +419,7 @@ class _Ledger:
             (
                 one
                 for one in self._history.deliveries
-                if one.attempt == 1
+                if self._is_first_try(one)
                 and one.task_id in there
                 and not (self._lane(one).limit_key or self._lane(one).after_batch)
             ),
@@ -520,7 +533,7 @@ class _Ledger:
         starts = self._history.deliveries
         for late in starts:
             priority = self._lane(late).priority
-            if not priority or late.attempt > 1 or late.task_id not in there:
+            if not priority or not self._is_first_try(late) or late.task_id not in there:
                 continue
             from_us = max(late.task_due_us, there[late.task_id]) + order_us
             meanwhile = [one for one in starts if from_us < one.leased_us < late.leased_us - order_us]

@@ -169,7 +169,7 @@ def test_peer_rejects_each_oversized_field_without_quoting_it(
         if protocol == "json" and (method.client_streaming or method.server_streaming):
             continue
         for request, path in build_cases(method.input_type, 1):
-            if path[-1].containing_type.name in ("Ack", "Nack"):
+            if path[-1].containing_type.name in ("Ack", "Nack", "Extension"):
                 continue  # They need a lease, and have their own test.
             if isinstance(request, pb.CreateTasksRequest) and not request.tasks:
                 request.tasks.add(namespace="limits")
@@ -193,9 +193,10 @@ def test_oversized_result_is_rejected_and_oversized_error_is_truncated(channel: 
         namespaces=["settled"],
         acks=[pb.Ack(lease_token=token, result=b"x" * (LIMITS["Ack"]["result"].max_bytes + 1))],
         nacks=[pb.Nack(lease_token=token, error="x" * 1_000_000, dead=True)],
+        extensions=[pb.Extension(lease_token=token, progress="é" * 513)],
     )
     settled = pb.SettleResponse.FromString(call(channel, "Queue/Settle", request)).settled
-    assert sorted(one.status for one in settled) == [0, StatusCode.INVALID_ARGUMENT.value[0]]
+    assert sorted(one.status for one in settled) == [0] + 2 * [StatusCode.INVALID_ARGUMENT.value[0]]
     stored = call(channel, "Collection/GetTask", pb.GetTaskRequest(namespace="settled", task_id=task.id))
     assert len(pb.Task.FromString(stored).last_error) == LIMITS["Nack"]["error"].max_bytes
 

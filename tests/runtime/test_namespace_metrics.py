@@ -16,7 +16,8 @@ def run_survey(survey: NamespaceSurvey, ages_s: dict[str, float]) -> list[dict[s
     for name, age_s in ages_s.items():
         survey.add(name, {"scheduled": 1}, age_s)
     survey.publish()
-    return [{one.labels["task_namespace"]: one.value for one in gauge.samples} for gauge in survey.collect()]
+    gauges = [gauge for gauge in survey.collect() if gauge.name in ("z4_tasks", "z4_oldest_due_age_seconds")]
+    return [{one.labels["task_namespace"]: one.value for one in gauge.samples} for gauge in gauges]
 
 
 def test_overdue_namespaces_beyond_the_limit_are_reported() -> None:

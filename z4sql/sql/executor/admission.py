@@ -24,10 +24,11 @@ class _User:
 
 
 class Admission:
-    """Allows ``max_concurrency`` queries to run concurrently and ``max_waiting`` more to wait.
+    """A limiter that lets ``max_concurrency`` queries run concurrently and ``max_waiting`` more wait.
 
-    A single user can take only about three quarters of each limit, because a query keeps its slot while its
-    client is not reading the results. An instance must be used from a single event loop.
+    A single user can use only about three quarters of each limit. A query holds its slot until its client has
+    read the results, so one user's slow clients could otherwise block all other users. An instance must be
+    used from a single event loop.
     """
 
     def __init__(self, max_concurrency: int, max_waiting: int) -> None:

@@ -29,11 +29,14 @@ _PERIODS: Final = TableDefinition(
 _OF_ROWS: Final = (NoDatabase, UnknownColumn, UnknownDatabase, UnknownTable, Unsupported)
 """Errors that show that an expression is not a standalone constant. The full query may still be valid."""
 _WITHOUT_VALUE: Final = frozenset({Kind.TIME, Kind.JSON})
-"""Result types that are not folded, because they have special rules for comparison with a column."""
+"""The result types that the planner does not evaluate in advance.
+
+Values of these types have special rules for comparison with a column.
+"""
 
 
 class _PeriodCatalog:
-    """A catalog that contains only the planner's period relation and none of the server's tables."""
+    """A catalog whose only table holds the time periods that the planner tests conditions against."""
 
     def databases(self) -> list[str]:
         return [_PERIODS.database]
@@ -76,10 +79,11 @@ class Evaluation:
     def compile_period_test(
         self, condition: exp.Expression, context: StatementContext
     ) -> Callable[[Sequence[Period]], list[bool]] | None:
-        """Return a function that reports, for each given period, whether ``condition`` is not FALSE.
+        """Return a function that determines in which time periods ``condition`` can be TRUE.
 
-        ``condition`` is an expression over a period's endpoints. Return None if the engine cannot evaluate it
-        or it is nondeterministic.
+        ``condition`` is an expression over a period's endpoints. For each period, the function returns False
+        if the condition is FALSE, and True otherwise. Return None instead of a function if the condition is
+        nondeterministic or the engine cannot evaluate it.
         """
         not_false = exp.Not(this=exp.Is(this=exp.Paren(this=condition), expression=exp.false()))
         select = exp.select(not_false).from_(exp.to_table(PERIOD))

@@ -55,7 +55,10 @@ _MAX_DEPENDENCIES: Final = 16
 _SMALL_RESULT_BYTES: Final = 64 << 20
 """An upper bound on the size of a result of `SMALL_RESULT_ROWS` rows, in bytes."""
 _SHORT: Final = 2 << 10
-"""The maximum length, in characters, of a statement that is planned and lowered in a few milliseconds."""
+"""The maximum length, in characters, of a statement that is compiled on the event loop.
+
+Compiling such a statement takes a few milliseconds. Longer statements are compiled in a thread.
+"""
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -121,10 +124,10 @@ class QueryService:
         self._builder = SegmentBuilder(copy, engine)
 
     def start_building(self) -> None:
-        """Start the query threads and the background builder that fills the column cache while idle.
+        """Start the query threads, and the background thread that fills the column cache between queries.
 
-        The builder runs until `close`. All threads are started up front, because there may not be enough
-        memory to start them later.
+        The background thread runs until `close`. All threads are started up front, because there may not be
+        enough memory to start them later.
         """
         together = threading.Barrier(self._settings.max_concurrency + 1)
         for _ in range(self._settings.max_concurrency):
@@ -167,13 +170,14 @@ class QueryService:
         return self._statements.find(text, modes)
 
     def try_run_sync(self, known: CachedShape, context: StatementContext) -> SmallResult | None:
-        """Run a cached query synchronously, if it only selects columns of a few rows and need not wait.
+        """Run a cached query synchronously if it only selects columns from a few rows.
 
-        This reads only the following from ``context``: the user's permissions, the session's limits and
-        consistency level, and the settings that `z4sql.sql.executor.statement_cache` uses.
+        ``context`` may be the cheaper, cached one from `Session.settings`. Only the user's permissions, the
+        session's limits and consistency level, and the settings in the statement cache key are read from it.
 
         Returns:
-            The result, or None if the query needs the normal path, which includes reporting any error.
+            The result, or None if the query does not qualify, would have to wait or fails. The caller must
+            then run the query asynchronously, which also reports any error.
         """
         limits = context.limits
         if limits.select_limit is not None or context.consistency is not Consistency.LOCAL:
@@ -203,7 +207,10 @@ class QueryService:
         return None if cells is None else SmallResult(query.lowered.columns, cells)
 
     async def run_cached(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
-        """Run a query from the statement cache, like `run`, given a match returned by `known`.
+        """Run a query from the statement cache without parsing it again.
+
+        Args:
+            known: The cache match that the `known` method returned for the query's text.
 
         Returns:
             The result set, or None if the statement must be parsed and compiled from scratch.
@@ -347,11 +354,15 @@ class QueryService:
             self._admission.release(context.user)
 
     async def _fetch_live_rows(self, planned: Plan) -> dict[str, list[dict[str, object]]]:
-        """Fetch from the peer process the rows of the live tables that the query reads."""
+        """Fetch the rows of the query's tables that exist only in the peer process, keyed by table name."""
         return {table: await self._copy.ask(table, _LIVE_TABLE_TIMEOUT_S) for table in sorted(planned.live)}
 
     async def _catch_up(self, context: StatementContext, limits: QueryLimits) -> None:
-        """Wake the copy if it is idle. For a linearizable read, also wait until it reaches the leader."""
+        """Wait until the local replica of the tasks is recent enough for the query.
+
+        Replication is resumed if it was paused for lack of queries. A linearizable read also waits until the
+        replica has applied every write that was acknowledged before this call.
+        """
         remaining_s = limits.remaining_s
         timeout_s = _STALE_TIMEOUT_S if remaining_s is None else min(remaining_s, _STALE_TIMEOUT_S)
         await self._copy.wake(timeout_s)
@@ -361,8 +372,9 @@ class QueryService:
     def _create_run(self, request: _Request, view: CopyView | None, held: ExitStack) -> QueryRun | None:
         """Create the `QueryRun` for a request, or return None if the query must be recompiled.
 
-        This method is synchronous so that all relations see the store at the same applied index. ``view`` is
-        None if the query reads no stored table. Such queries work even while the store is unavailable.
+        This method is synchronous, so that no write is applied while the query's scans are being opened.
+        ``view`` is None if the query reads no stored table. Such a query works even while the store is
+        unavailable.
         """
         context, limits, planned = request.context, request.limits, request.planned.plan
         if view is None:
@@ -446,9 +458,10 @@ class QueryService:
 
 
 def _dependencies(planned: Plan, lowered: Lowered, view: CopyView) -> Dependencies | None:
-    """Return the data that a query's result depends on, or None if the result cannot be cached.
+    """Return the task ranges that a query's result depends on, or None if the result cannot be cached.
 
-    The caller must ensure that, apart from the tasks, the result depends only on the statement cache key.
+    Call this only if the result is fully determined by the stored tasks, the query's text and the session
+    settings in the statement cache key.
     """
     tables = [use.table for use in lowered.sources.values()]
     if not lowered.steady or not all(table.bounded for table in tables):

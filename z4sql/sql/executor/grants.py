@@ -23,7 +23,7 @@ _NAMESPACES: Final = {
     "consumers": "namespace",
     "leases": "namespace",
 }
-"""The column that holds a row's namespace, keyed by table name."""
+"""The name of the column that holds a row's namespace in each table, used to filter rows by permission."""
 _PUBLIC_TABLES: Final = frozenset({"members"})
 
 

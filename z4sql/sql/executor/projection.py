@@ -53,9 +53,10 @@ class Projection:
     needles: tuple[str, ...] = ()
 
     def over(self, table: TablePlan) -> Projection | None:
-        """Return this projection with the ranges and needles of another plan for the same query.
+        """Return a copy of this projection that uses the key ranges and metadata filters of ``table``.
 
-        Return None if that plan requires different filtering.
+        ``table`` is a plan for the same query with other parameter values. Return None if that plan needs a
+        different kind of filtering.
         """
         needles = _exact_needles(table)
         if needles is None or bool(needles) != bool(self.needles):
@@ -71,7 +72,10 @@ class Projection:
 
     @property
     def can_read_directly(self) -> bool:
-        """Whether `cells` can be used, provided that the ranges turn out to contain few rows."""
+        """Whether the query is simple enough for `cells` to read its result synchronously.
+
+        `cells` can still return None if the key ranges turn out to contain too many rows.
+        """
         few = self.stop is None or self.stop <= SMALL_RESULT_ROWS
         return few and not self.needles and self.request.ids is None
 
@@ -143,10 +147,10 @@ class Projection:
 def projection(
     query: exp.Expression, planned: Plan, lowered: Lowered, context: StatementContext
 ) -> Projection | None:
-    """Return a projection that serves ``query`` from the scan alone, or None if the engine is needed.
+    """Return a `Projection` that serves ``query`` directly from the scan, or None if the engine is needed.
 
-    The predicate must be fully covered by the planned ranges and metadata needles, and any ORDER BY must
-    match the scan's order.
+    This is possible only if the key ranges and metadata substring filters fully implement the WHERE clause,
+    and any ORDER BY matches the scan's order.
     """
     if not isinstance(query, exp.Select) or len(planned.references) != 1 or len(lowered.sources) != 1:
         return None
@@ -187,13 +191,13 @@ def projection(
 
 
 def _exact_needles(table: TablePlan) -> tuple[str, ...] | None:
-    """Return the needles if finding them in the metadata is equivalent to the rest of the predicate.
+    """Return the metadata substrings that, together with the key ranges, fully implement the WHERE clause.
 
-    Return an empty tuple if the ranges alone are exact, and None if the predicate requires more.
+    Return an empty tuple if the ranges alone are sufficient, and None if the clause needs other checks.
 
-    A needle ``"k": "v"`` occurs in a flat JSON object exactly when key ``k`` has the value ``v``. This holds
-    because ``k`` starts with a letter or digit, whereas a closing quote is always followed by a colon, a
-    comma or a brace.
+    The substring ``"k": "v"`` occurs in a flat JSON object exactly when key ``k`` has the value ``v``. A
+    match cannot start at the closing quote of another string, because ``k`` starts with a letter or digit,
+    whereas a closing quote is always followed by a colon, a comma or a brace.
     """
     if table.exact:
         return ()
@@ -208,5 +212,5 @@ def _plain(column: pa.Array) -> pa.Array:
 
 
 def _constant(node: exp.Expression | None) -> int | None:
-    """Return the value of a LIMIT or OFFSET clause, if present. Lowering has rejected non-constants."""
+    """Return the value of a LIMIT or OFFSET clause, or None if it is absent. The value must be a literal."""
     return None if node is None else int(str(node.expression.this))

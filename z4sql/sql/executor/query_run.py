@@ -89,8 +89,8 @@ class QueryRun:
     def start(self, threads: ThreadPoolExecutor) -> None:
         """Start producing batches in one of ``threads``.
 
-        A ``brief`` query starts on the event loop, and often finishes in less time than a thread takes to
-        wake.
+        If the query was created with ``brief=True``, its first batches are produced on the event loop
+        instead. Such a query often finishes in less time than a thread takes to wake.
 
         Raises:
             SqlError: If no thread can be started (1135).
@@ -264,7 +264,10 @@ class QueryRun:
 
 
 def _split(batch: pa.RecordBatch) -> list[pa.RecordBatch]:
-    """Slice a large batch, because encoding it for the client makes several copies."""
+    """Split ``batch`` into slices of about `_MAX_ENCODED_BYTES` bytes.
+
+    Encoding a batch for the client copies it several times, so smaller slices reduce peak memory usage.
+    """
     if batch.num_rows < 2 or size_bytes(batch) <= _MAX_ENCODED_BYTES:
         return [batch]
     rows = max(batch.num_rows * _MAX_ENCODED_BYTES // size_bytes(batch), 1)
@@ -293,7 +296,7 @@ class ScannedRelation:
         self._first: Iterator[pa.RecordBatch] | None = source.scan(request)
 
     def close(self) -> None:
-        """Release the first scan if the engine never consumed it."""
+        """Release the scan that the constructor started, if the engine never read it."""
         self._first = None
 
     def __arrow_c_schema__(self) -> object:

@@ -44,7 +44,7 @@ class Ok:
 
 @dataclass(slots=True)
 class ResultSet:
-    """A streaming query result. ``columns`` is available immediately, and ``batches`` as produced.
+    """A streaming query result, whose rows arrive through the asynchronous iterator ``batches``.
 
     Iteration can raise `SqlError` even after it has returned some batches. A caller that stops early must
     call ``aclose`` on the iterator, which cancels the query.
@@ -59,7 +59,7 @@ class ResultSet:
     dependencies: Dependencies | None = None
     """The data that the result depends on, for result caching, or None if it is not fully known."""
     packets: Packets | None = None
-    """For a result that is sent repeatedly, a cache in which the wire layer stores the encoded response."""
+    """A cache of this result's encoded MySQL packets, or None if the result is sent only once."""
 
 
 Result = Ok | ResultSet

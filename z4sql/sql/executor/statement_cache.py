@@ -34,11 +34,12 @@ _Shape = tuple[str, Set[str]]
 
 @dataclass(slots=True, frozen=True)
 class CachedShape:
-    """A statement whose shape (its text without literals) is in the cache.
+    """A statement that matches a cached statement when the literal values of both are ignored.
 
     Attributes:
+        shape: The statement's text without its literals, and the `sql_mode` flags used to tokenize it.
         fixed: The literals that are part of the cache key.
-        values: The literals that are parameters.
+        values: The literals that are parameters, and may therefore differ from those of the cached statement.
     """
 
     shape: _Shape
@@ -51,16 +52,16 @@ class StatementCache:
 
     def __init__(self) -> None:
         self._parameters: OrderedDict[_Shape, tuple[int, ...]] = OrderedDict()
-        """The indexes of the literals that are parameters, keyed by statement shape."""
+        """The indexes of the literals that are parameters, keyed by the statement's text without literals."""
         self._compiled: OrderedDict[_Key, CompiledQuery] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._compiled)
 
     def find(self, text: str, modes: Set[str]) -> CachedShape | None:
-        """Split ``text`` into its shape and literals, or return None if the shape is not cached.
+        """Look up the statement ``text`` in the cache, ignoring the values of its literals.
 
-        The shape must have been cached under the same `sql_mode` values, ``modes``.
+        Return None if no such statement was cached under the `sql_mode` flags ``modes``.
         """
         if len(text) > _MAX_TEXT:
             return None

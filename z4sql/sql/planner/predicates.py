@@ -172,9 +172,10 @@ class Bounds:
 
     Attributes:
         region: The namespaces and time intervals that contain all matching rows.
-        ids: The IDs that a matching row can have, or None for any ID.
+        ids: The task IDs that a matching row can have, or None for any ID.
         exact: Whether the predicate is TRUE for every row in the region.
-        held: Further conditions on the time that `resolve_pending` has not yet merged into the region.
+        held: Further conditions on `deliver_at` that have not yet been converted to time intervals.
+            `resolve_pending` converts them and narrows the region.
     """
 
     region: Region = EVERYWHERE
@@ -187,7 +188,11 @@ class Bounds:
         return Bounds(self.region & other.region, ids, self.exact and other.exact, self.held + other.held)
 
     def __or__(self, other: Bounds) -> Bounds:
-        """Return the union of two bounds. Both must be `resolve_pending`, because ``held`` is dropped."""
+        """Return bounds that cover the rows of both operands.
+
+        Pass each operand through `resolve_pending` first, because its unresolved conditions (``held``) are
+        dropped.
+        """
         ids = None if self.ids is None or other.ids is None else self.ids | other.ids
         return Bounds(self.region | other.region, ids, self.exact and other.exact)
 
@@ -330,7 +335,10 @@ class Predicates:
         return _reduce_balanced([self._compare("=", node.this, value) for value in values], self._union)
 
     def _bound_by_min_max(self, node: exp.Expression, values: Sequence[exp.Expression]) -> Bounds:
-        """Bound ``node IN (values)`` by the minimum and maximum of a long list, if it has only numbers."""
+        """Return scan bounds for ``node IN (values)`` that use only the smallest and largest value.
+
+        This avoids analyzing each value of a long list. Return `UNKNOWN` unless all values are numbers.
+        """
         constants = [self._folder.fold_without_engine(value) for value in values]
         numbers = [constant.value for constant in constants if isinstance(constant, Number)]
         if len(numbers) < len(values):
@@ -344,7 +352,7 @@ class Predicates:
         return replace(_reduce_balanced([TRUE, *found], and_), exact=False)
 
     def _in_column(self, node: exp.Expression, query: exp.Expression, at: int, count: int) -> Bounds:
-        """Return the bounds for ``node`` being among the values of column ``at`` of a subquery.
+        """Return scan bounds for ``node IN (query)``, based on the values of the subquery's column ``at``.
 
         ``count`` is the subquery's number of columns.
         """
@@ -394,7 +402,7 @@ class Predicates:
     def _union_branches(
         self, choices: Sequence[Choice], bounds_for_value: Callable[[exp.Expression], Bounds]
     ) -> Bounds:
-        """Return the union of the bounds of a conditional expression's branches.
+        """Return scan bounds that cover every branch of a conditional expression such as CASE or IF().
 
         ``bounds_for_value`` returns the bounds for one branch's value.
         """
@@ -461,10 +469,10 @@ class Predicates:
         return self._values.times(node)
 
     def _union(self, left: Bounds, right: Bounds) -> Bounds:
-        """Return the bounds for the OR of two predicates.
+        """Return the scan bounds for the OR of two predicates.
 
-        If both sides have only pending time conditions, these are combined so that the engine evaluates them
-        together.
+        If both sides consist only of time conditions that have not been converted to intervals yet, the
+        conditions are combined, so that the engine evaluates them in one query.
         """
         if left is NEVER_TRUE or right is NEVER_TRUE:
             return right if left is NEVER_TRUE else left
@@ -509,7 +517,11 @@ class Predicates:
         return role if kind == "BINARY" else None
 
     def _constrain(self, subject_name: str, operator: str, constant: Constant) -> Bounds:
-        """Return the bounds for comparing an operand that `_subject` identified with a non-NULL constant."""
+        """Return the scan bounds for comparing a key column with a non-NULL constant.
+
+        ``subject_name`` is the name of the column, or "DATE" or "UNIX_TIMESTAMP" if that function is applied
+        to `deliver_at`.
+        """
         if subject_name in (NAMESPACE, ID):
             text = _as_text(constant)
             if operator != "=" or not isinstance(text, Text):
@@ -581,9 +593,10 @@ def _is_never_null(node: exp.Expression) -> bool:
 
 
 def _truth_choices(node: exp.Expression) -> list[Choice]:
-    """Return the branches of a condition that is used as a comparison operand, or [] for other nodes.
+    """Return the possible values of a condition that is itself an operand, as in ``(a > b) = 1``.
 
-    The condition is either TRUE or 0. NULL is omitted because no comparison with it is TRUE.
+    The result has the form of a conditional expression's branches: one for TRUE and one for 0. NULL is
+    omitted because no comparison with NULL is TRUE. Return an empty list if ``node`` is not a condition.
     """
     if isinstance(node, (exp.Predicate, exp.Connector, exp.Not)) or function_name(node) == "FIND_IN_SET":
         return [(node, None), (None, exp.Literal.number(0))]
@@ -591,10 +604,10 @@ def _truth_choices(node: exp.Expression) -> list[Choice]:
 
 
 def resolve_pending(found: Bounds, folder: ConstantFolder) -> Bounds:
-    """Return ``found`` with its pending time conditions (``held``) merged into its region.
+    """Convert the conditions in ``found.held`` to time intervals, and return the narrowed bounds.
 
-    The conditions are dropped if they cannot bound the time, or if the region is already bounded at both
-    ends.
+    The conditions are dropped if they cannot restrict `deliver_at`, or if ``found`` already has both a lower
+    and an upper time bound.
     """
     if not found.held:
         return found

@@ -18,9 +18,9 @@ When it is requested, one returned row can represent many rows, and the row orde
 """
 MINUTE: Final = "deliver_at by minute"
 QUARTER_HOUR: Final = "deliver_at by quarter of an hour"
-"""The name of a virtual column that holds any timestamp in the same quarter hour as deliver_at.
+"""The name of a virtual column that gives `deliver_at` with a precision of 15 minutes.
 
-`MINUTE` is the equivalent column for the same minute.
+Its value may be any timestamp in the same quarter hour. `MINUTE` is the equivalent column for one minute.
 """
 UNITS_US: Final = {QUARTER_HOUR: 900_000_000, MINUTE: 60_000_000}
 """The granularity of each coarse deliver_at column in microseconds, largest first."""
@@ -51,7 +51,7 @@ class TopN:
 
 @dataclass(slots=True, frozen=True)
 class ScanRequest:
-    """A request to read rows from a bounded table.
+    """A request to read rows from a table that is scanned by namespace and time range.
 
     Attributes:
         ranges: The ranges to read, which are disjoint and sorted.
@@ -60,9 +60,10 @@ class ScanRequest:
             non-matching rows through, so the predicate is evaluated afterward.
         ids: If set, only rows with these IDs are read.
         descending: Whether to return the newest rows first.
-        batch_rows: The size of the first batch. Later batches grow to the scan's normal size, which lets a
-            query with LIMIT stop early.
-        first: If set, the caller needs only these top rows, although the scan may return more.
+        batch_rows: The number of rows in the first batch. A small value lets a query with LIMIT stop early.
+            Later batches grow to the scan's normal size.
+        first: If set, the caller needs only the first N rows in this order, although the scan may return
+            more.
     """
 
     ranges: tuple[TimeRange, ...]
@@ -92,12 +93,15 @@ class TableSource(Protocol):
 
 
 MEMBER_PREFIX: Final = "metadata/"
-"""The prefix of virtual columns that hold one metadata member, or NULL if the member is absent.
+"""The name prefix of virtual columns that hold the value of one metadata key, or NULL if it is absent.
 
-The prefix is followed by the member's key, escaped as a JSON Pointer segment.
+The prefix is followed by the key, escaped as a JSON Pointer segment.
 """
 TRIMMED_PREFIX: Final = "trimmed metadata/"
-"""Like `MEMBER_PREFIX`, but with trailing spaces removed from the value, as string comparison requires."""
+"""The name prefix of virtual columns that hold the value of one metadata key without trailing spaces.
+
+SQL string comparisons ignore trailing spaces, so these values can be compared byte by byte.
+"""
 
 
 def member_column(leg: str) -> str:
@@ -106,5 +110,5 @@ def member_column(leg: str) -> str:
 
 
 def is_member(column: str) -> bool:
-    """Return whether ``column`` is a virtual column that holds a metadata member."""
+    """Return whether ``column`` is a virtual column that holds the value of one metadata key."""
     return column.startswith((MEMBER_PREFIX, TRIMMED_PREFIX))

@@ -27,19 +27,19 @@ _DAYS_AFTER: Final = 5 * 366
 _MAX_STATEMENT_CHARS: Final = 400
 _CONTEXT_CHARS: Final = 120
 _MAX_REPORTED_REFERENCES: Final = 4
-"""The maximum number of unbounded references that an error describes.
+"""The maximum number of table references that the error about missing filters describes.
 
-If there are more, the error includes no corrected statement.
+If more references lack a filter, the error includes no corrected statement.
 """
 
 
 @dataclass(slots=True, frozen=True)
 class UnboundedReference:
-    """A table reference that lacks required bounds.
+    """A table reference for which the query lacks a required filter on the namespace or `deliver_at`.
 
     Attributes:
-        missing: The names of the columns that lack a bound.
-        branches: The SQL text of the OR branches that lack bounds.
+        missing: The names of the columns that lack a filter.
+        branches: The SQL text of the OR branches that lack a filter.
         time: A deliver_at condition inferred from the query, if any, with ``{0}`` placeholders for a table
             prefix.
     """
@@ -145,7 +145,11 @@ def _find_time_conditions(
 
 
 def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
-    """Return error 1104 for the one or more unbounded table references in the statement ``text``."""
+    """Return the error (1104) for a statement that lacks a required namespace or time filter.
+
+    The message describes what each of ``references`` is missing and, if possible, suggests a corrected
+    version of the statement ``text``.
+    """
     first = references[0]
     message = f"Query on {first.display_name} requires a filter on {' and '.join(first.missing)}"
     if first.branches:
@@ -167,9 +171,11 @@ def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
 
 
 def _correct_statement(references: Sequence[UnboundedReference], text: str) -> tuple[str, str | None]:
-    """Return the statement with the missing bounds added, and the excerpt to show in the error.
+    """Add example conditions for the missing filters to the statement ``text``.
 
-    The excerpt is None if the statement is long and several references needed correcting.
+    Returns:
+        The corrected statement, and the excerpt of it to show in the error message. The excerpt is None if
+        the statement is long and several table references needed a filter.
     """
     text = text.rstrip(" \t\r\n;")
     parts: list[str] = []

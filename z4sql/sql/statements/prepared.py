@@ -216,7 +216,11 @@ def prepared_names(source: Statement) -> dict[int, str]:
 
 
 def as_prepared(columns: Sequence[ResultColumn], names: Mapping[int, str]) -> tuple[ResultColumn, ...]:
-    """Return `columns` with the names from `prepared_names` applied, which do not depend on bound values."""
+    """Return `columns` with the column names that were determined when the statement was prepared.
+
+    `names` maps column indexes to names, as returned by `prepared_names`. Without this step, a column whose
+    expression contains a placeholder would be named after the bound value.
+    """
     shown = list(columns)
     for place, name in names.items():
         if -len(shown) <= place < len(shown):

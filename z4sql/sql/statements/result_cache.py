@@ -19,13 +19,19 @@ _MAX_RESULT_BYTES: Final = 32 << 10
 """The maximum size of a cached result, in bytes. Larger results gain little from caching."""
 _MAX_CACHE_BYTES: Final = 32 << 20
 _WRITTEN_SHARE: Final = 4
-"""The assumed number of copies of a cached result: its columns, and its packets per client encoding."""
+"""The factor by which a cached result's size is multiplied to estimate its memory usage.
+
+It accounts for the result's columns and for the encoded packets that are cached for each client encoding.
+"""
 _ENTRY_OVERHEAD_BYTES: Final = 4 << 10
 """The approximate memory overhead of a cached result, in bytes, excluding its rows."""
 _MAX_SEEN_QUERIES: Final = 4_096
-"""The number of recent query texts to remember. A query that repeats less often is not worth caching."""
+"""The number of recent query texts to remember in order to detect repeated queries.
+
+A result is cached only if its query is seen again while the text is still remembered.
+"""
 _SETTINGS: Final = ("character_set_results", "group_concat_max_len")
-"""The variables that affect a query's rows but not its plan (`z4sql.sql.executor.statement_cache`)."""
+"""The system variables that are added to the result cache key because they affect rows but not the plan."""
 
 
 IsCurrent = Callable[[Dependencies, StatementContext], Awaitable[bool]]
@@ -71,7 +77,10 @@ class ResultCache:
         return len(self._entries)
 
     def knows(self, text: str) -> bool:
-        """Return True if a result for the query `text` may be cached under any session's settings."""
+        """Return True if the query `text` may have a cached result, regardless of session settings.
+
+        This is a cheap check to make before calling `find`.
+        """
         return self._seen.get(text, False)
 
     async def find(self, text: str, context: StatementContext, is_current: IsCurrent) -> CachedResult | None:

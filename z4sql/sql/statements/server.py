@@ -71,7 +71,9 @@ from z4sql.sql.values.types import ResultColumn, Scalar
 
 _TIME_HINT = re.compile(r"MAX_EXECUTION_TIME\s*\(\s*(\d{1,10})\s*\)", re.IGNORECASE)
 _NOT_PREPARABLE = frozenset({1064, 1146, 1054, 1049, 1046, 1290, 1235, 1295, 1305, 1116, 1117, 1436, 3170})
-"""The error codes that no parameter values can fix, and that are therefore reported at prepare time."""
+"""The error codes that are reported when a statement is prepared, because no parameter values can fix
+them.
+"""
 
 
 class Front:
@@ -419,7 +421,8 @@ class Front:
         window: tuple[int, int] | None = None,
         last_of: Callable[[pa.RecordBatch], None] | None = None,
     ) -> ObservedBatches:
-        """Wrap the batches of `result` to update the session's row count and diagnostics when they end.
+        """Wrap the batches of `result`, so that the session's row count and warnings are updated after the
+        last one.
 
         Args:
             window: For SQL_CALC_FOUND_ROWS, the half-open range of rows to return. All rows are still
@@ -506,7 +509,9 @@ class Front:
     async def _describe(
         self, session: Session, source: Statement, offsets: tuple[int, ...]
     ) -> tuple[ResultColumn, ...]:
-        """Return the result columns of a statement being prepared, or none if they cannot be determined.
+        """Return the result columns of a statement that is being prepared.
+
+        Return an empty tuple if the columns cannot be determined without the parameter values.
 
         Raises:
             SqlError: If the statement has an error that no parameter values can fix.

@@ -36,7 +36,7 @@ class _NoAccounts:
 
 
 NO_ACCOUNTS: Final[UserDirectory] = _NoAccounts()
-"""The directory of a server on which authentication is disabled."""
+"""The user directory that is used when authentication is disabled. It accepts every user name."""
 
 
 class SessionView(Protocol):
@@ -113,7 +113,7 @@ def reads_diagnostics(source: Statement) -> bool:
 
 
 _READ_SOON_MS = 20
-"""The parsing time, in milliseconds, up to which nothing is deducted from a statement's time limit."""
+"""The parsing time, in milliseconds, above which parsing counts toward a statement's time limit."""
 
 
 MAX_STATEMENTS: Final = 1024
@@ -154,7 +154,11 @@ class NamedStatements:
         return statement
 
     def meant(self, source: Statement) -> Statement:
-        """Return the prepared statement that `source` runs if it is an EXECUTE, or otherwise `source`."""
+        """Return the statement that will actually run for `source`.
+
+        For an EXECUTE of a known prepared statement, this is the prepared statement. Otherwise it is
+        `source`.
+        """
         name = source.name(1).lower() if source.word(0) == "EXECUTE" else ""
         statement = self._statements.get(name)
         return source if statement is None else statement.source

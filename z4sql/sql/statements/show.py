@@ -60,10 +60,10 @@ class _Listing:
     columns: tuple[str, ...]
     tested: int = 0
     schema: str = ""
-    """The column that holds the database name, if the listing covers a single database."""
+    """The name of the column that holds the database name, if the SHOW statement lists a single database."""
 
     def select(self, conditions: list[str], first_header: str = "") -> str:
-        """Return the SELECT for this listing, filtered by all of the SQL `conditions`.
+        """Return the SELECT that implements this SHOW statement, filtered by all of the SQL `conditions`.
 
         If `first_header` is not empty, it replaces the header of the first column.
         """
@@ -89,9 +89,9 @@ def _listings() -> dict[str, _Listing]:
 
 
 _LISTINGS: Final = _listings()
-"""The listings, keyed by the keywords that follow SHOW."""
+"""The system table and columns that implement each SHOW statement, keyed by the keywords after SHOW."""
 _SPECIAL: Final = frozenset({"TABLES", "FULL TABLES", "COLUMNS", "FULL COLUMNS", "INDEX"})
-"""The listings that `Show.show` handles separately, because their database or table must exist."""
+"""The SHOW statements that `Show.show` handles separately, to check that their database or table exists."""
 
 
 _UNFILTERED: Final = frozenset({"ENGINES", "STORAGE", "PLUGINS"})
@@ -129,7 +129,9 @@ class Show:
         self._cursor = Cursor(source, 1)
 
     def show(self) -> str | ResultSet:
-        """Parse a SHOW statement, and return an equivalent SELECT, or the result if no table holds the data.
+        """Parse a SHOW statement, and return the text of an equivalent SELECT on a system table.
+
+        If no system table holds the requested data, return the finished result set instead.
 
         Raises:
             SqlError: If the syntax is invalid (1064), a table (1146) or database (1049) is unknown, or the

@@ -42,7 +42,7 @@ _COMBINED = {
 }
 """The combination modes, and the modes that each of them implies."""
 _FIXED = frozenset({"default_week_format", "div_precision_increment"})
-"""The variables that accept only their default value, because z4 always computes results with it."""
+"""The system variables that can only be set to their default, because z4 implements no other value."""
 
 
 def validate_variable(variable: Variable, value: Scalar) -> Value:
@@ -80,8 +80,10 @@ def validate_variable(variable: Variable, value: Scalar) -> Value:
 
 
 def clamp_warning(variable: Variable, requested: Scalar, stored: Value) -> list[RaisedCondition]:
-    """Return a truncation warning if the requested number `requested` was clamped to `stored`, or an empty
-    list.
+    """Return the warnings for assigning `requested` to a system variable that stored `stored` instead.
+
+    The list has one truncation warning (1292) if a number was clamped to the variable's range. Otherwise it
+    is empty.
     """
     if not isinstance(requested, (int, float, Decimal)) or not isinstance(stored, (int, float)):
         return []

@@ -1,0 +1,201 @@
+"""Tests of typed tasks against a real peer, with workers in this process and on the command line."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from pydantic import BaseModel
+
+from z4sql.app import App, TaskPolicy, policies
+from z4sql.app.policies import PolicyReconciler
+from z4sql.client import Client, TaskFailed
+from z4sql.testing import TestCluster
+
+PATIENCE = timedelta(seconds=60)
+
+
+class Receipt(BaseModel):
+    total: int
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster(timeout_s=60) as started:
+        yield started
+
+
+@pytest.fixture
+def client(cluster: TestCluster) -> Iterator[Client]:
+    with cluster.client() as connected:
+        yield connected
+
+
+async def test_worker_runs_every_kind_of_function_under_its_declared_policy(cluster: TestCluster) -> None:
+    app = App("kinds", cluster.address)
+
+    @app.task
+    def add(*prices: int) -> Receipt:
+        return Receipt(total=sum(prices))
+
+    @app.task(process=True)
+    def find_pid() -> int:
+        return os.getpid()
+
+    @app.task(max_attempts=2, min_backoff=timedelta(0), timeout=timedelta(milliseconds=200))
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    working = asyncio.create_task(app.run_worker())
+    try:
+        assert await (await add.enqueue_async(1, 2)).wait_async(PATIENCE) == Receipt(total=3)
+        assert await find_pid.enqueue().wait_async(PATIENCE) != os.getpid()
+        from_another_language = app.client.create("kinds.add", payload=b'{"prices": [4, 5]}')
+        assert await add.get_handle(from_another_language).wait_async(PATIENCE) == Receipt(total=9)
+
+        hanging, later = hang.enqueue(), add.using(delay=timedelta(hours=1)).enqueue()
+        await later.cancel_async()
+        for handle, state, attempts in ((hanging, "dead", 2), (later, "canceled", 0)):
+            with pytest.raises(TaskFailed) as failed:
+                await handle.wait_async(PATIENCE)
+            assert (failed.value.state, (await handle.get_async()).attempts) == (state, attempts)
+    finally:
+        working.cancel()
+        with suppress(asyncio.CancelledError):
+            await working
+
+
+OLD: dict[str, TaskPolicy] = {
+    "deploy.report": {"cron": "0 3 1 1 *", "max_attempts": 3, "timeout": timedelta(seconds=9)},
+    "deploy.removed": {"cron": "0 4 1 1 *"},
+}
+NEW: dict[str, TaskPolicy] = {"deploy.report": {"cron": "0 5 1 1 *"}, "deploy.added": {"cron": "0 6 1 1 *"}}
+
+
+def list_crons(client: Client) -> dict[str, str]:
+    schedules = client.schedules.list()
+    return {item.namespace: item.cron for item in schedules if item.namespace == item.name}
+
+
+def test_old_workers_do_not_undo_a_deploy_but_take_over_after_a_rollback(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = PolicyReconciler(client, "deploy", OLD), PolicyReconciler(client, "deploy", NEW)
+    old_crons, new_crons = ({name: item["cron"] for name, item in code.items()} for code in (OLD, NEW))
+    client.schedule("deploy.removed", name="by hand", cron="0 7 1 1 *")
+    old.reconcile(force=True)
+    assert list_crons(client) == old_crons and client.namespaces.get("deploy.report").max_attempts == 3
+
+    client.schedules.pause("deploy.report")
+    new.reconcile(force=True)
+    old.reconcile()
+    old.reconcile(force=True)  # An old worker restarts.
+    assert list_crons(client) == new_crons
+    assert client.schedules.get("deploy.report").paused
+    assert client.schedules.get("deploy.removed", "by hand")
+    report, default = client.namespaces.get("deploy.report"), client.namespaces.get("deploy.added")
+    assert (report.max_attempts, report.attempt_timeout) == (default.max_attempts, default.attempt_timeout)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(policies, "CHECK_INTERVAL_S", 0.25)
+        new.reconcile()  # This is the last report of the new workers, and it expires after one second.
+    deadline_s = time.monotonic() + 60
+    while list_crons(client) != old_crons:
+        assert time.monotonic() < deadline_s
+        time.sleep(0.1)
+        old.reconcile()
+
+
+def test_newest_declarations_prevail_when_two_workers_apply_concurrently(client: Client) -> None:
+    new = PolicyReconciler(client, "race", {"race.job": {"max_attempts": 2}})
+
+    class SlowOldWorker(PolicyReconciler):
+        def _apply(self, options: dict[str, list[str]]) -> None:
+            new.reconcile(force=True)
+            super()._apply(options)
+
+    SlowOldWorker(client, "race", {"race.job": {"max_attempts": 1, "max_concurrency": 1}}).reconcile()
+    new.reconcile()
+    namespace = client.namespaces.get("race.job")
+    assert (namespace.max_attempts, namespace.max_concurrency) == (2, None)
+
+
+def test_defaults_that_removed_options_return_to_are_those_of_the_server(client: Client) -> None:
+    namespace = client.namespaces.set("untouched", ack_deadline=timedelta(seconds=5))
+    for name, default in policies._DEFAULT_SETTINGS.items():
+        assert getattr(namespace, "attempt_timeout" if name == "timeout" else name) == default, name
+
+
+MODULE = """
+from z4sql.app import App
+
+app = App("reloaded")
+
+@app.task
+def version() -> str:
+    return {version!r}
+"""
+
+
+def test_command_reloads_changed_code_and_stops_on_sigterm(
+    cluster: TestCluster, client: Client, tmp_path: Path
+) -> None:
+    def run_task() -> bytes:
+        return client.wait("reloaded.version", client.create("reloaded.version"), timeout_s=120)
+
+    (tmp_path / "jobs.py").write_text(MODULE.format(version="first"))
+    command = [sys.executable, "-P", "-m", "z4sql.app", "jobs:app", "--reload"]
+    with subprocess.Popen(command, cwd=tmp_path, env={**os.environ, "Z4_ENDPOINT": cluster.address}) as worker:
+        try:
+            assert run_task() == b'"first"'
+            deadline_s = time.monotonic() + 120
+            while run_task() != b'"the second"':
+                assert time.monotonic() < deadline_s
+                # The watcher starts after the worker, so it may have missed an earlier change.
+                (tmp_path / "jobs.py").write_text(MODULE.format(version="the second"))
+                time.sleep(1)
+        finally:
+            worker.send_signal(signal.SIGTERM)
+        assert worker.wait(60) == 0
+
+
+TYPED = """
+from datetime import timedelta
+from typing import assert_type
+from z4sql.app import App
+
+app = App("shop")
+
+@app.task(max_attempts=5, timeout=timedelta(seconds=30))
+def greet(name: str, times: int = 1) -> list[str]: return []
+
+@app.task
+async def count(name: str) -> int: return 0
+
+async def use() -> None:
+    assert_type(greet.using(delay=timedelta(1)).enqueue("Ada", times=2).wait(), list[str])
+    assert_type(await (await count.enqueue_async("Ada")).wait_async(), int)
+    assert_type(await count("Ada"), int)
+    greet.enqueue(1)  # type: ignore[arg-type]
+    greet.enqueue()  # type: ignore[call-arg]
+    await count.enqueue_async(nam="Ada")  # type: ignore[call-arg]
+    greet.using(dealy=timedelta(1))  # type: ignore[call-arg]
+    app.task(max_attempts="5")  # type: ignore[call-overload]
+"""
+
+
+def test_mypy_reports_wrong_arguments_and_options(tmp_path: Path) -> None:
+    """Strict mode fails if an ignore comment is unused, so each commented line must be an error."""
+    (tmp_path / "typed.py").write_text(TYPED)
+    command = [sys.executable, "-m", "mypy", str(tmp_path / "typed.py")]
+    checked = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
+    assert checked.returncode == 0, checked.stdout

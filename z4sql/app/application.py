@@ -1,0 +1,278 @@
+"""The registry of an application's task functions, and the worker that runs them."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import re
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import fields
+from functools import cached_property
+from typing import Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, overload
+
+from z4sql.app import policies
+from z4sql.app.capture import CapturedTasks, MemoryStore
+from z4sql.app.functions import TaskFunction, TaskStore
+from z4sql.app.policies import SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
+from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Task, Tls, TokenFile, Worker, Z4Error
+from z4sql.client.attempts import Middleware
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_MAX_NAMESPACES_PER_STREAM: Final = 100
+_log = logging.getLogger("z4sql.worker")
+
+
+class _Decorator(Protocol):
+    """The decorator that `App.task` returns if it is called with options."""
+
+    @overload
+    def __call__(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> TaskFunction[P, Coroutine[Any, Any, T], T]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> TaskFunction[P, T, T]: ...
+
+
+class _ClusterStore:
+    """A `TaskStore` that connects to the cluster on first use."""
+
+    def __init__(self, connection: dict[str, Any]) -> None:
+        self.connection = connection
+
+    @cached_property
+    def client(self) -> Client:
+        return Client(**self.connection)
+
+    def create(self, function: TaskFunction[..., Any, Any], task: NewTask) -> str:
+        return self.client.create(**{field.name: getattr(task, field.name) for field in fields(task)})
+
+    def get(self, namespace: str, task_id: str) -> Task:
+        return self.client.get(namespace, task_id)
+
+    def cancel(self, namespace: str, task_id: str) -> None:
+        self.client.cancel(namespace, task_id)
+
+    def wait(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
+        return self.client.wait(namespace, task_id, timeout_s=timeout_s)
+
+    async def wait_async(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
+        # A blocking wait would occupy a thread of the loop's executor, and could not be canceled.
+        async with AsyncClient(**self.connection) as client:
+            return await client.wait(namespace, task_id, timeout_s=timeout_s)
+
+
+class App:
+    """A set of task functions that are deployed together.
+
+    ```python
+    app = App("shop")
+
+    @app.task(max_attempts=5, timeout=timedelta(seconds=30))
+    def send_welcome(user: User) -> Receipt: ...
+
+    send_welcome.using(delay=timedelta(minutes=10)).enqueue(user)
+    ```
+
+    Run the worker with ``z4-worker MODULE:app``.
+
+    Attributes:
+        name: The name of the application.
+        functions: The registered functions, by namespace.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        endpoints: str | Sequence[str] | None = None,
+        *,
+        token: str | TokenFile | None = None,
+        tls: Tls | Literal[False] | None = None,
+        middleware: Sequence[Middleware] = (),
+    ) -> None:
+        """Create an application without functions. It connects when it is first used.
+
+        Args:
+            name: The prefix of the namespaces, which consists of letters, digits, hyphens and underscores.
+                Each code base needs its own name, because its workers manage the schedules under that name.
+            endpoints: The addresses of one or more peers (default: as for `Client`).
+            token: The access token (default: as for `Client`).
+            tls: The TLS configuration (default: as for `Client`).
+            middleware: The middleware around every attempt (default: none). See `Worker`.
+
+        Raises:
+            ValueError: `name` is invalid.
+        """
+        if not re.fullmatch(r"[\w-]+", name):
+            raise ValueError(f"name: must consist of letters, digits, hyphens and underscores, got {name!r}")
+        self.name = name
+        self.functions: dict[str, TaskFunction[..., Any, Any]] = {}
+        self._middleware = tuple(middleware)
+        self._cluster = _ClusterStore({"endpoints": endpoints, "token": token, "tls": tls})
+        self.store: TaskStore = self._cluster
+
+    @property
+    def client(self) -> Client:
+        """The client that the application uses, for all other calls to the cluster."""
+        return self._cluster.client
+
+    @overload
+    def task(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> TaskFunction[P, Coroutine[Any, Any, T], T]: ...
+
+    @overload
+    def task(self, function: Callable[P, T], /) -> TaskFunction[P, T, T]: ...
+
+    @overload
+    def task(self, *, name: str = "", process: bool = False, **policy: Unpack[TaskPolicy]) -> _Decorator: ...
+
+    def task(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        name: str = "",
+        process: bool = False,
+        **policy: Unpack[TaskPolicy],
+    ) -> Any:
+        """Register a function as a task. Use this as ``@app.task`` or ``@app.task(OPTIONS)``.
+
+        Args:
+            function: The function, which may be async. A synchronous function runs in a thread.
+            name: The name of the task (default: the name of the function). Its namespace is ``APP.NAME``.
+            process: Whether the function runs in a child process, which a timeout or a cancellation can kill
+                (default: False).
+            **policy: The retry policy, limits and schedule. See `TaskPolicy`.
+
+        Returns:
+            The `TaskFunction`, or a decorator that returns it.
+
+        Raises:
+            TypeError: An option is unknown, the function is a generator, or it has both a schedule and
+                required parameters.
+            ValueError: Another function has the same name.
+        """
+        if unknown := policy.keys() - TaskPolicy.__optional_keys__:
+            known = ", ".join(sorted({"name", "process", *TaskPolicy.__optional_keys__}))
+            raise TypeError(f"unknown option {min(unknown)!r} for @app.task; the options are {known}")
+
+        def register(function: Callable[..., Any]) -> TaskFunction[..., Any, Any]:
+            namespace = f"{self.name}.{name or function.__name__}"
+            if namespace in self.functions:
+                raise ValueError(f"two functions are named {namespace}; pass name= to @app.task for one of them")
+            _check_function(function, namespace, policy)
+            self.functions[namespace] = TaskFunction(self, function, namespace, policy, process)
+            return self.functions[namespace]
+
+        return register if function is None else register(function)
+
+    @contextmanager
+    def capture(self) -> Iterator[CapturedTasks]:
+        """Record the tasks that any thread enqueues, instead of sending them. No server is needed.
+
+        Yields:
+            The list of captured tasks, which can also run them.
+        """
+        memory = MemoryStore(self._middleware)
+        previous, self.store = self.store, memory
+        try:
+            yield memory.tasks
+        finally:
+            self.store = previous
+
+    async def run_worker(
+        self,
+        *,
+        concurrency: int = 10,
+        only: Sequence[str] = (),
+        apply_policies: bool = True,
+        signals: bool = False,
+    ) -> None:
+        """Apply the declared policies and schedules, and then run tasks until this coroutine is canceled.
+
+        Args:
+            concurrency: The maximum number of tasks that run concurrently (default: 10). It applies separately
+                to threads, async functions and processes, and to every 100 functions of each kind.
+            only: The names of the functions to run (default: all).
+            apply_policies: Whether to apply the policies and schedules, which requires the ``operate`` role
+                (default: True).
+            signals: Whether SIGTERM and SIGINT stop the worker gracefully (default: False).
+
+        Raises:
+            ValueError: The application has no functions, or a name in `only` is unknown.
+            Z4Error: The cluster is unreachable at startup, or rejects the worker or a policy.
+        """
+        worker = self._build_worker(concurrency, only)
+        reconciler = await asyncio.to_thread(self._apply_policies) if apply_policies else None
+        reconciling = None if reconciler is None else asyncio.create_task(_keep_reconciling(reconciler))
+        try:
+            await worker.run_async(signals=signals)
+        finally:
+            if reconciling is not None:
+                reconciling.cancel()
+
+    def _build_worker(self, concurrency: int, only: Sequence[str]) -> Worker:
+        selected = {f"{self.name}.{name}" for name in only} or self.functions.keys()
+        if unknown := selected - self.functions.keys():
+            raise ValueError(f"unknown task {min(unknown)}; the tasks are {', '.join(self.functions)}")
+        if not selected:
+            raise ValueError(f"the app {self.name} has no tasks; import the modules that define them")
+        pools: dict[tuple[bool, bool], list[str]] = defaultdict(list)
+        for namespace in sorted(selected):
+            function = self.functions[namespace]
+            function.serializer  # noqa: B018 - Report invalid annotations now, and not in the first attempt.
+            pools[function.is_async, function.runs_in_process].append(namespace)
+        worker = Worker(**self._cluster.connection, middleware=self._middleware)
+        for (is_async, process), namespaces in pools.items():
+            for start in range(0, len(namespaces), _MAX_NAMESPACES_PER_STREAM):
+                served = namespaces[start : start + _MAX_NAMESPACES_PER_STREAM]
+                register = worker.handler(served, concurrency=concurrency, process=process)
+                register(self._handle_async if is_async else self._handle)
+        return worker
+
+    def _handle(self, task: Task) -> bytes:
+        return self.functions[task.namespace].handle(task)
+
+    async def _handle_async(self, task: Task) -> bytes:
+        return await self.functions[task.namespace].handle_async(task)
+
+    def _apply_policies(self) -> PolicyReconciler | None:
+        """Apply the policies, and return their reconciler unless there are none and access is denied."""
+        declared = {namespace: function.policy for namespace, function in self.functions.items()}
+        reconciler = PolicyReconciler(self.client, self.name, declared)
+        try:
+            reconciler.reconcile(force=True)
+        except AccessDenied as error:
+            if not any(declared.values()):
+                return None
+            error.add_note(
+                f"Applying policies and schedules requires the operate role for {self.name}.*. Grant that role, "
+                "or start this worker with --no-apply-policies."
+            )
+            raise
+        return reconciler
+
+
+async def _keep_reconciling(reconciler: PolicyReconciler) -> None:
+    while True:
+        await asyncio.sleep(policies.CHECK_INTERVAL_S)
+        try:
+            await asyncio.to_thread(reconciler.reconcile)
+        except Z4Error as error:
+            _log.warning("policies_not_applied error=%s", error)
+
+
+def _check_function(function: Callable[..., Any], namespace: str, policy: TaskPolicy) -> None:
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"{namespace} must not be a generator function, because its body would never run")
+    if SCHEDULE_OPTIONS.intersection(policy):
+        try:
+            inspect.signature(function).bind()
+        except TypeError as error:
+            raise TypeError(f"{namespace} has a schedule, so it must work without arguments: {error}") from None

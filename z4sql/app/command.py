@@ -1,0 +1,84 @@
+"""The ``z4-worker`` command, which imports an `App` and runs its tasks."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import os
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+
+from z4sql.app.application import App
+from z4sql.client import Z4Error
+
+_log = logging.getLogger("z4sql.worker")
+
+
+def build_parser() -> argparse.ArgumentParser:
+    """Return the parser of the command line."""
+    parser = argparse.ArgumentParser(
+        prog="z4-worker",
+        description="Run the tasks of an application. The worker connects to Z4_ENDPOINT unless the App names "
+        "its endpoints. SIGTERM and Ctrl-C let running tasks finish, and a second signal cancels them.",
+        epilog="example: z4-worker shop.tasks:app --reload",
+    )
+    add = parser.add_argument
+    add("target", metavar="MODULE:APP", help="module and variable of the App (default variable: app)")
+    add("-c", "--concurrency", type=int, default=10, metavar="N", help="concurrent tasks (default: 10)")
+    add("--only", nargs="+", default=(), metavar="TASK", help="names of the tasks to run (default: all)")
+    add("--reload", action="store_true", help="restart when a Python file in the current directory changes")
+    add("--no-apply-policies", action="store_true", help="leave retry policies and schedules unchanged")
+    levels = ("debug", "info", "warning", "error")
+    add("--log-level", choices=levels, default="info", help="minimum level to log (default: info)")
+    return parser
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run the command with `arguments`, which default to those of the process."""
+    options = build_parser().parse_args(arguments)
+    if not options.reload:
+        _run(options)
+        return
+    try:
+        import watchfiles
+    except ModuleNotFoundError:
+        sys.exit("z4-worker: --reload requires the watchfiles package; install it with: pip install watchfiles")
+    watchfiles.run_process(".", target=_run, args=(options,), watch_filter=watchfiles.PythonFilter())
+
+
+def _run(options: argparse.Namespace) -> None:
+    app = _import_app(options.target)
+    # This has no effect if the application has configured logging itself.
+    logging.basicConfig(level=options.log_level.upper(), format="%(asctime)s %(levelname)s %(name)s %(message)s")
+    _log.info("worker_starting app=%s tasks=%s", app.name, ",".join(options.only or app.functions))
+    running = app.run_worker(
+        concurrency=options.concurrency,
+        only=options.only,
+        apply_policies=not options.no_apply_policies,
+        signals=True,
+    )
+    try:
+        asyncio.run(running)
+    except (Z4Error, ValueError) as error:
+        sys.exit("\n".join([f"z4-worker: {error}", *getattr(error, "__notes__", ())]))
+    except KeyboardInterrupt:
+        sys.exit(130)
+
+
+def _import_app(target: str) -> App:
+    module_name, _, variable = target.partition(":")
+    if not all(part.isidentifier() for part in module_name.split(".")) or module_name.endswith(".py"):
+        sys.exit(f"z4-worker: invalid target {target!r}; name a module and not a file, as in shop.tasks:app")
+    sys.path.insert(0, os.getcwd())
+    try:
+        module = import_module(module_name)
+    except ModuleNotFoundError as error:
+        if not f"{module_name}.".startswith(f"{error.name}."):
+            raise
+        sys.exit(f"z4-worker: module {module_name!r} not found; run the command in your project's directory")
+    app = getattr(module, variable or "app", None)
+    if not isinstance(app, App):
+        sys.exit(f"z4-worker: module {module_name!r} has no z4sql.app.App named {variable or 'app'!r}")
+    return app

@@ -1,0 +1,246 @@
+"""Task functions, and the handles of the tasks that they enqueue."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from copy import copy
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import cached_property, update_wrapper
+from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack
+
+from z4sql.app.policies import TaskPolicy
+from z4sql.app.serialization import Serializer
+from z4sql.client import Dead, NewTask, Retry, Task
+
+P = ParamSpec("P")
+CallT = TypeVar("CallT")
+"""The type that a direct call returns. For an async function, it is a coroutine."""
+ResultT = TypeVar("ResultT")
+
+
+class EnqueueOptions(TypedDict, total=False):
+    """The options of `TaskFunction.using`. `NewTask` describes each of them."""
+
+    delay: timedelta
+    deliver_at: datetime
+    expire_at: datetime
+    metadata: Mapping[str, str]
+    request_id: str
+    priority: int
+    group: str
+    limit_key: str
+    unique_key: str
+    unique_for: timedelta
+    on_existing: str
+    batch: str
+    after_batch: str
+
+
+class TaskStore(Protocol):
+    """The place where an application's tasks are created: a cluster, or memory during a test."""
+
+    def create(self, function: TaskFunction[..., Any, Any], task: NewTask) -> str:
+        """Create a task of `function`, and return its ID."""
+
+    def get(self, namespace: str, task_id: str) -> Task:
+        """Return the current state of a task."""
+
+    def cancel(self, namespace: str, task_id: str) -> None:
+        """Cancel a task."""
+
+    def wait(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
+        """Return the encoded result of a task once it is done."""
+
+    async def wait_async(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
+        """Return the result of `wait` without blocking the event loop."""
+
+
+class StoreOwner(Protocol):
+    """The part of an `App` that its functions use."""
+
+    store: TaskStore
+
+
+@dataclass(frozen=True)
+class TaskHandle(Generic[ResultT]):
+    """A reference to an enqueued task.
+
+    Attributes:
+        namespace: The namespace of the task.
+        id: The ID of the task. `TaskFunction.get_handle` turns it into a handle again.
+    """
+
+    namespace: str
+    id: str
+    _store: TaskStore
+    _serializer: Serializer
+
+    def __repr__(self) -> str:
+        return f"<TaskHandle {self.namespace} {self.id}>"
+
+    def wait(self, timeout: timedelta | None = None) -> ResultT:
+        """Wait until the task is done.
+
+        Args:
+            timeout: The maximum time to wait (default: no limit).
+
+        Returns:
+            The function's return value.
+
+        Raises:
+            TaskFailed: The task is dead, canceled or expired.
+            WaitTimeout: The task did not finish within `timeout`.
+            NotFound: The task does not exist, for example because its retention has expired.
+        """
+        data = self._store.wait(self.namespace, self.id, _to_seconds(timeout))
+        result: ResultT = self._serializer.decode_result(data)
+        return result
+
+    async def wait_async(self, timeout: timedelta | None = None) -> ResultT:  # noqa: ASYNC109
+        """Return the result of `wait` without blocking the event loop."""
+        data = await self._store.wait_async(self.namespace, self.id, _to_seconds(timeout))
+        result: ResultT = self._serializer.decode_result(data)
+        return result
+
+    def cancel(self) -> None:
+        """Cancel the task. If it is running, its worker cancels the attempt.
+
+        Raises:
+            PreconditionFailed: The task has already finished.
+            NotFound: The task does not exist.
+        """
+        self._store.cancel(self.namespace, self.id)
+
+    async def cancel_async(self) -> None:
+        """Run `cancel` without blocking the event loop."""
+        await asyncio.to_thread(self.cancel)
+
+    def get(self) -> Task:
+        """Return the task, with its state, attempts, progress and last error.
+
+        Raises:
+            NotFound: The task does not exist.
+        """
+        return self._store.get(self.namespace, self.id)
+
+    async def get_async(self) -> Task:
+        """Return the result of `get` without blocking the event loop."""
+        return await asyncio.to_thread(self.get)
+
+
+class TaskFunction(Generic[P, CallT, ResultT]):
+    """A function that `App.task` has registered. Calling it runs the function directly.
+
+    Attributes:
+        namespace: The namespace of its tasks, which is ``APP.FUNCTION``.
+        policy: The declared retry policy and schedule.
+        is_async: Whether the function is a coroutine function.
+        runs_in_process: Whether workers run the function in a child process.
+    """
+
+    def __init__(
+        self, app: StoreOwner, function: Callable[P, CallT], namespace: str, policy: TaskPolicy, process: bool
+    ) -> None:
+        update_wrapper(self, function)
+        self.namespace = namespace
+        self.policy = policy
+        self.is_async = inspect.iscoroutinefunction(function)
+        self.runs_in_process = process
+        self._app = app
+        self._function = function
+        self._options: EnqueueOptions = {}
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> CallT:
+        """Return the result of calling the function, without creating a task."""
+        return self._function(*args, **kwargs)
+
+    def __repr__(self) -> str:
+        return f"<TaskFunction {self.namespace}>"
+
+    @cached_property
+    def serializer(self) -> Serializer:
+        """The JSON format of the function. It is built on first use, when forward references resolve."""
+        return Serializer(self._function)
+
+    def using(self, **options: Unpack[EnqueueOptions]) -> Self:
+        """Return a copy of this function that enqueues with the given options.
+
+        Args:
+            **options: The options of the task, such as ``delay`` or ``unique_key``. See `EnqueueOptions`.
+
+        Raises:
+            TypeError: An option is unknown.
+        """
+        if unknown := options.keys() - EnqueueOptions.__optional_keys__:
+            known = ", ".join(sorted(EnqueueOptions.__optional_keys__))
+            raise TypeError(f"unknown option {min(unknown)!r} for using(); the options are {known}")
+        configured = copy(self)
+        configured.serializer = self.serializer
+        configured._options = self._options | options
+        return configured
+
+    def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[ResultT]:
+        """Create a task that calls the function with these arguments.
+
+        Args:
+            *args: The function's positional arguments.
+            **kwargs: The function's keyword arguments.
+
+        Returns:
+            The handle of the task, once a majority of the cluster has stored it.
+
+        Raises:
+            TypeError: An argument is missing, unknown or invalid, or cannot be stored as JSON.
+            Z4Error: The cluster did not create the task. See `AsyncClient.create`.
+        """
+        payload = self.serializer.encode_arguments(args, kwargs)
+        task = NewTask(self.namespace, payload=payload, **self._options)
+        return self.get_handle(self._app.store.create(self, task))
+
+    async def enqueue_async(self, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[ResultT]:
+        """Return the result of `enqueue` without blocking the event loop."""
+        return await asyncio.to_thread(self.enqueue, *args, **kwargs)
+
+    def get_handle(self, task_id: str) -> TaskHandle[ResultT]:
+        """Return the handle of the task with the ID `task_id`, without checking that it exists."""
+        return TaskHandle(self.namespace, task_id, self._app.store, self.serializer)
+
+    def handle(self, task: Task) -> bytes:
+        """Run one attempt of a synchronous function, and return its encoded result."""
+        arguments = self._decode(task)
+        result = self._function(*arguments.args, **arguments.kwargs)
+        with _failing_permanently():
+            return self.serializer.encode_result(result)
+
+    async def handle_async(self, task: Task) -> bytes:
+        """Run one attempt of an async function, and return its encoded result."""
+        arguments = self._decode(task)
+        result = await self._function(*arguments.args, **arguments.kwargs)  # type: ignore[misc]  # `is_async`
+        with _failing_permanently():
+            return self.serializer.encode_result(result)
+
+    def _decode(self, task: Task) -> inspect.BoundArguments:
+        try:
+            return self.serializer.decode_arguments(task.payload)
+        except (TypeError, ValueError) as error:
+            # During a deploy, a worker with newer code may accept these arguments.
+            raise Retry(f"cannot decode the arguments: {error}") from error
+
+
+@contextmanager
+def _failing_permanently() -> Iterator[None]:
+    """Mark the task dead if its result is invalid, because a retry would repeat the function's effects."""
+    try:
+        yield
+    except (TypeError, ValueError) as error:
+        raise Dead(f"the function finished, but its result is invalid: {error}") from error
+
+
+def _to_seconds(timeout: timedelta | None) -> float | None:
+    if timeout is not None and not isinstance(timeout, timedelta):
+        raise TypeError(f"timeout: must be a timedelta, got {type(timeout).__name__}")
+    return None if timeout is None else timeout.total_seconds()

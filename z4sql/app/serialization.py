@@ -1,0 +1,140 @@
+"""Converts the arguments and the result of a task function to and from JSON."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Callable, Mapping
+from types import GenericAlias
+from typing import Any, get_type_hints
+
+
+class _PlainConverter:
+    """Passes JSON values through unchanged. It is used if pydantic is not installed."""
+
+    def validate(self, value: Any) -> Any:
+        return value
+
+    def dump(self, value: Any) -> Any:
+        return value
+
+    def load(self, value: Any) -> Any:
+        return value
+
+
+class _PydanticConverter(_PlainConverter):
+    """Validates values against a type annotation, and converts them to and from JSON values."""
+
+    def __init__(self, annotation: Any) -> None:
+        from pydantic import TypeAdapter
+
+        self._adapter: TypeAdapter[Any] = TypeAdapter(annotation)
+
+    def validate(self, value: Any) -> Any:
+        return self._adapter.validate_python(value)
+
+    def dump(self, value: Any) -> Any:
+        return self._adapter.dump_python(value, mode="json", by_alias=True, round_trip=True, warnings="error")
+
+    def load(self, value: Any) -> Any:
+        # Strict models accept a timestamp or a UUID as a string only in JSON mode.
+        return self._adapter.validate_json(json.dumps(value))
+
+
+class Serializer:
+    """The JSON format of one function: an object of arguments by parameter name, and a result."""
+
+    def __init__(self, function: Callable[..., object]) -> None:
+        """Prepare the converters for the annotations of `function`.
+
+        Raises:
+            NameError: An annotation names a type that is not defined at run time.
+            TypeError: pydantic cannot convert an annotated type.
+        """
+        self._signature = inspect.signature(function)
+        try:
+            self._converters = _build_pydantic_converters(function, self._signature)
+        except ModuleNotFoundError as error:
+            if error.name != "pydantic":
+                raise
+            self._converters = dict.fromkeys((*self._signature.parameters, "return"), _PlainConverter())
+
+    def encode_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
+        """Return the payload of a call. Omitted arguments take the defaults of the worker's code.
+
+        Raises:
+            TypeError: The arguments do not match the signature, or one of them is invalid or would reach the
+                worker with a different value.
+        """
+        encoded = {}
+        for name, value in self._signature.bind(*args, **kwargs).arguments.items():
+            converter = self._converters[name]
+            is_variadic = self._signature.parameters[name].kind is inspect.Parameter.VAR_POSITIONAL
+            try:
+                valid = converter.validate(list(value) if is_variadic else value)
+                encoded[name] = converter.dump(valid)
+                # Serialization can silently lose data, such as a secret or the fields of a subclass.
+                if converter.load(json.loads(_to_json(encoded[name]))) != valid:
+                    raise ValueError("converting it to JSON and back changes its value")
+            except (TypeError, ValueError) as error:
+                raise TypeError(
+                    f"invalid argument {name!r}: {error}\nPass plain JSON values, or install pydantic and "
+                    "annotate the parameter with the exact type of the argument."
+                ) from error
+        return _to_json(encoded)
+
+    def decode_arguments(self, payload: bytes) -> inspect.BoundArguments:
+        """Return the arguments in `payload`. An empty payload has no arguments.
+
+        Raises:
+            TypeError: The payload is not a JSON object, or its members do not match the signature.
+            ValueError: The payload is not JSON, or an argument is invalid.
+        """
+        members = json.loads(payload or b"{}")
+        if not isinstance(members, dict):
+            raise TypeError("the payload must be a JSON object of arguments by parameter name")
+        if unknown := members.keys() - self._signature.parameters.keys():
+            raise TypeError(f"unknown argument {min(unknown)!r}")
+        bound = self._signature.bind_partial()
+        for name, value in members.items():
+            try:
+                bound.arguments[name] = self._converters[name].load(value)
+            except ValueError as error:
+                raise ValueError(f"invalid argument {name!r}: {error}") from error
+        bound.apply_defaults()
+        return self._signature.bind(*bound.args, **bound.kwargs)
+
+    def encode_result(self, result: object) -> bytes:
+        """Return a result as JSON, or as empty bytes if it is None.
+
+        Raises:
+            TypeError: The result cannot be represented as JSON.
+            ValueError: The result does not match the return annotation.
+        """
+        converter = self._converters["return"]
+        value = converter.dump(converter.validate(result))
+        return b"" if value is None else _to_json(value)
+
+    def decode_result(self, data: bytes) -> Any:
+        """Return the result that `encode_result` encoded as `data`."""
+        return self._converters["return"].load(json.loads(data or b"null"))
+
+
+def _build_pydantic_converters(
+    function: Callable[..., object], signature: inspect.Signature
+) -> dict[str, _PlainConverter]:
+    import pydantic  # noqa: F401 - Without pydantic, the annotations need not be resolvable.
+
+    hints = get_type_hints(function, include_extras=True)
+    annotations = {"return": hints.get("return", Any)}
+    for name, parameter in signature.parameters.items():
+        annotations[name] = hints.get(name, Any)
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            annotations[name] = GenericAlias(list, annotations[name])
+        elif parameter.kind is parameter.VAR_KEYWORD:
+            annotations[name] = GenericAlias(dict, (str, annotations[name]))
+    return {name: _PydanticConverter(annotation) for name, annotation in annotations.items()}
+
+
+def _to_json(value: object) -> bytes:
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()

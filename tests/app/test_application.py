@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import runpy
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from fastapi.testclient import TestClient
 from pydantic import BaseModel
 
 from z4sql.app import App, TaskPolicy, policies
@@ -199,3 +201,12 @@ def test_mypy_reports_wrong_arguments_and_options(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mypy", str(tmp_path / "typed.py")]
     checked = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout
+
+
+def test_fastapi_example_enqueues_its_task() -> None:
+    example = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "fastapi" / "shop.py"))
+    user = {"name": "Ada", "email": "ada@example.com"}
+    with example["app"].capture() as tasks:
+        assert TestClient(example["api"]).post("/users", json=user).json() == {"task_id": tasks[0].id}
+        assert tasks[0].arguments == {"user": example["User"](**user)}
+        tasks.run_all()

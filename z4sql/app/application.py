@@ -24,7 +24,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _MAX_NAMESPACES_PER_STREAM: Final = 100
-_log = logging.getLogger("z4sql.worker")
+_log = logging.getLogger("z4.worker")
 
 
 class _Decorator(Protocol):

@@ -13,7 +13,7 @@ from importlib import import_module
 from z4sql.app.application import App
 from z4sql.client import Z4Error
 
-_log = logging.getLogger("z4sql.worker")
+_log = logging.getLogger("z4.worker")
 
 
 def build_parser() -> argparse.ArgumentParser:

@@ -1,0 +1,1 @@
+"""A Django project that sends a welcome email in the background."""

@@ -1,0 +1,47 @@
+"""The tasks and signal receivers of the test project."""
+
+from django.contrib.contenttypes.models import ContentType
+
+from z4sql.contrib.django.framework import signals
+
+try:
+    from django.tasks import task
+except ImportError:
+    from django_tasks import task
+
+
+@task
+def add(first, second=0):
+    return first + second
+
+
+@task(queue_name="mail")
+async def echo(value):
+    return value
+
+
+@task(takes_context=True)
+def fail(context, times):
+    if context.attempt <= times:
+        raise KeyError(f"attempt {context.attempt}")
+    return context.attempt
+
+
+@task
+def count_rows(label):
+    return ContentType.objects.filter(app_label=label).count()
+
+
+@task
+def return_too_much():
+    return "x" * 100_000
+
+
+def record(signal, task_result, **_):
+    (name,) = (name for name in ("enqueued", "started", "finished") if getattr(signals, f"task_{name}") is signal)
+    with open("signals.log", "a") as log:
+        print(name, task_result.id, task_result.status, file=log)
+
+
+for each in (signals.task_enqueued, signals.task_started, signals.task_finished):
+    each.connect(record)

@@ -1,0 +1,12 @@
+"""The settings of the Django project that `tests/contrib/test_django.py` runs."""
+
+SECRET_KEY = "test"
+INSTALLED_APPS = ["z4sql.contrib.django", "django.contrib.contenttypes"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "test.sqlite3"}}
+TASKS = {
+    "default": {
+        "BACKEND": "z4sql.contrib.django.backend.Z4Backend",
+        "QUEUES": ["default", "mail"],
+        "OPTIONS": {"MAX_ATTEMPTS": 2},
+    }
+}

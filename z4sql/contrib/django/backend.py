@@ -1,0 +1,271 @@
+"""Stores Django tasks in z4, reads their results, and runs their attempts.
+
+A queue is a namespace. The metadata of a task names its function, and the payload holds its arguments as JSON.
+The ID of a result is the task's unique key, because it must exist before the transaction commits.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import traceback
+import uuid
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from functools import cache, partial
+from typing import Any, Final
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import close_old_connections, connections, transaction
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from z4sql.client import Client, Dead, InvalidArgument, NotFound, Retry, Snooze
+from z4sql.client import Task as StoredTask
+from z4sql.client.consumer.leases import encode_result
+from z4sql.contrib.django.framework import (
+    BaseTaskBackend,
+    Task,
+    TaskContext,
+    TaskError,
+    TaskResult,
+    TaskResultDoesNotExist,
+    TaskResultStatus,
+    normalize_json,
+    signals,
+)
+
+_DEFAULT_OPTIONS: Final[Mapping[str, Any]] = {
+    "ENDPOINTS": None,
+    "TOKEN": None,
+    "TLS": None,
+    "NAMESPACE_PREFIX": "django.",
+    "MAX_ATTEMPTS": 1,
+    "ENQUEUE_ON_COMMIT": True,
+}
+_STATUSES: Final = {
+    "scheduled": TaskResultStatus.READY,
+    "leased": TaskResultStatus.RUNNING,
+    "done": TaskResultStatus.SUCCESSFUL,
+}
+_MAX_PAYLOAD_BYTES: Final = 1 << 20
+_EXCEPTION_PATH: Final = re.compile(r"(\w+(?:\.\w+)+): ")
+_log = logging.getLogger("z4.django")
+_get_client = cache(Client)
+"""Returns one client for each configuration, although Django creates a backend in every thread."""
+
+
+def convert_priority(priority: int) -> int:
+    """Map Django's priorities, from -100 to 100, to z4's ten. Small values are the most common ones."""
+    steps = sum(abs(priority) >= bound for bound in (1, 3, 10, 30, 100))
+    return 4 + steps if priority > 0 else max(4 - steps, 0)
+
+
+class Z4Backend(BaseTaskBackend):
+    """A task backend that supports ``run_after``, priorities, results and async tasks.
+
+    Attributes:
+        connection: The arguments with which a `Client` or `Worker` connects to the cluster.
+        prefix: The text that precedes the queue name in a namespace.
+    """
+
+    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        if unknown := self.options.keys() - _DEFAULT_OPTIONS.keys():
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}] has the unknown option {min(unknown)!r}; "
+                f"the options are {', '.join(_DEFAULT_OPTIONS)}"
+            )
+        options = {**_DEFAULT_OPTIONS, **self.options}
+        endpoints = options["ENDPOINTS"]
+        self.connection: dict[str, Any] = {
+            "endpoints": tuple(endpoints) if isinstance(endpoints, list) else endpoints,
+            "token": options["TOKEN"],
+            "tls": options["TLS"],
+        }
+        self.prefix: str = options["NAMESPACE_PREFIX"]
+        self._max_attempts: int = options["MAX_ATTEMPTS"]
+        self._waits_for_commit: bool = options["ENQUEUE_ON_COMMIT"]
+
+    @property
+    def client(self) -> Client:
+        """The client of this backend's cluster."""
+        return _get_client(**self.connection)
+
+    def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
+        """Create a task now, or when the open transaction commits.
+
+        Raises:
+            TypeError: An argument cannot be stored as JSON.
+            ValueError: The arguments are too large.
+            Z4Error: The cluster did not create the task.
+        """
+        self.validate_task(task)
+        result = self._build_result(task, f"{uuid.uuid4().hex}:{task.queue_name}", args, kwargs)
+        payload = _to_json({"args": result.args, "kwargs": result.kwargs})
+        # Check the size now, because an error after the commit could not roll the transaction back.
+        if len(payload) > _MAX_PAYLOAD_BYTES:
+            raise ValueError(f"the arguments take {len(payload)} bytes, but the limit is {_MAX_PAYLOAD_BYTES}")
+        create = partial(self._create, result, payload)
+        in_transaction = (item for item in connections.all(initialized_only=True) if item.in_atomic_block)
+        if self._waits_for_commit and (database := next(in_transaction, None)) is not None:
+            transaction.on_commit(create, using=database.alias)
+        else:
+            create()
+        return result
+
+    def _create(self, result: TaskResult, payload: bytes) -> None:
+        task = result.task
+        run_after = task.run_after
+        self.client.create(
+            self.prefix + task.queue_name,
+            deliver_at=timezone.make_aware(run_after) if run_after and timezone.is_naive(run_after) else run_after,
+            metadata={"task": task.module_path, "priority": str(int(task.priority))},
+            payload=payload,
+            priority=convert_priority(task.priority),
+            unique_key=result.id,
+        )
+        _update(result, enqueued_at=timezone.now())
+        signals.task_enqueued.send(type(self), task_result=result)
+
+    def get_result(self, result_id: str) -> TaskResult:
+        """Return the current state of a task.
+
+        Raises:
+            TaskResultDoesNotExist: The ID is unknown, or the task's retention has expired.
+        """
+        key, _, queue = str(result_id).partition(":")
+        # A task that a schedule or another program created has no unique key, so its ID is used instead.
+        selector: dict[str, Any] = {"unique_key": result_id} if len(key) == 32 else {"task_id": key}
+        try:
+            if key and queue:
+                return self._load_result(self.client.get(self.prefix + queue, linearizable=True, **selector))
+        except (NotFound, InvalidArgument):
+            pass
+        raise TaskResultDoesNotExist(result_id)
+
+    def run_attempt(self, stored: StoredTask) -> bytes:
+        """Run one attempt of a delivered task, as the handler of a `Worker`.
+
+        Returns:
+            The task's return value as JSON.
+        """
+        close_old_connections()
+        try:
+            return self._run(self._load_result(stored))
+        finally:
+            close_old_connections()
+
+    def _run(self, result: TaskResult) -> bytes:
+        signals.task_started.send_robust(type(self), task_result=result)
+        context = [TaskContext(task_result=result)] if result.task.takes_context else []
+        has_returned = False
+        try:
+            value = result.task.call(*context, *result.args, **result.kwargs)
+            has_returned = True
+            value = normalize_json(value)
+            encoded = encode_result(_to_json(value))
+        except (Retry, Snooze):
+            raise
+        except (Exception, SystemExit) as error:
+            path = f"{type(error).__module__}.{type(error).__qualname__}"
+            # A retry after an invalid return value would only repeat the task's effects.
+            if result.attempts < self._max_attempts and not (has_returned or isinstance(error, Dead)):
+                _log.exception("Task id=%s path=%s failed and will be retried", result.id, result.task.module_path)
+                raise Retry(f"{path}: {error}") from error
+            result.errors.append(TaskError(exception_class_path=path, traceback=traceback.format_exc()))
+            self._finish(result, TaskResultStatus.FAILED)
+            raise Dead(f"{path}: {error}") from error
+        _update(result, _return_value=value)
+        self._finish(result, TaskResultStatus.SUCCESSFUL)
+        return encoded
+
+    def _finish(self, result: TaskResult, status: TaskResultStatus) -> None:
+        _update(result, status=status, finished_at=timezone.now())
+        # A failing receiver must not cause a finished task to run again.
+        signals.task_finished.send_robust(type(self), task_result=result)
+
+    def _build_result(
+        self, task: Task, result_id: str, args: Iterable[Any], kwargs: Mapping[str, Any]
+    ) -> TaskResult:
+        return TaskResult(
+            task=task,
+            id=result_id,
+            status=TaskResultStatus.READY,
+            enqueued_at=None,
+            started_at=None,
+            last_attempted_at=None,
+            finished_at=None,
+            args=args,
+            kwargs=kwargs,
+            backend=self.alias,
+            errors=[],
+            worker_ids=[],
+        )
+
+    def _load_result(self, stored: StoredTask) -> TaskResult:
+        path = stored.metadata.get("task", "")
+        task = import_string(path)
+        if not isinstance(task, Task):
+            raise ImportError(f"{path} is not a task; decorate the function with @task")
+        queue = stored.namespace.removeprefix(self.prefix)
+        priority = int(stored.metadata.get("priority", task.priority))
+        call = json.loads(stored.payload or b"{}")
+        result = self._build_result(
+            task.using(priority=priority, queue_name=queue, backend=self.alias),
+            stored.unique_key if stored.unique_key.endswith(f":{queue}") else f"{stored.id}:{queue}",
+            call.get("args", []),
+            call.get("kwargs", {}),
+        )
+        leases = [event for event in stored.events if event.kind == "leased"]
+        # A delivery has no history, and a stored task has only its recent events.
+        workers = [""] * stored.attempts + ([event.detail for event in leases] or [stored.lease_owner])
+        _update(
+            result,
+            status=_STATUSES.get(stored.state, TaskResultStatus.FAILED),
+            enqueued_at=_localize(stored.created_at),
+            started_at=_localize(leases[0].at if leases else stored.last_attempt_at),
+            last_attempted_at=_localize(stored.last_attempt_at),
+            finished_at=_localize(stored.finished_at),
+            worker_ids=workers[len(workers) - stored.attempts :],
+            errors=_list_errors(stored),
+            _return_value=json.loads(stored.result or b"null"),
+        )
+        return result
+
+
+def _list_errors(stored: StoredTask) -> list[TaskError]:
+    """Return the errors of the recent attempts. Only the last one has its traceback."""
+    texts = [event.detail for event in stored.events if event.kind in ("nacked", "dead")]
+    errors = [(text, text) for text in texts[:-1]]
+    if stored.last_error or texts:
+        text = stored.last_error or texts[-1]
+        errors.append((text, stored.traceback or text))
+    if stored.state in ("canceled", "expired"):
+        errors.append((f"the task is {stored.state}",) * 2)
+    return [
+        TaskError(
+            exception_class_path=path[1] if (path := _EXCEPTION_PATH.match(text)) else "z4sql.client.TaskFailed",
+            traceback=trace,
+        )
+        for text, trace in errors
+    ]
+
+
+def _localize(at: datetime | None) -> datetime | None:
+    """Return a time in the form that ``timezone.now`` has, which is naive if ``USE_TZ`` is off."""
+    return timezone.make_naive(at) if at is not None and not settings.USE_TZ else at
+
+
+def _update(result: TaskResult, **values: object) -> None:
+    """Set fields of a result. It is a frozen dataclass, which Django's own backends change in the same way."""
+    for name, value in values.items():
+        object.__setattr__(result, name, value)
+
+
+def _to_json(value: object) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()

@@ -1,0 +1,1 @@
+"""The management commands that z4 adds to a Django project."""

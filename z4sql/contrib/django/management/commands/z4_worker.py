@@ -1,0 +1,59 @@
+"""The ``manage.py z4_worker`` command."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from datetime import timedelta
+from typing import Any
+
+from django.core.management import BaseCommand, CommandError
+from django.db import connections
+from django.utils.autoreload import run_with_reloader
+
+from z4sql.client import Worker, Z4Error
+from z4sql.contrib.django.backend import Z4Backend
+from z4sql.contrib.django.framework import task_backends
+
+
+class Command(BaseCommand):
+    """Runs a `Worker` for the queues of one backend."""
+
+    help = "Run the tasks of a z4 backend until SIGTERM or Ctrl-C."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Declare the command's arguments."""
+        add = parser.add_argument
+        add("queues", nargs="*", help="queues to run (default: all queues of the backend)")
+        add("--backend", default="default", help="alias of the backend in TASKS (default: default)")
+        add("--concurrency", type=int, default=4, help="tasks that run concurrently (default: 4)")
+        add("--timeout", type=float, metavar="SECONDS", help="time limit of each attempt (default: none)")
+        add("--processes", action="store_true", help="run tasks in child processes instead of threads")
+        add("--reload", action="store_true", help="restart when the code changes")
+
+    def handle(self, **options: Any) -> None:
+        """Run the worker until it is stopped."""
+        if options["reload"]:
+            run_with_reloader(self._run, options)
+        else:
+            self._run(options)
+
+    def _run(self, options: dict[str, Any]) -> None:
+        alias = options["backend"]
+        backend = task_backends[alias] if alias in task_backends.settings else None
+        if not isinstance(backend, Z4Backend):
+            raise CommandError(f"TASKS[{alias!r}]['BACKEND'] must be {Z4Backend.__module__}.Z4Backend")
+        if backend.queues and (unknown := set(options["queues"]) - backend.queues):
+            raise CommandError(f"unknown queue {min(unknown)!r}; the queues are {', '.join(backend.queues)}")
+        namespaces = [backend.prefix + queue for queue in sorted(options["queues"] or backend.queues or "*")]
+        timeout = None if options["timeout"] is None else timedelta(seconds=options["timeout"])
+        # Child processes must not inherit the connections that the system checks opened.
+        connections.close_all()
+        try:
+            worker = Worker(**backend.connection)
+            worker.handler(
+                namespaces, concurrency=options["concurrency"], timeout=timeout, process=options["processes"]
+            )(backend.run_attempt)
+            self.stdout.write(f"Running the tasks of {', '.join(namespaces)}. Press Ctrl-C to stop.")
+            worker.run()
+        except (Z4Error, ValueError) as error:
+            raise CommandError(error) from error

@@ -73,6 +73,9 @@ nav:
       - glossary.md
   - How-to guides:
       - how-to/index.md
+      - Use a framework:
+          - how-to/write-typed-tasks.md
+          - how-to/run-django-tasks-on-z4.md
       - Create tasks:
           - how-to/run-a-development-server.md
           - how-to/connect-from-python.md

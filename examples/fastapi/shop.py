@@ -5,7 +5,8 @@ Run these commands in this directory, each in its own terminal:
     z4 dev
     z4-worker shop:app
     uvicorn shop:api
-    curl localhost:8000/users -H 'content-type: application/json' -d '{"name": "Ada", "email": "a@example.com"}'
+    curl localhost:8000/users -H 'content-type: application/json' -d '{"name": "Ada", "email":
+    "a@example.com"}'
 """
 
 from datetime import timedelta

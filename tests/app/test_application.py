@@ -156,7 +156,9 @@ def test_command_reloads_changed_code_and_stops_on_sigterm(
 
     (tmp_path / "jobs.py").write_text(MODULE.format(version="first"))
     command = [sys.executable, "-P", "-m", "z4sql.app", "jobs:app", "--reload"]
-    with subprocess.Popen(command, cwd=tmp_path, env={**os.environ, "Z4_ENDPOINT": cluster.address}) as worker:
+    with subprocess.Popen(
+        command, cwd=tmp_path, env={**os.environ, "Z4_ENDPOINT": cluster.address}
+    ) as worker:
         try:
             assert run_task() == b'"first"'
             deadline_s = time.monotonic() + 120

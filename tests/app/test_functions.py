@@ -48,7 +48,9 @@ def every_kind(first, /, second=2, *rest, flag=False, **extra):
 
 @pytest.mark.parametrize("has_pydantic", [True, False])
 @given(args=st.lists(JSON_VALUES, min_size=1, max_size=4), value=JSON_VALUES)
-def test_function_receives_the_arguments_that_were_enqueued(has_pydantic: bool, args: list[Any], value: Any) -> None:
+def test_function_receives_the_arguments_that_were_enqueued(
+    has_pydantic: bool, args: list[Any], value: Any
+) -> None:
     with pytest.MonkeyPatch.context() as patch:
         if not has_pydantic:
             patch.setitem(sys.modules, "pydantic", None)
@@ -58,7 +60,9 @@ def test_function_receives_the_arguments_that_were_enqueued(has_pydantic: bool, 
     assert every_kind(*bound.args, **bound.kwargs) == every_kind(*args, **kwargs)
 
 
-def typed(user: User | None = None, secret: SecretStr | None = None, count: int = 0, anything=None) -> None: ...
+def typed(
+    user: User | None = None, secret: SecretStr | None = None, count: int = 0, anything=None
+) -> None: ...
 
 
 @pytest.mark.parametrize(
@@ -89,7 +93,10 @@ def test_payload_that_does_not_fit_the_signature_is_rejected(payload: bytes) -> 
 
 
 def test_using_offers_every_option_of_create() -> None:
-    assert EnqueueOptions.__optional_keys__ == {field.name for field in fields(NewTask)} - {"namespace", "payload"}
+    assert EnqueueOptions.__optional_keys__ == {field.name for field in fields(NewTask)} - {
+        "namespace",
+        "payload",
+    }
 
 
 def test_capture_records_and_runs_tasks_without_a_server() -> None:

@@ -17,7 +17,9 @@ PYTHON = os.environ.get("Z4_DJANGO_PYTHON", sys.executable)
 
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize("flags", [(), ("--processes",)], ids=["threads", "processes"])
-def test_project_runs_tasks_with_results_signals_and_transactions(tmp_path: Path, flags: tuple[str, ...]) -> None:
+def test_project_runs_tasks_with_results_signals_and_transactions(
+    tmp_path: Path, flags: tuple[str, ...]
+) -> None:
     with TestCluster(timeout_s=60) as cluster:
         environment = os.environ | {
             "Z4_ENDPOINT": cluster.address,

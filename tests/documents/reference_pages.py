@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import z4sql.app
 import z4sql.client
 import z4sql.testing
 from z4sql.cli import z4, z4t
@@ -83,6 +84,8 @@ def _render_python() -> Iterator[str]:
     ]
     clients = ["AsyncClient", "Client", *_CLIENT_PARTS, "Worker"]
     others = [name for name in exported if name not in errors + clients]
+    for name in z4sql.app.__all__:
+        yield f"::: z4sql.app.{name}"
     for name in clients + others + errors:
         yield f"::: z4sql.client.{name}"
     for name in z4sql.testing.__all__:

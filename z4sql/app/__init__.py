@@ -1,8 +1,8 @@
 """Typed tasks: Python functions that are enqueued with their arguments and run by a worker.
 
 An `App` registers functions as `TaskFunction` objects. Each function has its own namespace, so its retries,
-limits, counts and permissions are separate from those of the others. Arguments and results are stored as JSON,
-which SQL can query and programs in other languages can write.
+limits, counts and permissions are separate from those of the others. Arguments and results are stored as
+JSON, which SQL can query and programs in other languages can write.
 
 This package is built on the public API of `z4sql.client`, and is distributed with it.
 """
@@ -12,4 +12,12 @@ from z4sql.app.capture import CapturedTask, CapturedTasks
 from z4sql.app.functions import EnqueueOptions, TaskFunction, TaskHandle
 from z4sql.app.policies import TaskPolicy
 
-__all__ = ["App", "CapturedTask", "CapturedTasks", "EnqueueOptions", "TaskFunction", "TaskHandle", "TaskPolicy"]
+__all__ = [
+    "App",
+    "CapturedTask",
+    "CapturedTasks",
+    "EnqueueOptions",
+    "TaskFunction",
+    "TaskHandle",
+    "TaskPolicy",
+]

@@ -165,7 +165,9 @@ class App:
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any, Any]:
             namespace = f"{self.name}.{name or function.__name__}"
             if namespace in self.functions:
-                raise ValueError(f"two functions are named {namespace}; pass name= to @app.task for one of them")
+                raise ValueError(
+                    f"two functions are named {namespace}; pass name= to @app.task for one of them"
+                )
             _check_function(function, namespace, policy)
             self.functions[namespace] = TaskFunction(self, function, namespace, policy, process)
             return self.functions[namespace]
@@ -197,8 +199,8 @@ class App:
         """Apply the declared policies and schedules, and then run tasks until this coroutine is canceled.
 
         Args:
-            concurrency: The maximum number of tasks that run concurrently (default: 10). It applies separately
-                to threads, async functions and processes, and to every 100 functions of each kind.
+            concurrency: The maximum number of tasks that run concurrently (default: 10). It applies
+                separately to threads, async functions and processes, and to every 100 functions of each kind.
             only: The names of the functions to run (default: all).
             apply_policies: Whether to apply the policies and schedules, which requires the ``operate`` role
                 (default: True).
@@ -252,8 +254,8 @@ class App:
             if not any(declared.values()):
                 return None
             error.add_note(
-                f"Applying policies and schedules requires the operate role for {self.name}.*. Grant that role, "
-                "or start this worker with --no-apply-policies."
+                f"Applying policies and schedules requires the operate role for {self.name}.*. Grant that "
+                "role, or start this worker with --no-apply-policies."
             )
             raise
         return reconciler
@@ -275,4 +277,6 @@ def _check_function(function: Callable[..., Any], namespace: str, policy: TaskPo
         try:
             inspect.signature(function).bind()
         except TypeError as error:
-            raise TypeError(f"{namespace} has a schedule, so it must work without arguments: {error}") from None
+            raise TypeError(
+                f"{namespace} has a schedule, so it must work without arguments: {error}"
+            ) from None

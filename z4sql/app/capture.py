@@ -66,8 +66,14 @@ class CapturedTask:
     def to_task(self) -> Task:
         """Return the task as `TaskHandle.get` and `current_attempt` provide it."""
         options = self.options
-        message = pb.Task(id=self.id, namespace=options.namespace, metadata=options.metadata, state=self.state)
-        message.payload, message.result, message.attempts = options.payload, self.encoded_result, self._attempts
+        message = pb.Task(
+            id=self.id, namespace=options.namespace, metadata=options.metadata, state=self.state
+        )
+        message.payload, message.result, message.attempts = (
+            options.payload,
+            self.encoded_result,
+            self._attempts,
+        )
         return Task.from_message(message)
 
     @contextmanager

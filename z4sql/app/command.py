@@ -20,8 +20,8 @@ def build_parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
     parser = argparse.ArgumentParser(
         prog="z4-worker",
-        description="Run the tasks of an application. The worker connects to Z4_ENDPOINT unless the App names "
-        "its endpoints. SIGTERM and Ctrl-C let running tasks finish, and a second signal cancels them.",
+        description="Run the tasks of an application. The worker connects to Z4_ENDPOINT unless the App "
+        "names its endpoints. SIGTERM and Ctrl-C let running tasks finish, and a second signal cancels them.",
         epilog="example: z4-worker shop.tasks:app --reload",
     )
     add = parser.add_argument
@@ -44,14 +44,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         import watchfiles
     except ModuleNotFoundError:
-        sys.exit("z4-worker: --reload requires the watchfiles package; install it with: pip install watchfiles")
+        sys.exit(
+            "z4-worker: --reload requires the watchfiles package; install it with: pip install watchfiles"
+        )
     watchfiles.run_process(".", target=_run, args=(options,), watch_filter=watchfiles.PythonFilter())
 
 
 def _run(options: argparse.Namespace) -> None:
     app = _import_app(options.target)
     # This has no effect if the application has configured logging itself.
-    logging.basicConfig(level=options.log_level.upper(), format="%(asctime)s %(levelname)s %(name)s %(message)s")
+    logging.basicConfig(
+        level=options.log_level.upper(), format="%(asctime)s %(levelname)s %(name)s %(message)s"
+    )
     _log.info("worker_starting app=%s tasks=%s", app.name, ",".join(options.only or app.functions))
     running = app.run_worker(
         concurrency=options.concurrency,

@@ -1,9 +1,9 @@
 """Applies the retry policies and schedules that an application declares in code.
 
-During a rolling deploy, workers with different declarations run at the same time, and old workers may restart.
-They coordinate through the key-value store. Each distinct set of declarations is a *generation*, which is
-identified by its hash. Generations are ordered by their first appearance, and only the newest one that has a
-running worker is applied. After a rollback, the older generation therefore takes over again.
+During a rolling deploy, workers with different declarations run at the same time, and old workers may
+restart. They coordinate through the key-value store. Each distinct set of declarations is a *generation*,
+which is identified by its hash. Generations are ordered by their first appearance, and only the newest one
+that has a running worker is applied. After a rollback, the older generation therefore takes over again.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ class PolicyReconciler:
         return self._client.keys.set(self._state_key, json.dumps(asdict(state)), expected_version=version)
 
     def _invalidate(self) -> None:
-        """Have the newest generation applied again, because two workers' changes may have been interleaved."""
+        """Have the newest generation applied again, because two workers' changes may be mixed."""
         while (stored := self._client.keys.get(self._state_key)) is not None:
             state = _State(**json.loads(stored.value))
             with suppress(PreconditionFailed):

@@ -38,7 +38,9 @@ def return_too_much():
 
 
 def record(signal, task_result, **_):
-    (name,) = (name for name in ("enqueued", "started", "finished") if getattr(signals, f"task_{name}") is signal)
+    (name,) = (
+        name for name in ("enqueued", "started", "finished") if getattr(signals, f"task_{name}") is signal
+    )
     with open("signals.log", "a") as log:
         print(name, task_result.id, task_result.status, file=log)
 

@@ -49,7 +49,11 @@ def check_results():
     added = finish(jobs.add.enqueue(1, second=2))
     assert (added.return_value, added.attempts, added.errors) == (3, 1, [])
     assert added.enqueued_at <= added.started_at <= added.finished_at
-    assert sorted(read_signals(added)) == [("enqueued", "READY"), ("finished", "SUCCESSFUL"), ("started", "RUNNING")]
+    assert sorted(read_signals(added)) == [
+        ("enqueued", "READY"),
+        ("finished", "SUCCESSFUL"),
+        ("started", "RUNNING"),
+    ]
     assert finish(jobs.echo.enqueue({"größe": [None, 1.5]})).return_value == {"größe": [None, 1.5]}
     assert not any(map(exists, ["", "nonsense", "x:default", f"{'0' * 32}:default", f"{'0' * 32}:*"]))
     run_after = timezone.now() + timedelta(seconds=1)
@@ -82,7 +86,9 @@ def check_transactions():
 call_command("migrate", verbosity=0)
 task_backends["default"].client.namespaces.set("django.default", min_backoff=timedelta(0))
 waiting = jobs.add.using(priority=-5).enqueue(0), jobs.add.using(priority=50).enqueue(0)
-with subprocess.Popen([sys.executable, "-m", "django", "z4_worker", "--concurrency=1", *sys.argv[1:]]) as worker:
+with subprocess.Popen(
+    [sys.executable, "-m", "django", "z4_worker", "--concurrency=1", *sys.argv[1:]]
+) as worker:
     try:
         check_priorities(*waiting)
         check_results()

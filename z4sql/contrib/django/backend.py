@@ -1,7 +1,7 @@
 """Stores Django tasks in z4, reads their results, and runs their attempts.
 
-A queue is a namespace. The metadata of a task names its function, and the payload holds its arguments as JSON.
-The ID of a result is the task's unique key, because it must exist before the transaction commits.
+A queue is a namespace. The metadata of a task names its function, and the payload holds its arguments as
+JSON. The ID of a result is the task's unique key, because it must exist before the transaction commits.
 """
 
 from __future__ import annotations
@@ -109,7 +109,9 @@ class Z4Backend(BaseTaskBackend):
         payload = _to_json({"args": result.args, "kwargs": result.kwargs})
         # Check the size now, because an error after the commit could not roll the transaction back.
         if len(payload) > _MAX_PAYLOAD_BYTES:
-            raise ValueError(f"the arguments take {len(payload)} bytes, but the limit is {_MAX_PAYLOAD_BYTES}")
+            raise ValueError(
+                f"the arguments take {len(payload)} bytes, but the limit is {_MAX_PAYLOAD_BYTES}"
+            )
         create = partial(self._create, result, payload)
         in_transaction = (item for item in connections.all(initialized_only=True) if item.in_atomic_block)
         if self._waits_for_commit and (database := next(in_transaction, None)) is not None:
@@ -123,7 +125,9 @@ class Z4Backend(BaseTaskBackend):
         run_after = task.run_after
         self.client.create(
             self.prefix + task.queue_name,
-            deliver_at=timezone.make_aware(run_after) if run_after and timezone.is_naive(run_after) else run_after,
+            deliver_at=timezone.make_aware(run_after)
+            if run_after and timezone.is_naive(run_after)
+            else run_after,
             metadata={"task": task.module_path, "priority": str(int(task.priority))},
             payload=payload,
             priority=convert_priority(task.priority),
@@ -175,7 +179,9 @@ class Z4Backend(BaseTaskBackend):
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             # A retry after an invalid return value would only repeat the task's effects.
             if result.attempts < self._max_attempts and not (has_returned or isinstance(error, Dead)):
-                _log.exception("Task id=%s path=%s failed and will be retried", result.id, result.task.module_path)
+                _log.exception(
+                    "Task id=%s path=%s failed and will be retried", result.id, result.task.module_path
+                )
                 raise Retry(f"{path}: {error}") from error
             result.errors.append(TaskError(exception_class_path=path, traceback=traceback.format_exc()))
             self._finish(result, TaskResultStatus.FAILED)
@@ -249,7 +255,9 @@ def _list_errors(stored: StoredTask) -> list[TaskError]:
         errors.append((f"the task is {stored.state}",) * 2)
     return [
         TaskError(
-            exception_class_path=path[1] if (path := _EXCEPTION_PATH.match(text)) else "z4sql.client.TaskFailed",
+            exception_class_path=path[1]
+            if (path := _EXCEPTION_PATH.match(text))
+            else "z4sql.client.TaskFailed",
             traceback=trace,
         )
         for text, trace in errors
@@ -262,7 +270,7 @@ def _localize(at: datetime | None) -> datetime | None:
 
 
 def _update(result: TaskResult, **values: object) -> None:
-    """Set fields of a result. It is a frozen dataclass, which Django's own backends change in the same way."""
+    """Set fields of a result. It is a frozen dataclass, which Django's own backends also change."""
     for name, value in values.items():
         object.__setattr__(result, name, value)
 

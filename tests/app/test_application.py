@@ -37,9 +37,8 @@ def cluster() -> Iterator[TestCluster]:
 
 
 @pytest.fixture
-def client(cluster: TestCluster) -> Iterator[Client]:
-    with cluster.client() as connected:
-        yield connected
+def client(cluster: TestCluster) -> Client:
+    return cluster.client
 
 
 async def test_worker_runs_every_kind_of_function_under_its_declared_policy(cluster: TestCluster) -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import socket
 import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,7 +19,6 @@ import pytest
 
 from tests.documents.reference_pages import ROOT, find_metrics
 from tests.waiting import wait_for
-from z4sql.cli.dev.local_cluster import free_ports
 
 PAGE = (ROOT / "docs" / "quickstart.md").read_text()
 
@@ -29,8 +29,8 @@ class Peer(NamedTuple):
     sql_port: int
 
 
-def find_blocks(language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+def find_blocks(language: str, page: str = PAGE) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
 
 
 @contextmanager
@@ -42,28 +42,24 @@ def run_python(*arguments: str, **options) -> Iterator[subprocess.Popen]:
             process.terminate()
 
 
-def is_ready(address: str) -> bool:
-    with suppress(OSError), urllib.request.urlopen(f"http://{address}/readyz", timeout=10):
-        return True
-    return False
-
-
 @pytest.fixture(scope="module")
 def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
     directory = tmp_path_factory.mktemp("quickstart")
-    (ports,) = free_ports(1)
-    environment = os.environ | {
-        f"Z4_{name.upper()}_PORT": str(getattr(ports, name)) for name in ("service", "sql", "peer", "metrics")
-    }
     arguments = shlex.split(find_blocks("bash")[1])[1:]
-    address = f"127.0.0.1:{ports.service}"
-    with run_python("-m", "z4sql.cli.z4", *arguments, cwd=directory, env=environment):
-        wait_for(lambda: is_ready(address), 120, "the peer is ready")
-        yield Peer(directory, address, ports.sql)
+    with ExitStack() as stack:
+        # Occupy the usual ports, so that this peer cannot take them from a test that runs concurrently.
+        for port in (3306, 2112, 6355, 6356):
+            with suppress(OSError):
+                stack.enter_context(socket.create_server(("127.0.0.1", port)))
+        server = stack.enter_context(run_python("-m", "z4sql.cli.z4", *arguments, stdout=subprocess.PIPE))
+        banner = "".join(server.stdout.readline() for _ in range(7))
+        yield Peer(
+            directory, re.search(r"Z4_ENDPOINT=(\S+)", banner)[1], int(re.search(r"-P (\d+)", banner)[1])
+        )
 
 
 def test_quickstart_creates_handles_and_finds_a_task(peer: Peer) -> None:
-    create, work = (code.replace("127.0.0.1:6355", peer.address) for code in find_blocks("python"))
+    module, send = find_blocks("python")
     greeting, table = find_blocks("text")
     (query,) = find_blocks("sql")
     documented = [re.findall(r"\w+", line) for line in table.splitlines() if line.startswith("|")]
@@ -79,11 +75,31 @@ def test_quickstart_creates_handles_and_finds_a_task(peer: Peer) -> None:
             return [list(map(str, row)) for row in rows] == documented
         return False
 
-    subprocess.run([sys.executable, "-c", create], check=True, timeout=120)
-    with run_python("-c", work, stdout=subprocess.PIPE) as worker:
-        assert worker.stdout.readline() == greeting
+    (peer.directory / "greetings.py").write_text(module)
+    options = {"cwd": peer.directory, "env": os.environ | {"Z4_ENDPOINT": peer.address}}
+    program, *arguments = shlex.split(find_blocks("bash")[2])
+    assert program == "z4-worker"
+    with run_python("-m", "z4sql.app", *arguments, **options):
+        assert (
+            subprocess.check_output([sys.executable, "-c", send], text=True, timeout=120, **options)
+            == greeting
+        )
         wait_for(has_documented_result, 120, "the query returns the documented rows")
-    assert {path.name for path in peer.directory.iterdir()} == {"z4data", "z4peer"}
+
+
+def test_readme_shows_the_quickstart_code() -> None:
+    readme = (ROOT / "README.md").read_text()
+    assert all(block in readme for block in find_blocks("python") + find_blocks("sql"))
+    assert len(readme.splitlines()) <= 150
+
+
+def test_typed_tasks_guide_runs_as_written(peer: Peer) -> None:
+    guide = (ROOT / "docs" / "how-to" / "write-typed-tasks.md").read_text()
+    module, enqueue, schedule, capture = find_blocks("python", guide)
+    (peer.directory / "shop.py").write_text(module + schedule)
+    options = {"cwd": peer.directory, "env": os.environ | {"Z4_ENDPOINT": peer.address}}
+    with run_python("-m", "z4sql.app", "shop:app", **options):
+        subprocess.run([sys.executable, "-c", enqueue + capture], check=True, timeout=120, **options)
 
 
 def test_metrics_reference_lists_every_exported_metric_with_its_type(peer: Peer) -> None:

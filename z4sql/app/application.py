@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import fields
 from functools import cached_property
-from typing import Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from z4sql.app import policies
 from z4sql.app.capture import CapturedTasks, MemoryStore
@@ -31,7 +31,7 @@ class _Decorator(Protocol):
     """The decorator that `App.task` returns if it is called with options."""
 
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__(
         self, function: Callable[P, Coroutine[Any, Any, T]], /
     ) -> TaskFunction[P, Coroutine[Any, Any, T], T]: ...
 
@@ -118,11 +118,11 @@ class App:
 
     @property
     def client(self) -> Client:
-        """The client that the application uses, for all other calls to the cluster."""
+        """The `Client` that enqueues tasks. Use it for any other call to the cluster."""
         return self._cluster.client
 
     @overload
-    def task(  # type: ignore[overload-overlap]
+    def task(
         self, function: Callable[P, Coroutine[Any, Any, T]], /
     ) -> TaskFunction[P, Coroutine[Any, Any, T], T]: ...
 
@@ -132,14 +132,14 @@ class App:
     @overload
     def task(self, *, name: str = "", process: bool = False, **policy: Unpack[TaskPolicy]) -> _Decorator: ...
 
-    def task(
+    def task(  # type: ignore[misc]  # mypy takes an option named "function" for a possible conflict.
         self,
         function: Callable[..., Any] | None = None,
         /,
         *,
         name: str = "",
         process: bool = False,
-        **policy: Unpack[TaskPolicy],
+        **options: Any,
     ) -> Any:
         """Register a function as a task. Use this as ``@app.task`` or ``@app.task(OPTIONS)``.
 
@@ -148,7 +148,7 @@ class App:
             name: The name of the task (default: the name of the function). Its namespace is ``APP.NAME``.
             process: Whether the function runs in a child process, which a timeout or a cancellation can kill
                 (default: False).
-            **policy: The retry policy, limits and schedule. See `TaskPolicy`.
+            **options: The retry policy, limits and schedule. See `TaskPolicy`.
 
         Returns:
             The `TaskFunction`, or a decorator that returns it.
@@ -158,6 +158,7 @@ class App:
                 required parameters.
             ValueError: Another function has the same name.
         """
+        policy = cast(TaskPolicy, options)
         if unknown := policy.keys() - TaskPolicy.__optional_keys__:
             known = ", ".join(sorted({"name", "process", *TaskPolicy.__optional_keys__}))
             raise TypeError(f"unknown option {min(unknown)!r} for @app.task; the options are {known}")
@@ -199,8 +200,9 @@ class App:
         """Apply the declared policies and schedules, and then run tasks until this coroutine is canceled.
 
         Args:
-            concurrency: The maximum number of tasks that run concurrently (default: 10). It applies
-                separately to threads, async functions and processes, and to every 100 functions of each kind.
+            concurrency: The maximum number of tasks that run concurrently (default: 10). Synchronous
+                functions, async functions and functions that run in processes each have this many slots. If
+                one of these kinds has more than 100 functions, it has this many slots for every 100.
             only: The names of the functions to run (default: all).
             apply_policies: Whether to apply the policies and schedules, which requires the ``operate`` role
                 (default: True).
@@ -245,7 +247,12 @@ class App:
         return await self.functions[task.namespace].handle_async(task)
 
     def _apply_policies(self) -> PolicyReconciler | None:
-        """Apply the policies, and return their reconciler unless there are none and access is denied."""
+        """Apply the declared policies, and return the object that keeps them applied.
+
+        Returns:
+            The reconciler. If the application declares no policies, it does not need the roles for applying
+            them, so the result is None if the cluster denies access.
+        """
         declared = {namespace: function.policy for namespace, function in self.functions.items()}
         reconciler = PolicyReconciler(self.client, self.name, declared)
         try:

@@ -58,10 +58,13 @@ class CapturedTask:
             return self._finish(copy_context().run(self._handler, task))
 
     async def run_async(self) -> Any:
-        """Return the result of `run`, but run an async function on the caller's event loop."""
+        """Return the result of one attempt. This is the async form of `run`."""
         with self._attempt() as task:
-            result = copy_context().run(self._handler, task)
-            return self._finish(await result if inspect.isawaitable(result) else result)
+            context = copy_context()
+            result = context.run(self._handler, task)
+            if inspect.iscoroutine(result):
+                result = await asyncio.create_task(result, context=context)
+            return self._finish(result)
 
     def to_task(self) -> Task:
         """Return the task as `TaskHandle.get` and `current_attempt` provide it."""
@@ -105,7 +108,7 @@ class CapturedTasks(list[CapturedTask]):
                 task.run()
 
     async def run_all_async(self) -> None:
-        """Do the same as `run_all`, but run async functions on the caller's event loop."""
+        """Run every scheduled task once. This is the async form of `run_all`."""
         for task in self:
             if task.state == "scheduled":
                 await task.run_async()
@@ -149,7 +152,7 @@ class MemoryStore:
         return _get_result(task)
 
     async def wait_async(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
-        """Return the result of `wait`, but run an async function on the caller's event loop."""
+        """Run a task on the caller's event loop if it has not run yet, and return its encoded result."""
         task = self._find(namespace, task_id)
         if task.state == "scheduled":
             await task.run_async()

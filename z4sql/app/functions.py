@@ -56,7 +56,7 @@ class TaskStore(Protocol):
         """Return the encoded result of a task once it is done."""
 
     async def wait_async(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
-        """Return the result of `wait` without blocking the event loop."""
+        """Wait asynchronously until a task is done, and return its encoded result."""
 
 
 class StoreOwner(Protocol):
@@ -101,7 +101,7 @@ class TaskHandle(Generic[ResultT]):
         return result
 
     async def wait_async(self, timeout: timedelta | None = None) -> ResultT:  # noqa: ASYNC109
-        """Return the result of `wait` without blocking the event loop."""
+        """Return the function's return value once the task is done. This is the async form of `wait`."""
         data = await self._store.wait_async(self.namespace, self.id, _to_seconds(timeout))
         result: ResultT = self._serializer.decode_result(data)
         return result
@@ -116,7 +116,7 @@ class TaskHandle(Generic[ResultT]):
         self._store.cancel(self.namespace, self.id)
 
     async def cancel_async(self) -> None:
-        """Run `cancel` without blocking the event loop."""
+        """Cancel the task. This is the async form of `cancel`."""
         await asyncio.to_thread(self.cancel)
 
     def get(self) -> Task:
@@ -128,7 +128,7 @@ class TaskHandle(Generic[ResultT]):
         return self._store.get(self.namespace, self.id)
 
     async def get_async(self) -> Task:
-        """Return the result of `get` without blocking the event loop."""
+        """Return the current state of the task. This is the async form of `get`."""
         return await asyncio.to_thread(self.get)
 
 
@@ -202,7 +202,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         return self.get_handle(self._app.store.create(self, task))
 
     async def enqueue_async(self, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[ResultT]:
-        """Return the result of `enqueue` without blocking the event loop."""
+        """Return the handle of a new task that calls the function. This is the async form of `enqueue`."""
         return await asyncio.to_thread(self.enqueue, *args, **kwargs)
 
     def get_handle(self, task_id: str) -> TaskHandle[ResultT]:

@@ -19,9 +19,9 @@ from typing import Any, Final, TypedDict
 from z4sql.client import Client, NotFound, PreconditionFailed
 
 CHECK_INTERVAL_S = 15.0
-"""How often a worker reports its generation, and checks whether that generation must be applied."""
+"""How often a worker reports which policies its code declares, and checks whether it must apply them."""
 _MISSED_CHECKS: Final = 4
-"""The number of intervals without a report after which a generation has no running worker."""
+"""The number of intervals without a report after which a worker is assumed to have stopped."""
 _MAX_GENERATIONS: Final = 100
 _OWNER_KEY: Final = "declared_by"
 """The metadata key that distinguishes an application's schedules from those created by other means."""
@@ -79,8 +79,9 @@ class _State:
     """The stored state of an application's declarations.
 
     Attributes:
-        generations: The known generations, oldest first.
-        applied: The generation that the cluster's settings match, or an empty string if that is uncertain.
+        generations: The hash of each set of declarations that a worker has reported, oldest first.
+        applied: The hash of the set that the cluster's settings match, or an empty string if that is
+            uncertain.
         options: The names of the options that may have been applied, by namespace.
     """
 
@@ -104,10 +105,12 @@ class PolicyReconciler:
         self._running_prefix = f"{app_name}.declarations/running/"
 
     def reconcile(self, *, force: bool = False) -> None:
-        """Report that this generation is running, and apply it unless a newer one is running too.
+        """Apply this worker's policies, unless a worker with newer policies is running.
+
+        The call also tells other workers that this one is still running.
 
         Args:
-            force: Whether to apply the generation even if it has been applied before (default: False).
+            force: Whether to apply the policies even if a worker has applied them before (default: False).
 
         Raises:
             Z4Error: A call failed, for example because a declaration is invalid.
@@ -139,7 +142,7 @@ class PolicyReconciler:
         return any(item.key.removeprefix(self._running_prefix) in newer for item in running)
 
     def _claim(self, state: _State) -> _State:
-        """Return the state to store while this generation is being applied."""
+        """Return a copy of the stored state which records that this worker is about to apply its policies."""
         generations = list(dict.fromkeys([*state.generations, self._generation]))[-_MAX_GENERATIONS:]
         return _State(generations, "", self._merge_options(state))
 
@@ -153,7 +156,7 @@ class PolicyReconciler:
         return self._client.keys.set(self._state_key, json.dumps(asdict(state)), expected_version=version)
 
     def _invalidate(self) -> None:
-        """Have the newest generation applied again, because two workers' changes may be mixed."""
+        """Make the newest worker apply its policies again, after two workers wrote theirs concurrently."""
         while (stored := self._client.keys.get(self._state_key)) is not None:
             state = _State(**json.loads(stored.value))
             with suppress(PreconditionFailed):

@@ -12,7 +12,7 @@ import pytest
 
 from tests.client.test_worker import wait_for
 from z4sql.client import Task
-from z4sql.client.processes import HandlerProcesses, ProcessCall
+from z4sql.client.workers.processes import HandlerProcesses, ProcessCall
 from z4sql.proto import z4_pb2 as pb
 
 

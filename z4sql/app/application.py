@@ -18,7 +18,7 @@ from z4sql.app.capture import CapturedTasks, MemoryStore
 from z4sql.app.functions import TaskFunction, TaskStore
 from z4sql.app.policies import SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
 from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Task, Tls, TokenFile, Worker, Z4Error
-from z4sql.client.attempts import Middleware
+from z4sql.client.workers.attempts import Middleware
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from typing import Any
 
 from z4sql.app.functions import TaskFunction
 from z4sql.client import NewTask, NotFound, PreconditionFailed, Task, TaskFailed
-from z4sql.client.attempts import Middleware, WrappedHandler
+from z4sql.client.workers.attempts import Middleware, WrappedHandler
 from z4sql.proto import z4_pb2 as pb
 
 

@@ -18,7 +18,6 @@ import os
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 from z4sql.client.async_client import AsyncClient
-from z4sql.client.attempts import Attempt, current_attempt, is_lease_lost
 from z4sql.client.client import BlockingConsumer, BlockingDelivery, Client
 from z4sql.client.connection import Tls, TokenFile
 from z4sql.client.consumer.consumer import Consumer
@@ -50,7 +49,8 @@ from z4sql.client.model import BatchResult, ConnectedConsumer, Limit, Namespace,
 from z4sql.client.quotas import Quota
 from z4sql.client.schedules import Schedule, ScheduleOutcome
 from z4sql.client.tracing import current_traceparent
-from z4sql.client.worker import Worker
+from z4sql.client.workers.attempts import Attempt, current_attempt, is_lease_lost
+from z4sql.client.workers.worker import Worker
 
 __all__ = [
     "AccessDenied",

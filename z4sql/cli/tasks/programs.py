@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from z4sql.client import Delivery, Task
 from z4sql.client.consumer.leases import INTERRUPTED, LeaseRenewer
-from z4sql.client.handlers import DaemonThreads
 from z4sql.client.tracing import get_traceparent
+from z4sql.client.workers.handlers import DaemonThreads
 from z4sql.times import format_timestamp
 
 _KILL_AFTER_S: Final = 2.0

@@ -24,9 +24,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Self
 from weakref import WeakSet
 
-from z4sql.client.attempts import Attempt, current_attempt, running_attempt
 from z4sql.client.errors import Dead, Retry, Snooze, format_error
-from z4sql.client.handlers import (
+from z4sql.client.model import Task
+from z4sql.client.tracing import continue_trace, export_trace_context, flush_spans
+from z4sql.client.worker_log import log
+from z4sql.client.workers.attempts import Attempt, current_attempt, running_attempt
+from z4sql.client.workers.handlers import (
     capture_outcome,
     format_traceback,
     get_verdict_delay,
@@ -34,9 +37,6 @@ from z4sql.client.handlers import (
     run_handlers,
     to_task_result,
 )
-from z4sql.client.model import Task
-from z4sql.client.tracing import continue_trace, export_trace_context, flush_spans
-from z4sql.client.worker_log import log
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection

@@ -22,7 +22,6 @@ from functools import partial
 from typing import Final, Literal, TypeVar
 
 from z4sql.client.async_client import AsyncClient
-from z4sql.client.attempts import Attempt, Middleware, WrappedHandler, flatten_errors
 from z4sql.client.connection import Tls, TokenFile
 from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.credit import MAX_PREFETCH
@@ -31,7 +30,10 @@ from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
 from z4sql.client.errors import Dead, NotFound, Retry, Snooze, Z4Error, format_error
 from z4sql.client.forks import check_threads
-from z4sql.client.handlers import (
+from z4sql.client.model import UINT32_MAX, Task, to_ms
+from z4sql.client.worker_log import log
+from z4sql.client.workers.attempts import Attempt, Middleware, WrappedHandler, flatten_errors
+from z4sql.client.workers.handlers import (
     DaemonThreads,
     HandlerRun,
     get_verdict_delay,
@@ -39,9 +41,7 @@ from z4sql.client.handlers import (
     handler_loop,
     to_task_result,
 )
-from z4sql.client.model import UINT32_MAX, Task, to_ms
-from z4sql.client.processes import HandlerProcesses, ProcessCall, check_fork_support
-from z4sql.client.worker_log import log
+from z4sql.client.workers.processes import HandlerProcesses, ProcessCall, check_fork_support
 
 Handler = TypeVar("Handler", bound=Callable[[Task], object])
 

@@ -1,4 +1,4 @@
-"""Watches the running attempts on the leader: their timeouts, their ages and their revoked leases."""
+"""Monitors running tasks on the leader, enforces their timeouts, and reports revoked leases."""
 
 from __future__ import annotations
 
@@ -14,18 +14,27 @@ from z4sql.tasks.keys import SUFFIX_BYTES
 
 _PAUSE_S: Final = 0.25
 _IDLE_RATIO: Final = 50
-"""The ratio of a pause to the check before it, which limits the cost of very many leases."""
+"""The pause after a check, as a multiple of the check's duration. This limits the monitor's CPU use."""
 _LEASES_PER_STEP: Final = 5_000
 _GRACE_US: Final = 250_000
-"""How long a worker has to report its own timeout, which it can do with a traceback."""
+"""The extra time after a timeout, in microseconds, in which a worker can report the failure itself.
+
+The worker's report is more useful than the leader's, because it includes a traceback.
+"""
 
 
 class AttemptMonitor:
-    """Fails the attempts that time out, and notifies consumers of revoked leases, during one leadership."""
+    """A background job on the leader that fails tasks that have run longer than their timeout.
+
+    The monitor also notifies consumers when their leases are revoked.
+    """
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
         self.longest_s: dict[bytes, float] = {}
-        """The age of the oldest running attempt by length-prefixed namespace, as of the last check."""
+        """How long each namespace's oldest running task had been running at the last check, in seconds.
+
+        The keys are namespace names with a length prefix.
+        """
         self._context = context
         self._leases = leases
         self._checking: asyncio.Task[None] | None = None
@@ -38,7 +47,7 @@ class AttemptMonitor:
             self._checking.cancel()
 
     def notify(self, consumers: Iterable[Consumer]) -> None:
-        """Report the newly revoked leases to those of ``consumers`` that hold them."""
+        """Notify each of ``consumers`` that holds a lease that was revoked since the last call."""
         if tokens := self._context.state.revoked().take_new():
             for consumer in consumers:
                 # A consumer may hold a lease of an earlier leader, which only its claim lists.
@@ -55,7 +64,7 @@ class AttemptMonitor:
                 return
 
     async def _check(self) -> float:
-        """Check all leases once, and return the time that this took in seconds."""
+        """Fail every running task that has timed out, and return how many seconds the check took."""
         loop, worked_s = asyncio.get_running_loop(), 0.0
         self._leases.expire_revoked()
         leases, longest_s = self._leases.oldest(len(self._leases)), dict[bytes, float]()

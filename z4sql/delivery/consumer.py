@@ -1,4 +1,4 @@
-"""Tracks one consumer on the leader: its credit, its leases and the tasks waiting to be sent to it."""
+"""The leader's record of one consumer: its leases, its unsent tasks and how many more it accepts."""
 
 from __future__ import annotations
 
@@ -24,16 +24,23 @@ MAX_NAMESPACES: Final = 100
 MAX_AUTO_RENEWAL_S: Final = 600.0
 """How long the leader renews a lease for a connected consumer that does not renew it, in seconds."""
 _CHECKS_PER_LEASE: Final = 10
-"""The number of checks per lease duration, which are made during the second half of a lease.
+"""How many times per lease duration the leader checks whether it must renew a lease itself.
 
-A consumer that is not stalled has extended the lease by then.
+The checks start when half of the lease has passed, because a responsive consumer renews it before then.
 """
 _MIN_RENEWAL_DELAY_S: Final = 0.02
 _LONG_LEASES: Final = 10
 _LONG_US: Final = 900_000_000
-"""An attempt is unusually long after this time or after `_LONG_LEASES` lease durations, whichever is less."""
+"""The run time after which a task is reported as unusually slow, in microseconds.
+
+A task is reported earlier if it has run for `_LONG_LEASES` times its lease duration.
+"""
 _ISOLATION_S: Final = 60.0
-"""How long a new suspect runs before its process receives another one. It doubles with each further loss."""
+"""How long a task that is suspected of crashing workers must run, in seconds, before the same worker process
+receives another such task.
+
+The time doubles with each further worker that is lost while it runs the task.
+"""
 _ISOLATION_POLL_S: Final = 0.1
 _UNREAD_S: Final = 1.0
 """The time after which a consumer counts as stalled if it has not responded to a task, in seconds."""
@@ -50,7 +57,7 @@ class CloseReason(IntEnum):
 
 
 class SessionClaim(NamedTuple):
-    """The session state that a consumer sends when it connects, so that its leases outlive its streams."""
+    """The data that a consumer sends when it connects, which lets it keep its leases after a reconnect."""
 
     session: bytes = b""
     """The ID that identifies the consumer across streams. If it is empty, leases end with the stream."""
@@ -59,15 +66,16 @@ class SessionClaim(NamedTuple):
     held: frozenset[int] = frozenset()
     """The tokens of the leases that the client still holds."""
     is_unary: bool = False
-    """True if the consumer uses unary calls. Its leases then last until they expire, even without a
-    session.
+    """True if the consumer polls with unary calls instead of using a stream.
+
+    The leases of such a consumer last until they expire, even if it has no session.
     """
     report_start: bool = False
     """True if the consumer reports when it starts working on each task."""
     timeout_ms: int = 0
-    """The time after which the consumer's attempts fail, or 0 if only the namespace's timeout applies."""
+    """The consumer's time limit per attempt, in milliseconds. If 0, only the namespace's limit applies."""
     process_id: bytes = b""
-    """The ID that the consumers of one process share, or empty if it is unknown."""
+    """The ID of the client process in which the consumer runs, or empty if it is unknown."""
 
 
 NO_SESSION: Final = SessionClaim()
@@ -113,7 +121,10 @@ class Subscription:
         )
 
     def select(self, wanted: str) -> Sequence[str]:
-        """Return the known names and the patterns. If ``wanted`` is not empty, return at most that one."""
+        """Return the subscribed namespaces and patterns, optionally filtered to the one named ``wanted``.
+
+        An empty ``wanted`` selects all of them.
+        """
         if not wanted:
             return (*self._names, *self.patterns)
         return (wanted,) if wanted in self._names or wanted in self.patterns else ()
@@ -126,7 +137,9 @@ class Subscription:
         return is_new
 
     def add_all(self, known: Subscription) -> None:
-        """Add all namespaces from ``known``, which must have the same patterns."""
+        """Add every namespace of the subscription ``known``, which must have the same patterns as this
+        one.
+        """
         self._names |= known._names
 
 
@@ -134,28 +147,28 @@ class ConsumerListener(Protocol):
     """The stream or call that sends a consumer's tasks to the client."""
 
     def on_ready(self) -> None:
-        """Handle new deliveries, which `Consumer.take` returns."""
+        """Called when tasks are ready to be sent. The listener fetches them with `Consumer.take`."""
 
     def on_lost(self, lease: TaskLease) -> None:
-        """Handle a lease that was sent and ended before the client settled it."""
+        """Called when the lease of a delivered task ends before the client has acked or nacked the task."""
 
     def on_closed(self, reason: CloseReason) -> None:
-        """Handle the end of delivery. The consumer can no longer send or settle tasks."""
+        """Called when the leader closes the consumer, which can then no longer receive, ack or nack tasks."""
 
 
 class ConsumerOwner(Protocol):
     """The component that assigns tasks to consumers."""
 
     def on_credit(self, consumer: Consumer, /) -> None:
-        """Handle a consumer that can accept more tasks."""
+        """Called when ``consumer`` has become able to accept more tasks."""
 
     def find_leases_of_process(self, consumer: Consumer) -> list[TaskLease]:
-        """Return the leases that were sent to a consumer or to another consumer of its process."""
+        """Return the leases of the tasks that were sent to any consumer in ``consumer``'s client process."""
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
-        """Handle a consumer that accepts no more tasks, but may reconnect and claim ``leases``.
+        """Called when a consumer disconnects. The client may reconnect and reclaim ``leases``.
 
-        For a unary call, this method is called again when the consumer's last lease ends.
+        For a consumer that uses unary calls, this method is called again when its last lease ends.
         """
 
 
@@ -194,22 +207,25 @@ class Consumer:
         self.claim = claim
         self.credit = 0
         self.peak_credit = 0
-        """The highest credit that the consumer has had."""
+        """The largest number of tasks that the consumer has been ready to accept at one time."""
         self.leasing = 0
         """The number of lease commands for this consumer that are in flight."""
         self.draining = False
         self.closed = False
         self.is_stalled = False
-        """True if the consumer missed a deadline and has not responded since. Others are served first."""
+        """True if the consumer missed a deadline and has not responded since.
+
+        A stalled consumer receives tasks only if no other consumer can accept them.
+        """
         self._last_contact_s = asyncio.get_running_loop().time()
         """The event loop time of the last message from the consumer."""
         self._renewal_timer: asyncio.TimerHandle | None = None
-        """The timer for the next check of its leases, which may extend them automatically."""
+        """The timer that next checks whether the consumer's leases need automatic renewal."""
         self.held: dict[int, TaskLease] = {}
         self.turn = 0
-        """The round in which it last received tasks, for round-robin among the consumers of a queue."""
+        """A sequence number that shows how recently the consumer received tasks, for round-robin delivery."""
         self.served = dict.fromkeys(self.namespaces, 0)
-        """The number of tasks received from each namespace, used to divide its credit fairly."""
+        """The number of tasks received from each namespace, used to serve all namespaces equally."""
         self._context = context
         self._leases = leases
         self._owner = owner
@@ -217,14 +233,17 @@ class Consumer:
         self._loop = asyncio.get_running_loop()
         self._ready: deque[TaskLease] = deque()
         self._withheld: deque[TaskLease] = deque()
-        """The leases of suspects that are not sent while the consumer's process runs another suspect."""
+        """The leases of unsent tasks that are suspected of crashing workers.
+
+        These tasks wait until the consumer's process is no longer running another suspected task.
+        """
         self._isolation_timer: asyncio.TimerHandle | None = None
         self._revoked: dict[int, None] = {}
         """The tokens of the revoked leases that `take_revocations` returns next."""
         self.has_new_revocation = False
         """True if `take_revocations` returns a lease that may not have been reported before."""
         self._has_unary_leases = False
-        """True if its unary call has returned and it still holds leases."""
+        """True if the consumer's unary call has returned but the consumer still holds leases."""
 
     def add_credit(self, count: int) -> None:
         """Allow ``count`` more tasks to be leased to this consumer, subject to `MAX_CREDIT`."""
@@ -235,7 +254,7 @@ class Consumer:
 
     @property
     def cluster_version(self) -> int:
-        """The active cluster version, which determines what a settlement may contain."""
+        """The active cluster version, which determines the fields that an ack or a nack may contain."""
         return self._context.builder.cluster_version()
 
     @property
@@ -251,7 +270,10 @@ class Consumer:
         self._listener.on_ready()
 
     def find_long_attempts(self) -> dict[str, float]:
-        """Return the age in seconds of the oldest unusually long attempt of each namespace that has one."""
+        """Return, by namespace, how many seconds this consumer's oldest running task has been running.
+
+        Only unusually slow tasks are considered. `_LONG_US` defines the threshold.
+        """
         now_us, ages_s = self._context.builder.stamp_us(), dict[str, float]()
         for lease in self.held.values():
             if (age_us := now_us - lease.started_us) > min(_LONG_LEASES * lease.length_us, _LONG_US):
@@ -260,7 +282,10 @@ class Consumer:
         return ages_s
 
     def notify_revoked(self, tokens: Iterable[int]) -> None:
-        """Queue those of ``tokens`` that name revoked leases of its namespaces for `take_revocations`."""
+        """Queue a notification to the client for each lease in ``tokens`` that has been revoked.
+
+        Leases outside the consumer's namespaces are ignored. `take_revocations` returns the notifications.
+        """
         revoked = self._context.state.revoked().leases
         # The streams of the Go API never take their revocations.
         self._revoked = {token: None for token in self._revoked if token in revoked}
@@ -273,7 +298,7 @@ class Consumer:
                 self._listener.on_ready()
 
     def take_revocations(self) -> dict[int, str]:
-        """Remove the revocations that must be sent, and return their reasons by lease token."""
+        """Remove and return the queued revocation notices, as a mapping from lease token to reason."""
         revoked = self._context.state.revoked().leases
         reasons = {token: revoked[token].reason for token in self._revoked if token in revoked}
         self._leases.reported_revocations.update(reasons)
@@ -353,9 +378,10 @@ class Consumer:
         return found
 
     def _delivery(self, lease: TaskLease, record: bytes) -> Delivery | None:
-        """Return the delivery of a lease, or None if the record no longer has the lease.
+        """Build the delivery for a leased task, or return None if ``record`` shows that the lease has ended.
 
-        The lease is marked as sent, unless it is withheld.
+        This also marks the lease as sent. The exception is a task that is suspected of crashing workers,
+        which is delayed while the consumer's process runs another such task.
         """
         header, task_key = read_header(record), lease.task_key
         if header.state != State.LEASED or header.lease_token != lease.token:
@@ -376,7 +402,9 @@ class Consumer:
         return Delivery(lease.task_id, task_key, record, payload, lease.token, self._context.state.clock())
 
     def _is_running_suspect(self) -> bool:
-        """Return True if the consumer's process has recently received a suspect that is still running."""
+        """Return True if the client process recently started, and still runs, a task that may crash
+        workers.
+        """
         now_s = self._loop.time()
         return any(
             lease.is_suspect
@@ -391,7 +419,11 @@ class Consumer:
             self._isolation_timer = self._loop.call_later(_ISOLATION_POLL_S, self._retry_withheld)
 
     def _retry_withheld(self) -> None:
-        """Queue the withheld leases for `take` again if one can be sent, or if one has ended."""
+        """Retry the delayed tasks that are suspected of crashing workers.
+
+        The tasks are queued for `take` again if the client process can now accept one, or if the lease of one
+        has ended. Otherwise, another retry is scheduled.
+        """
         self._isolation_timer = None
         if self.closed:
             return
@@ -483,7 +515,7 @@ class Consumer:
         self.is_stalled, self._last_contact_s = False, self._loop.time()
 
     def _schedule_renewal(self, at_us: int) -> None:
-        """Schedule `_renew_leases` at the cluster time ``at_us``, unless it is scheduled earlier."""
+        """Schedule `_renew_leases` for the cluster time ``at_us``, unless an earlier run is scheduled."""
         wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _MIN_RENEWAL_DELAY_S)
         if self._renewal_timer is not None:
             if self._renewal_timer.when() <= self._loop.time() + wait_s:
@@ -492,9 +524,11 @@ class Consumer:
         self._renewal_timer = self._loop.call_later(wait_s, self._renew_leases)
 
     def _renew_leases(self) -> None:
-        """Extend the leases of started tasks that are half expired, if the consumer is unresponsive.
+        """Renew leases on behalf of a consumer that is connected but too busy to renew them itself.
 
-        Also mark the consumer as stalled if it has not responded to tasks that it was sent.
+        A lease is renewed if its task has started, half of its duration has passed, and the consumer has sent
+        no recent message. This method also marks the consumer as stalled if the consumer has not responded to
+        tasks that were sent to it.
         """
         self._renewal_timer = None
         now_s = self._loop.time()
@@ -531,13 +565,15 @@ class Consumer:
             self._owner.on_left(self, ())
 
     def missed(self, lease: TaskLease) -> None:
-        """Handle a lease that ended without being settled: mark the consumer as stalled and notify it."""
+        """Mark the consumer as stalled and notify the client, because ``lease`` ended without an ack or
+        nack.
+        """
         self.is_stalled = True
         if lease.sent and not self.closed:
             self._listener.on_lost(lease)
 
     def adopt(self, lease: TaskLease) -> None:
-        """Adopt a lease that the client holds from an earlier stream of its session."""
+        """Assign to this consumer a lease that the same client obtained before it reconnected."""
         lease.consumer, lease.sent_s = self, self._loop.time()
         lease.timeout_ms, lease.companions = self.claim.timeout_ms, ()
         self.held[lease.token] = lease
@@ -588,9 +624,9 @@ class Consumer:
         self._listener.on_closed(CloseReason.TAKEN_OVER)
 
     def close(self, reason: CloseReason) -> None:
-        """Close the consumer because the leadership has ended.
+        """Close the consumer because this peer has stopped delivering tasks, as after a leader change.
 
-        Its leases remain valid in the replicated state until they expire.
+        The consumer's leases remain valid in the replicated state until they expire.
         """
         if not self.closed:
             self.closed = True

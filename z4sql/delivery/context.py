@@ -26,7 +26,10 @@ class ReplicatedLog(Protocol):
         """Replicate ``command`` and call ``done`` once, or raise `NotAccepted` and never call it."""
 
     def entries(self, lo: Index, max_bytes: int) -> list[Entry] | None:
-        """Return up to ``max_bytes`` bytes of applied entries from ``lo``, or None if it was compacted."""
+        """Return applied log entries, starting at index ``lo`` and limited to ``max_bytes`` bytes.
+
+        Return None if log compaction has removed the entry at ``lo``.
+        """
 
 
 class ReplicatedState(Protocol):
@@ -39,13 +42,21 @@ class ReplicatedState(Protocol):
         """Return the index of the last applied entry."""
 
     def clock(self) -> ClockSteps:
-        """Return the conversion from cluster time to wall-clock time. Each clock change is a new object."""
+        """Return the object that converts monotonic cluster time to wall-clock time.
+
+        A new object is returned after each change of the cluster's clock, so callers can detect changes by
+        identity.
+        """
 
     def revoked(self) -> RevokedLeases:
-        """Return the leases whose tasks were taken from their consumers. The replica must exist."""
+        """Return the leases that were revoked while their tasks ran. Call this only if a replica exists."""
 
     def take_insertions(self) -> Mapping[bytes, bytes]:
-        """Return, for each level of the due index, a cursor before all insertions since the last call."""
+        """Report where tasks were inserted into the due-time index since the last call.
+
+        The result maps the key prefix of each affected index section to a scan position before its new
+        entries.
+        """
 
 
 class LeaderStatus(Protocol):
@@ -89,13 +100,14 @@ class DeliveryObserver(Protocol):
 
 
 class DeliveryContext:
-    """The objects that the delivery components share during one leadership.
+    """The objects that the delivery components share for as long as this peer remains the leader.
 
     Attributes:
-        store: The task store, which stays open until the leadership ends.
-        failed: Reports an unexpected exception to the dispatcher. Callbacks of the log must not raise.
+        store: The task store, which stays open until this peer stops being the leader.
+        failed: A function that reports an unexpected exception to the dispatcher. Callbacks that the Raft log
+            invokes must call this function instead of raising.
         draining: True once the leader has stopped leasing tasks in order to hand over leadership.
-        ended: True once the leadership has ended.
+        ended: True once this peer has stopped delivering tasks.
 
     See `z4sql.delivery.dispatcher.Dispatcher` for the other attributes.
     """
@@ -153,5 +165,5 @@ class DeliveryContext:
 
 
 def namespace_of(task_key: bytes) -> str:
-    """Return the namespace in a task key."""
+    """Return the name of the namespace that is encoded in a task's storage key."""
     return task_key[1:-SUFFIX_BYTES].decode()

@@ -117,7 +117,10 @@ class Dispatcher:
         return 0 if self._leadership is None else len(self._leadership.leases)
 
     async def wait_for_session_recovery(self) -> None:
-        """Wait until sessions have been recovered from the log, so that their consumers can register."""
+        """Wait until a new leader has read the consumer sessions of earlier leaders from the Raft log.
+
+        A consumer that has a session must not be registered before then.
+        """
         while self._leadership is not None and not self._leadership.sessions.found.is_set():
             await self._leadership.sessions.found.wait()
 
@@ -157,9 +160,9 @@ class Dispatcher:
         return consumer
 
     def applied(self, entries: Sequence[Entry]) -> None:
-        """Handle newly applied entries, and start delivery if this peer is now ready to lead.
+        """Process newly applied log entries, and start delivery if this peer has become the leader.
 
-        This never raises, because the Raft host would treat an exception as a corrupt state.
+        This method never raises, because the Raft host would treat an exception as a sign of corrupt state.
         """
         try:
             if self._leadership is not None:
@@ -222,9 +225,10 @@ class Dispatcher:
 
 
 class _Leadership:
-    """The delivery components that run for the duration of one leadership.
+    """The delivery components that a peer creates when it becomes the leader and discards afterward.
 
-    None of their state is authoritative. Leases, attempts and due times are in the replicated state.
+    The components can be rebuilt at any time, because leases, attempts and due times are in the replicated
+    state.
     """
 
     def __init__(self, context: DeliveryContext) -> None:
@@ -241,7 +245,7 @@ class _Leadership:
         )
         self._clock_steps = context.state.clock()
         self.between_calls: set[Consumer] = set()
-        """The consumers whose unary call has returned and that still hold leases."""
+        """The consumers that poll with unary calls and hold leases, but have no call in progress."""
         self._retention.start()
         self._scheduler = Scheduler(context)
         self._scheduler.start()
@@ -260,7 +264,7 @@ class _Leadership:
             self._retention.on_level_insert(levels)
 
     def find_leases_of_process(self, consumer: Consumer) -> list[TaskLease]:
-        """Return the leases that were sent to a consumer or to another consumer of its process."""
+        """Return the leases of the tasks that were sent to any consumer in ``consumer``'s client process."""
         consumers = {consumer: None}
         if process_id := consumer.claim.process_id:
             known = (*self.queues.consumers, *self.between_calls)
@@ -268,7 +272,7 @@ class _Leadership:
         return [lease for holder in consumers for lease in holder.held.values() if lease.sent]
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
-        """Remove a consumer from the queues, and retain ``leases`` in case it reconnects."""
+        """Stop delivering to a disconnected consumer, and keep ``leases`` for it in case it reconnects."""
         self.queues.remove(consumer)
         if consumer.held:
             self.between_calls.add(consumer)
@@ -284,7 +288,7 @@ class _Leadership:
         await self.leases.settled()
 
     def stop(self, reason: CloseReason) -> None:
-        """Stop all components, and close every consumer with the reason ``reason``."""
+        """Stop all delivery components, and close every consumer with the given reason."""
         if self.context.ended:
             return
         self.context.ended = True

@@ -1,8 +1,8 @@
 """Counts the due tasks of each namespace without stalling the event loop.
 
-Tasks become due as time passes, so the state has no counter for them and the due index must be scanned. A
-small backlog is counted on every request. A large one is counted in the background, and that result is
-reused for `_REUSE_RATIO` times the CPU time that it took.
+Tasks become due as time passes, so no stored counter can track them and the due-time index must be scanned. A
+small backlog is counted on every request. A large backlog is counted in the background, and the result is
+cached for `_REUSE_RATIO` times as long as the scan took in CPU time.
 """
 
 from __future__ import annotations
@@ -21,23 +21,26 @@ from z4sql.tasks.record import State
 
 _REUSE_RATIO: Final = 25
 _PAUSE_S: Final = 0.001
-"""The pause between two steps of a scan."""
+"""The pause between two chunks of a background index scan, in seconds."""
 MAX_WAIT_S: Final = 1.0
-"""How long a request waits for background scans."""
+"""The maximum time that a request for task counts waits for background scans, in seconds."""
 
 
 @dataclass(slots=True)
 class _Backlog:
-    """The count of a namespace that takes more than one step to scan."""
+    """The cached number of due tasks in a namespace that has too many of them to count on each request."""
 
     due_tasks: int = 0
-    """The result of the last scan, or the running total of the current one if that is higher."""
+    """The number of due tasks that the last scan found, or that the current scan has found if it is more."""
     scan: asyncio.Task[None] | None = None
     reuse_until_s: float = 0.0
 
 
 class DueCounter:
-    """Counts due tasks in the local replica. Times are monotonic cluster time."""
+    """Counts the tasks that are due for delivery in the local replica.
+
+    All time arguments are in monotonic cluster time.
+    """
 
     def __init__(self, state: ReplicatedState) -> None:
         self._state = state
@@ -68,7 +71,10 @@ class DueCounter:
         return min(backlog.due_tasks, scheduled)
 
     async def count(self, namespace: str, now_us: int, deadline_s: float) -> int:
-        """Return `estimate`, but wait for a scan in progress until `time.monotonic` reaches `deadline_s`."""
+        """Return the number of due tasks in a namespace, waiting for a background scan if one is running.
+
+        If the scan has not finished when `time.monotonic` reaches ``deadline_s``, return an estimate.
+        """
         estimate = self.estimate(namespace, now_us)
         backlog = self._backlogs.get(namespace)
         if backlog is None or backlog.scan is None:

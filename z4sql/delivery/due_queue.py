@@ -39,30 +39,31 @@ from z4sql.tasks.record import FLAG_BY_CLOCK, State, read_header
 MAX_TASKS_PER_ROUND: Final = 256
 MAX_ROUNDS_IN_FLIGHT: Final = 3
 ROUND_SPACING_S: Final = 0.005
-"""The delay after a partial round of leases that is still in flight, in seconds.
+"""How long a queue waits before it leases more tasks while a partly filled batch is in flight.
 
-It lets the next round collect more due tasks, because the cost of the Raft log is mostly per command.
+The unit is seconds. Waiting lets the next batch collect more due tasks, which is cheaper because the Raft log
+costs about the same for a small command as for a large one.
 """
 MAX_SLEEP_S: Final = 60.0
 _MIN_SLEEP_S: Final = 0.0005
 _BUSY_PAUSE_S: Final = 0.02
 _SLICE_S: Final = 0.004
-"""The time for running queues in one loop iteration, in seconds."""
+"""The maximum time that all queues together may run in one event loop iteration, in seconds."""
 MAX_MARKS: Final = 4096
 _MAX_PATTERNS: Final = 8
-"""The number of pattern lists whose matching namespaces are cached."""
+"""The maximum number of wildcard subscriptions for which the matching namespaces are cached."""
 JOINS_PER_ITERATION: Final = 1_000
-"""The number of times that a consumer is added to a queue in one loop iteration."""
+"""The maximum number of additions of a consumer to a namespace's queue per event loop iteration."""
 _LEAVES_PER_JOIN: Final = 8
-"""The number of removals from a queue that take as long as one addition."""
+"""How many times cheaper it is to remove a consumer from a queue than to add one."""
 _MAX_COMPARED_QUEUES: Final = 128
-"""The number of waiting queues among which a consumer's credit is divided."""
+"""The maximum number of other queues considered when dividing a consumer's capacity among namespaces."""
 _REQUEUING_KINDS = frozenset(SettleKind) - {SettleKind.ACK, SettleKind.DEAD, SettleKind.LEASE_EXPIRED_DEAD}
 _COMMANDS = int(EntryKind.COMMANDS)
 
 
 class DueQueues:
-    """The due queues of all namespaces that have had consumers during this leadership."""
+    """The leader's delivery queues, one for each namespace that has had a consumer since the election."""
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
         self.context = context
@@ -72,16 +73,25 @@ class DueQueues:
         self._by_pattern: dict[Consumer, None] = {}
         """The consumers that subscribe to patterns, which can match namespaces that are created later."""
         self._known: dict[tuple[str, ...], Subscription] = {}
-        """The existing namespaces that match each list of patterns. Unary calls repeat the same lists."""
+        """A cache of the namespaces that match each list of wildcard patterns.
+
+        Polling clients send the same patterns with every call.
+        """
         self._idle: dict[Consumer, None] = {}
-        """Consumers that have not requested a task yet and are in no queue. Some only settle leases."""
+        """The consumers that have not requested a task yet, and so have not been added to any queue.
+
+        Some consumers connect only to ack or nack tasks.
+        """
         self._offered: set[bytes] = set()
-        """The length-prefixed namespaces that were already offered to all consumers with patterns."""
+        """The namespaces that have already been matched against all wildcard subscriptions.
+
+        Each name has a length prefix.
+        """
         self._joins = Pacer(JOINS_PER_ITERATION)
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, DueQueue] = {}
         self._by_prefix: dict[bytes, DueQueue] = {}
-        """The queues by length-prefixed namespace."""
+        """The same queues as in ``_queues``, keyed by the namespace's storage key prefix."""
         self._scheduled: deque[DueQueue] = deque()
         self._running = False
         self._round_finished = asyncio.Event()
@@ -91,7 +101,7 @@ class DueQueues:
         """The queues that are blocked by their namespace's concurrency limit."""
 
     def register(self, consumer: Consumer) -> None:
-        """Register a consumer. It joins the queues of its namespaces when it first has credit."""
+        """Register a consumer, which is added to its namespaces' queues when it first requests tasks."""
         self.consumers[consumer] = None
         if patterns := consumer.namespaces.patterns:
             self._by_pattern[consumer] = None
@@ -123,7 +133,7 @@ class DueQueues:
             self._joins.submit(partial(self._join, consumer, batch), len(batch))
 
     def _join(self, consumer: Consumer, namespaces: Sequence[str]) -> None:
-        """Add a consumer to the queues of those ``namespaces`` that it subscribes to."""
+        """Add a consumer to the queue of each namespace in ``namespaces`` that its subscription matches."""
         if self.context.ended or consumer not in self.consumers:
             return
         for namespace in namespaces:
@@ -166,7 +176,11 @@ class DueQueues:
             queue.stop()
 
     def on_credit(self, consumer: Consumer) -> None:
-        """Run the queues of a consumer that has gained credit, and add it to them if necessary."""
+        """Look for due tasks for a consumer that can now accept more.
+
+        On the consumer's first request for tasks, this also adds the consumer to the queues of its
+        namespaces.
+        """
         if self.context.ended or consumer.closed:
             return
         queues = self._queues
@@ -186,10 +200,11 @@ class DueQueues:
                 queue.wake()
 
     def share(self, queue: DueQueue, consumer: Consumer) -> int:
-        """Return how much of a consumer's credit ``queue`` may use while other queues are waiting to run.
+        """Return how many tasks ``queue`` may lease to a consumer without starving its other namespaces.
 
-        The goal is that all of the consumer's namespaces deliver the same number of tasks to it. A namespace
-        that was empty for a while catches up by at most the consumer's highest credit.
+        The goal is that the consumer receives the same number of tasks from each namespace that has tasks
+        waiting. A namespace that was empty for a while may catch up, but by no more than
+        `Consumer.peak_credit` tasks.
         """
         wants, served = consumer.wants, consumer.served
         waiting = islice(self._scheduled, _MAX_COMPARED_QUEUES)
@@ -210,16 +225,16 @@ class DueQueues:
             queue.wake()
 
     def reset(self) -> None:
-        """Reset all queues, because a clock change has moved the tasks scheduled in wall-clock time."""
+        """Make every queue rescan its tasks, because a change of the clock has shifted their due times."""
         for queue in self._queues.values():
             queue.reset()
 
     def applied(self, entries: Iterable[Entry]) -> IndexInsertions | None:
-        """Wake the queues that newly applied entries affect.
+        """Wake the queues whose tasks or settings were changed by newly applied log entries.
 
         Returns:
-            The insertions into the due index, or None if the entries were not examined because there are no
-            queues or pattern consumers.
+            The positions at which the entries added tasks to the due-time index. The result is None if there
+            are no queues and no wildcard subscriptions, because the entries are then not examined.
         """
         if not self._queues and not self._by_pattern:
             self._known.clear()
@@ -245,7 +260,10 @@ class DueQueues:
         return found
 
     def _offer(self, parts: Sequence[bytes]) -> None:
-        """Offer namespaces that may be new to the consumers with patterns."""
+        """Add possibly new namespaces to the wildcard subscriptions that match them.
+
+        ``parts`` holds the namespace names, each with a length prefix.
+        """
         if not parts:
             return
         self._offered.update(parts)
@@ -257,19 +275,25 @@ class DueQueues:
             self._join_soon(consumer, namespaces)
 
     def on_level_insert(self, levels: Mapping[bytes, bytes]) -> None:
-        """Handle insertions into priority levels. ``levels`` maps each level to a cursor before them."""
+        """Notify the queues of newly indexed tasks that have a priority, a group or a limit key.
+
+        ``levels`` maps the key prefix of each affected index section to a scan position before its new
+        entries.
+        """
         for level, cursor in levels.items():
             queue = self._by_prefix.get(namespace_of_level(level))
             if queue is not None and level[-1] != EXPIRING:
                 queue.on_insert(cursor, ())
 
     def reload_levels(self, namespace: str) -> None:
-        """Rescan the priority levels of a namespace from the start, to find any tasks that were missed."""
+        """Make a namespace's queue rescan its per-priority indexes, to find any tasks that it has missed."""
         if namespace in self._queues:
             self._queues[namespace].reload_levels()
 
     def recover_missed(self, namespace: str, dues: Sequence[Due]) -> int:
-        """Rewind a namespace's queue to the tasks in ``dues`` that it skipped, and return their number."""
+        """Rewind a namespace's queue if it has skipped any task in ``dues``, and return how many it
+        skipped.
+        """
         queue = self._queues.get(namespace)
         if queue is None:
             return 0
@@ -279,7 +303,10 @@ class DueQueues:
         return len(missed)
 
     def cursor_of(self, namespace: str) -> bytes | None:
-        """Return the cursor before which a namespace's due tasks have been handled, or None if unknown."""
+        """Return how far a namespace's queue has scanned the due-time index, or None if that is unknown.
+
+        All due tasks before the returned position have been handled.
+        """
         queue = self._queues.get(namespace)
         return None if queue is None else queue.cursor
 
@@ -290,7 +317,7 @@ class DueQueues:
             await self._round_finished.wait()
 
     def on_round_finished(self) -> None:
-        """Record that a lease command has been applied or has failed, which wakes `idle`."""
+        """Wake the callers of `idle`, because a command that leases tasks has been applied or has failed."""
         self._round_finished.set()
 
     def schedule(self, queue: DueQueue) -> None:
@@ -325,9 +352,10 @@ class DueQueues:
 class DueQueue:
     """Leases the due tasks of one namespace to its consumers, in order of due time.
 
-    The cursor is after the last selected task and advances with every selection. The next batch can therefore
-    be selected while the previous one is in flight, and scans never pass over the entries of delivered tasks.
-    The cursor moves back only when an entry is inserted before it (see `find_insertions`).
+    The queue reads the due-time index with a cursor, which it advances past each task that it selects. It can
+    therefore select the next batch while the previous batch is being replicated, and it never rescans the
+    entries of delivered tasks. The cursor moves back only when an entry is inserted before it (see
+    `find_insertions`).
     """
 
     def __init__(self, queues: DueQueues, namespace: str) -> None:
@@ -338,7 +366,7 @@ class DueQueue:
         self.scheduled = False
         """True if the queue is waiting to be run by `DueQueues`."""
         self.latest_round = 0
-        """The value of `DueQueues.round_count` after this queue's most recent lease command."""
+        """A sequence number that shows how recently this queue leased tasks, compared with other queues."""
         self._queues = queues
         self._context = queues.context
         self._leases = queues.leases
@@ -347,12 +375,17 @@ class DueQueue:
         self._loop = asyncio.get_running_loop()
         self._settings: NamespaceSettings | None = None
         self._leasing: dict[bytes, int] = {}
-        """The attempt times of the tasks in lease commands that are in flight, by task key."""
+        """The due time of each task whose lease has been proposed but not yet applied, by task key."""
         self._next_start_us = 0
-        """The time at which the namespace's rate limit allows the next start, counting leases in flight."""
+        """The earliest time at which the namespace's rate limit allows another task to start.
+
+        Unlike the stored value, this one includes the leases that have been proposed but not yet applied.
+        """
         self._asleep_before: bytes | None = None
-        """While the queue sleeps, the cursor at its wake-up time. None if it is awake or there is no
-        credit.
+        """The index position that corresponds to the time at which the sleeping queue will wake up.
+
+        Only a task inserted before this position wakes the queue early. The value is None if the queue is
+        awake or if no consumer can accept tasks.
         """
         self._rounds = 0
         self._next_round_s = 0.0
@@ -360,7 +393,10 @@ class DueQueue:
         self._round_number = 0
         self._next_due = NextDue(queues.context.due, self._name)
         self._levels: Levels | None = None
-        """The priority levels, loaded on first use because a pattern may match thousands of namespaces."""
+        """The reader for tasks that have a priority, a group or a limit key.
+
+        It is created on first use, because one wildcard subscription may create thousands of queues.
+        """
 
     def settings(self) -> NamespaceSettings:
         if self._settings is None:
@@ -382,9 +418,11 @@ class DueQueue:
         self.wake()
 
     def on_insert(self, cursor: bytes, times: Iterable[bytes]) -> None:
-        """Handle new entries in the due index after ``cursor``, and wake the queue if necessary.
+        """Make sure that the queue finds newly indexed tasks, and wake it if necessary.
 
-        ``times`` holds their due times, in key encoding.
+        Args:
+            cursor: A position in the due-time index before all of the new entries.
+            times: The due times of the new entries, encoded as in storage keys.
         """
         if not cursor[0]:
             if self._levels is not None:
@@ -401,7 +439,7 @@ class DueQueue:
             self.wake()
 
     def missed(self, due: Due) -> bool:
-        """Return True if the cursor has passed ``due`` although no lease for it is in flight."""
+        """Return True if the queue has scanned past the task ``due`` without proposing a lease for it."""
         return (
             self.cursor is not None
             and due.cursor < self.cursor
@@ -410,7 +448,7 @@ class DueQueue:
 
     @property
     def asleep(self) -> bool:
-        """True if no task can be leased yet. The queue wakes automatically when one becomes due."""
+        """True if the queue has no due task and is waiting for the next one. It wakes up automatically."""
         return self._asleep_before is not None
 
     @property
@@ -430,7 +468,9 @@ class DueQueue:
         self._asleep_before = None
 
     def run(self) -> None:
-        """Lease one round of due tasks, or arrange to run again when that becomes possible."""
+        """Lease one batch of due tasks to consumers. If none can be leased now, arrange to run again
+        later.
+        """
         self.stop()
         context = self._context
         if context.draining:
@@ -463,7 +503,10 @@ class DueQueue:
             self.wake()
 
     def _defer_round(self) -> bool:
-        """Return True if the rounds in flight delay the next one. The queue then runs again later."""
+        """Return True if the next batch of leases must wait because earlier batches are still in flight.
+
+        In that case, the queue runs again automatically.
+        """
         if self._rounds >= MAX_ROUNDS_IN_FLIGHT:
             # The queue runs again when one of them completes.
             return True
@@ -475,7 +518,7 @@ class DueQueue:
     def _run_round(
         self, shares: Mapping[Consumer, int], limit: int, now: ClusterMoment, settings: NamespaceSettings
     ) -> None:
-        """Propose leases for at most ``limit`` due tasks, and schedule the next round."""
+        """Propose leases for at most ``limit`` due tasks, and schedule the queue's next run."""
         if self._levels is None:
             self._levels = Levels(self._context.store, self._context.due, self._ns_prefix)
         levels, before = self._levels, self.cursor
@@ -501,10 +544,13 @@ class DueQueue:
     def _select_tasks(
         self, levels: Levels, limit: int, now: ClusterMoment, settings: NamespaceSettings
     ) -> tuple[list[Due], bytes, bool]:
-        """Select at most ``limit`` tasks from the plain due index and from ``levels``.
+        """Select at most ``limit`` due tasks to lease.
+
+        Ordinary tasks come from the namespace's due-time index. Tasks with a priority, a group or a limit key
+        come from ``levels``.
 
         Returns:
-            The tasks to lease, the cursor at which the next round starts, and whether more tasks may be due.
+            The tasks to lease, the index position at which to continue, and whether more tasks may be due.
         """
         now_us, leasing = now.monotonic_us, self._leasing
         found = self._context.due.due(self._name, after=self.cursor, until_us=now_us, limit=limit)
@@ -527,7 +573,10 @@ class DueQueue:
         return selected, cursor, has_more
 
     def _available_starts(self, settings: NamespaceSettings, now_us: int) -> int:
-        """Return how many more tasks the namespace's limits allow. If none, arrange to run again later."""
+        """Return how many more tasks may start under the namespace's concurrency and rate limits.
+
+        If no task may start, also arrange for the queue to run again later.
+        """
         limits = Limits.of_namespace(settings)
         if limits.interval_us:
             stored = Lane(self._ns_prefix, b"", self._context.store.get(LANE + self._ns_prefix)).next_start_us
@@ -544,7 +593,7 @@ class DueQueue:
         return capacity
 
     def _rewind(self, selected: Iterable[Due]) -> None:
-        """Rewind the cursors to tasks that were selected but not leased, so that they are found again."""
+        """Move the scan position back so that tasks that were selected but not leased are found again."""
         for due_task in selected:
             self.on_insert(due_task.cursor[:-1], ())
 
@@ -673,12 +722,14 @@ class DueQueue:
 
 
 class NextDue:
-    """Finds the next due time of a namespace without repeatedly scanning deleted index entries.
+    """Finds the time at which a namespace's next task is due, without rescanning deleted index entries.
 
-    Each acknowledged lease leaves a tombstone in the due index at its deadline, which is usually minutes
-    ahead. There are as many as tasks were delivered in those minutes, and every scan would spend a
-    microsecond on each. This class skips each tombstone only once. It remembers how far it has scanned, and
-    the caller reports insertions into that range with `note`. ``namespace`` is UTF-8 without a length prefix.
+    Each acknowledged task leaves a tombstone in the due-time index at its lease deadline, which is usually
+    minutes in the future. A busy namespace has many such tombstones, and skipping each one takes a
+    microsecond. This class remembers the range that it has scanned, so it skips each tombstone only once. The
+    caller must report new entries in that range with `note`.
+
+    ``namespace`` is the name in UTF-8, without a length prefix.
     """
 
     def __init__(self, due: DueReader, namespace: bytes) -> None:
@@ -686,14 +737,15 @@ class NextDue:
         self._namespace = namespace
         self._ns_prefix = namespace_prefix(namespace)
         self._beyond = b""
-        """The cursor at the end of the scanned range. The future due times before it are all in
-        ``_marks``.
+        """The index position up to which the index has been scanned.
+
+        ``_marks`` holds every future due time before this position.
         """
         self._marks: list[bytes] = []
-        """A min-heap of due times in key encoding. Some may belong to tasks that no longer exist."""
+        """A min-heap of upcoming due times, encoded as in storage keys. Some may belong to deleted tasks."""
 
     def note(self, times: Iterable[bytes]) -> None:
-        """Record that entries were inserted into the due index at ``times``, which are in key encoding."""
+        """Record the due times of newly indexed tasks. ``times`` are encoded as in storage keys."""
         for at in times:
             if self._ns_prefix + at < self._beyond:
                 heappush(self._marks, at)
@@ -702,10 +754,10 @@ class NextDue:
             self._marks.clear()
 
     def next_us(self, now_us: int, cursor: bytes) -> int | None:
-        """Return the time at which the next task after ``cursor`` may be due, or None if there is none.
+        """Return a lower bound for the due time of the next task after ``cursor``, or None if there is none.
 
-        The result is never too late, and is occasionally too early. All tasks that are due at ``now_us`` must
-        be before the cursor.
+        The bound is usually exact. The caller must already have advanced ``cursor`` past all tasks that are
+        due at ``now_us``.
         """
         marks, now = self._marks, time_bytes(now_us)
         while marks and marks[0] <= now:
@@ -720,7 +772,12 @@ class NextDue:
 
 @dataclass(slots=True)
 class IndexInsertion:
-    """The insertions into one namespace's due index: a cursor before them, and their encoded times."""
+    """A summary of the tasks that were added to one namespace's due-time index.
+
+    Attributes:
+        cursor: An index position before all of the new entries.
+        times: The due times of the new entries, encoded as in storage keys.
+    """
 
     cursor: bytes
     times: set[bytes]
@@ -728,16 +785,26 @@ class IndexInsertion:
 
 @dataclass(slots=True)
 class IndexInsertions:
-    """The due index insertions and settings changes of applied entries, by length-prefixed namespace."""
+    """The changes in a batch of log entries that affect delivery: new due times and changed settings.
+
+    Each dictionary is keyed by namespace name, with a length prefix.
+    """
 
     found: dict[bytes, IndexInsertion] = field(default_factory=dict)
     settings: dict[bytes, None] = field(default_factory=dict)
     """The namespaces and patterns whose settings were changed or deleted."""
     times: dict[bytes, bytes] = field(default_factory=dict)
-    """For each namespace, the lowest cursor of the insertions that are scheduled in wall-clock time."""
+    """For each namespace, an index position before all new tasks that are due at a wall-clock time."""
 
     def note(self, namespace: bytes, cursor: bytes, times: set[bytes], *, by_clock: bool = False) -> None:
-        """Record insertions after ``cursor``. Set ``by_clock`` if any is scheduled in wall-clock time."""
+        """Record that tasks were added to a namespace's due-time index.
+
+        Args:
+            namespace: The namespace name, with a length prefix.
+            cursor: An index position before all of the new entries.
+            times: The due times of the new entries, encoded as in storage keys.
+            by_clock: True if any of the tasks is due at a wall-clock time.
+        """
         if by_clock:
             self.times[namespace] = min(self.times.get(namespace, cursor), cursor)
         known = self.found.get(namespace)
@@ -751,14 +818,14 @@ class IndexInsertions:
 def find_insertions(
     entries: Iterable[Entry], reader: TaskReader, clock: ClockSteps = NEVER_SET
 ) -> IndexInsertions:
-    """Return the positions, in monotonic time, at which ``entries`` inserted tasks into the due index.
+    """Return the positions at which the log entries ``entries`` added tasks to the due-time index.
 
-    A queue must learn of every insertion before its cursor, such as a task created for a past time or a
-    command that was stamped before the cursor advanced. The leader therefore decodes every applied command a
-    second time here, which costs about 0.1 microseconds per created task.
+    A delivery queue scans the index forward, so it must be told about tasks that are inserted behind its scan
+    position, such as a task created with a due time in the past. To find them, the leader decodes every
+    applied command a second time here, which costs about 0.1 microseconds per created task.
 
-    ``reader`` and ``clock`` reflect the current state. Callers must reset their cursors when the clock
-    changes.
+    The positions are in monotonic cluster time. ``reader`` and ``clock`` must reflect the current state, and
+    callers must reset their scan positions when the clock changes.
     """
     found = IndexInsertions()
     for entry in entries:
@@ -796,11 +863,12 @@ def _note_command(
 
 
 def _note_created(create: pb.CreateTasks, index: int, found: IndexInsertions, clock: ClockSteps) -> None:
-    """Record the due index insertions of a create command in ``found``.
+    """Record in ``found`` where a CreateTasks command added tasks to the due-time index.
 
-    A new task's index key holds its due time, its deliver_at and its sequence number. The cursor includes the
-    entry's first sequence number, so a scan skips earlier tasks with the same time. The exception is a
-    command with unique keys, because a replacing task inherits an older sequence number.
+    A new task's index key consists of its due time, its deliver_at and its sequence number. The recorded
+    position includes the log entry's first sequence number, so that a scan skips older tasks with the same
+    time. If the command uses unique keys, sequence number 0 is used instead, because a task that replaces
+    another inherits the older task's number.
     """
     task_keys = create.task_keys
     if not task_keys:

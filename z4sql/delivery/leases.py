@@ -1,8 +1,8 @@
-"""Tracks leases on the leader, and proposes their settlement, extension and expiry.
+"""Tracks task leases on the leader, and writes their acks, nacks, extensions and expiry to the log.
 
 The replicated state is authoritative, and the in-memory table only makes lookups fast. A new leader starts
-with an empty table. It finds the leases of earlier leaders in the due index (`LeaseTable.leasable`) and in
-the log (`LeaseLog`).
+with an empty table. It finds the leases of earlier leaders in the due-time index (`LeaseTable.leasable`) and
+in the log (`LeaseLog`).
 """
 
 from __future__ import annotations
@@ -56,21 +56,28 @@ _V3_DISCONNECTED_ERROR: Final = "the consumer left without an answer"
 _REVOKED_END: Final = pb.AttemptEnd(is_revoked=True)
 _BUSY_PAUSE_S: Final = 0.1
 _ENDING_TIMEOUT_S: Final = 30.0
-"""How long a release or an expiry may be in flight before it is considered lost, in seconds."""
+"""How long to wait, in seconds, before a command that ends a lease or expires a task is presumed lost."""
 
 SUSPECT_LOSSES: Final = 2
-"""The number of lost workers after which a task is a *suspect*. A process runs one suspect at a time."""
+"""The number of workers that must be lost while running a task before it is suspected of crashing them.
+
+A worker process receives only one suspected task at a time, so that a further crash can be attributed.
+"""
 MAX_FREE_LOSSES: Final = 10
-"""The number of lost workers after which each further loss counts as an attempt, whatever its cause."""
+"""How many times a task can lose its worker without using up an attempt.
+
+After that, every loss counts as an attempt, even if another task may have caused it.
+"""
 
 MAX_ITEMS_PER_COMMAND: Final = 500
 _RESULT_BYTES_PER_COMMAND: Final = 1 << 20
-"""The total size of results at which a settle command ends."""
+"""The total size of task results, in bytes, at which no more acks are added to one log command."""
 MAX_COMMANDS_IN_FLIGHT: Final = 4
 SPACING_S: Final = 0.005
-"""The delay after a partial settle command that is still in flight, in seconds.
+"""How long to wait before sending more acks and nacks while a partly filled batch is in flight.
 
-It lets the next command collect more items, because the cost of the Raft log is mostly per command.
+The unit is seconds. Waiting lets the next batch collect more items, which is cheaper because the Raft log
+costs about the same for a small command as for a large one.
 """
 _RETRY_S: Final = 0.02
 RELEASES_PER_ITERATION: Final = 1_000
@@ -81,17 +88,23 @@ SettleCallback = Callable[[Settlement, SettleOutcome], None]
 _MAX_CACHED_ENTRIES: Final = 256
 _MAX_READS: Final = 500
 _READS_PER_SECOND: Final = 200
-"""The rate limit for log reads, because clients can forge tokens and each one may cause a read."""
+"""The maximum rate of Raft log reads for unknown lease tokens.
+
+Without a limit, a client could overload the leader by sending forged tokens.
+"""
 
 
 class LeaseHolder(Protocol):
-    """The holder of leases. `z4sql.delivery.consumer.Consumer` implements it."""
+    """The interface through which the lease table notifies a consumer.
+
+    `z4sql.delivery.consumer.Consumer` implements it.
+    """
 
     closed: bool
 
     @property
     def namespaces(self) -> Container[str]:
-        """The namespaces whose leases this holder may settle."""
+        """The namespaces in which this consumer may ack, nack or extend leases."""
         ...
 
     def forget(self, lease: TaskLease) -> None:
@@ -99,7 +112,7 @@ class LeaseHolder(Protocol):
         ...
 
     def missed(self, lease: TaskLease) -> None:
-        """Handle a lease that ended before the consumer settled it."""
+        """Called when a lease ends before the consumer has acked or nacked its task."""
         ...
 
 
@@ -113,7 +126,9 @@ class TaskLease:
     until_us: int
     length_us: int
     consumer: LeaseHolder | None
-    """The holder, or None if the lease is from an earlier leadership or its consumer has left."""
+    """The consumer that holds the lease, or None if it disconnected or an earlier leader granted the
+    lease.
+    """
     at_time_us: int | None = None
     """The task's due time in wall-clock time if it was scheduled that way, otherwise None."""
     attempts: int = 0
@@ -131,15 +146,21 @@ class TaskLease:
     last_contact_s: float = 0.0
     """The event loop time at which the consumer last reported that it is working on the task."""
     acknowledged: bool = False
-    """True if the task was already done when the lease was found in the log. Only a repeated ack applies."""
+    """True if the task had already been acked when this leader looked up the lease in the Raft log.
+
+    Such a lease accepts only a repeated ack.
+    """
     started_us: int = 0
-    """The time from which the attempt's timeout is counted."""
+    """The time at which the attempt started, from which its timeout is measured."""
     timeout_ms: int = 0
-    """The consumer's timeout, or 0 if it has none."""
+    """The consumer's time limit per attempt in milliseconds, or 0 if it has none."""
     losses: int = 0
-    """How often the task was lost with a worker before."""
+    """The number of earlier attempts at this task that ended because the worker was lost."""
     companions: Sequence[TaskLease] = field(default=(), repr=False, compare=False)
-    """All leases of the consumer's process at the time when the leader lost contact with it."""
+    """All leases that the worker process held when the leader lost contact with that process.
+
+    They are used to decide whether this task may have crashed the process.
+    """
 
     @property
     def is_suspect(self) -> bool:
@@ -147,10 +168,11 @@ class TaskLease:
 
     @property
     def is_blameless(self) -> bool:
-        """True if the loss of this lease may have another cause than its task.
+        """True if the loss of the worker should not be blamed on this task.
 
-        That cause is a change of leader, or another task of the process. Only another suspect excuses a
-        suspect.
+        That is the case if the leader changed, or if the worker process was also running another task that
+        could have crashed it. If this task is already suspected of crashing workers, the other task must be
+        suspected too.
         """
         return not self.sent_s or any(
             other is not self and not other.settling and (other.is_suspect or not self.is_suspect)
@@ -159,7 +181,10 @@ class TaskLease:
 
 
 class SettleResult(NamedTuple):
-    """The result of settling a lease. After an extension, ``lease_until_us`` is the wall-clock deadline."""
+    """The result of an ack, a nack or a lease extension.
+
+    After an extension, ``lease_until_us`` is the lease's new deadline in wall-clock time.
+    """
 
     token: int
     outcome: SettleOutcome
@@ -180,9 +205,12 @@ class LeaseTable:
         """The tokens of the revoked leases that were reported to a consumer."""
         self._acked_s: list[float] = []
         self._expiring: dict[bytes, int] = {}
-        """The attempt times of expired tasks that are not in a command yet, by task key."""
+        """The due time of each expired task whose expiry has not been proposed yet, by task key."""
         self._ending: dict[tuple[bytes, int], float] = {}
-        """The event loop time at which each in-flight release or expiry started, by task key and due time."""
+        """The event loop time at which each pending release or expiry was requested.
+
+        The keys are pairs of task key and due time. This prevents the same change from being proposed twice.
+        """
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -221,7 +249,7 @@ class LeaseTable:
         return selected
 
     def is_ending(self, due: Due) -> bool:
-        """Return True if a command that releases or expires this due entry is in flight."""
+        """Return True if a command to release or expire the task ``due`` is already in flight."""
         return self._is_ending(due.task_key, due.next_attempt_at_us)
 
     def _is_ending(self, task_key: bytes, due_us: int) -> bool:
@@ -312,7 +340,10 @@ class LeaseTable:
     def _plan_retry(
         self, lease: TaskLease, item: Settlement, delay_ms: int | None = None, traceback: str = ""
     ) -> Settlement:
-        """Complete the settlement of an unsuccessful attempt: decide if and when to retry the task."""
+        """Decide whether and when to retry a task after an unsuccessful attempt.
+
+        Return a copy of ``item`` that contains the decision.
+        """
         settings = self._context.settings(namespace_of(lease.task_key))
         kind, error, end = item.kind, item.error, None
         if self._context.builder.cluster_version() >= 4:
@@ -340,7 +371,11 @@ class LeaseTable:
         return Interruptions() if record is None else Interruptions.from_record(record)
 
     def _count_loss(self, lease: TaskLease) -> pb.AttemptEnd | None:
-        """Return the effects of a lease's loss with its worker, or None below cluster version 4."""
+        """Return the changes to record in a task whose worker was lost.
+
+        The changes increment the task's count of lost workers, and refund the attempt if the task is not to
+        blame. Return None if the cluster version is below 4, which does not support them.
+        """
         if self._context.builder.cluster_version() < 4:
             return None
         snoozes, losses = self._read_interruptions(lease)
@@ -350,7 +385,10 @@ class LeaseTable:
         )
 
     def time_out(self, lease: TaskLease, timeout_ms: int) -> None:
-        """Fail an attempt that has exceeded its timeout, and revoke its lease. Needs cluster version 4."""
+        """Fail an attempt that has exceeded its timeout, and revoke its lease.
+
+        This requires cluster version 4 or later.
+        """
         if lease not in self or self._is_ending(lease.task_key, lease.started_us):
             return
         error = f"the attempt timed out after {timeout_ms / 1000:g} s"
@@ -365,7 +403,10 @@ class LeaseTable:
         self._settlements.add(self._plan_retry(lease, item), ended)
 
     def expire_revoked(self) -> None:
-        """Propose the end of the revoked leases whose deadlines have passed, which frees their slots."""
+        """Propose the removal of revoked leases whose deadlines have passed.
+
+        Until a revoked lease is removed, it counts against concurrency limits.
+        """
         revoked, now_us = self._context.state.revoked().leases, self._context.builder.stamp_us()
         self.reported_revocations &= revoked.keys()
         for token, lease in revoked.items():
@@ -375,9 +416,9 @@ class LeaseTable:
                 )
 
     def release(self, lease: TaskLease) -> None:
-        """Release a lease that its consumer will not settle.
+        """End a lease that its consumer will never ack or nack, so that the task can be delivered again.
 
-        The attempt counts if the task was sent, unless the lease `TaskLease.is_blameless`.
+        If the task was sent to the consumer, this uses up an attempt unless `TaskLease.is_blameless` is true.
         """
         self._remove(lease)
         self._releases.submit(partial(self._release_task, lease))
@@ -414,27 +455,28 @@ class LeaseTable:
                 self.release(lease)
 
     async def settled(self) -> None:
-        """Wait until no release or settlement is pending."""
+        """Wait until all pending acks, nacks, extensions and releases of leases have been applied."""
         await self._releases.wait_until_idle()
         await self._settlements.drained()
 
     def drop_lost(self, ended_before_us: int) -> None:
-        """Drop the leases whose deadline is before ``ended_before_us``.
+        """Remove from the table the leases whose deadline is before ``ended_before_us``.
 
-        If a leased task is canceled or removed, its lease leaves the due index and is never found as expired.
+        This cleans up after leased tasks that were canceled or deleted. Such tasks are no longer in the
+        due-time index, so the normal check for expired leases does not find them.
         """
         for lease in [lease for lease in self._leases.values() if lease.until_us < ended_before_us]:
             if not lease.settling:
                 self._drop_unsettled(lease)
 
     def survey(self) -> None:
-        """Report the latencies of the acknowledgments since the last call to the metrics observer."""
+        """Send the metrics observer the delivery-to-ack latencies that were collected since the last call."""
         if self._acked_s:
             took_s, self._acked_s = self._acked_s, []
             self._context.observer.record_ack_latency(took_s)
 
     def _drop_unsettled(self, lease: TaskLease) -> None:
-        """Drop a lease that ended without being settled, and notify its consumer."""
+        """Remove a lease that ended without an ack or a nack, and notify its consumer."""
         consumer = lease.consumer
         if self._remove(lease) and consumer is not None:
             consumer.missed(lease)
@@ -447,7 +489,10 @@ class LeaseTable:
         return known
 
     def _mark_ending(self, task_key: bytes, due_us: int) -> SettleCallback:
-        """Mark a due entry as having a settlement in flight, and return the callback that clears the mark."""
+        """Record that a command to end a task's lease is in flight, so that it is not proposed twice.
+
+        Return a callback that removes this record when the command has been applied.
+        """
         key = (task_key, due_us)
         self._ending[key] = self._loop.time()
 
@@ -457,9 +502,7 @@ class LeaseTable:
         return ended
 
     def _expire_lease(self, due: Due, settings: NamespaceSettings, now_us: int) -> None:
-        """Handle an expired lease by proposing to retry its task, or to mark it dead if no attempts
-        remain.
-        """
+        """Propose a retry of a task whose lease has expired, or mark the task dead if no attempts remain."""
         task = self._context.reader.task_at(due.task_key, with_payload=False)
         if task is None or task.lease_token != due.lease_token:
             return
@@ -497,7 +540,7 @@ class LeaseTable:
         self._settlements.add(item, ended)
 
     def _expire(self, due: Due) -> None:
-        """Add a task that is past its expire_at to the next `Retire` command."""
+        """Queue a task whose expire_at has passed, so that the next `Retire` command marks it as expired."""
         if not self._expiring:
             self._loop.call_soon(self._retire_expiring)
         self._expiring[due.task_key] = due.next_attempt_at_us
@@ -535,9 +578,9 @@ class LeaseTable:
 
 
 class SettlementBatcher:
-    """Combines the settlements that all consumers submit in one loop iteration into one command.
+    """Combines the acks, nacks and lease extensions of all consumers into batched log commands.
 
-    Each item's callback is called once. After the leadership has ended, no more callbacks are called.
+    Each item's callback is called once. No callbacks are called after this peer stops being the leader.
     """
 
     def __init__(
@@ -559,7 +602,10 @@ class SettlementBatcher:
         self._drained.set()
 
     def add(self, item: Settlement, done: SettleCallback) -> None:
-        """Queue a settlement. ``done`` is called after it is applied, and never from within this call."""
+        """Queue an ack, a nack or a lease extension for the next batch.
+
+        ``done`` is called after the change has been applied, and never before this method returns.
+        """
         self._waiting.append((item, done))
         self._drained.clear()
         self._schedule()
@@ -570,7 +616,7 @@ class SettlementBatcher:
         self._drained.set()
 
     async def drained(self) -> None:
-        """Wait until no settlement is queued or in flight."""
+        """Wait until every queued ack, nack and lease extension has been applied."""
         await self._drained.wait()
 
     def _schedule(self) -> None:
@@ -600,7 +646,7 @@ class SettlementBatcher:
             self._next_s = self._loop.time() + spacing_s
 
     def _take_batch(self) -> list[tuple[Settlement, SettleCallback]]:
-        """Remove and return the queued settlements for one command."""
+        """Remove and return as many queued items as fit in one log command."""
         batch, size = [], 0
         for _ in range(min(len(self._waiting), MAX_ITEMS_PER_COMMAND)):
             batch.append(waiting := self._waiting.popleft())
@@ -609,10 +655,10 @@ class SettlementBatcher:
         return batch
 
     def _requeue(self, batch: list[tuple[Settlement, SettleCallback]]) -> None:
-        """Requeue a batch that the log did not accept, and retry it after a delay.
+        """Requeue a batch that the Raft log rejected, and retry it after a delay.
 
-        If the leadership was lost, `stop` cancels the retry. After a failed transfer, this peer is still the
-        leader.
+        The log rejects commands during a leadership transfer. If the transfer fails, this peer remains the
+        leader and the retry succeeds. If this peer stops being the leader, `stop` discards the batch.
         """
         self._waiting.extendleft(reversed(batch))
         if not self._scheduled:
@@ -664,7 +710,7 @@ class LeaseLog:
         self._reads_left = float(_MAX_READS)
         self._read_s = self._loop.time()
         self._known: OrderedDict[int, dict[int, _LoggedLease]] = OrderedDict()
-        """For each recently read entry, its leases that were active or acknowledged at that time."""
+        """A cache of the active and acknowledged leases in recently read log entries, by index and token."""
 
     def find(self, token: int) -> TaskLease | None:
         """Return the active or acknowledged lease with this token, or None.
@@ -716,7 +762,10 @@ _SESSION_TAG: Final = pb.Lease(session=b"s").SerializeToString()[:-2]
 
 
 def read_session_leases(entry: Entry, reader: TaskReader) -> Iterator[tuple[pb.Lease, list[TaskLease]]]:
-    """Yield each lease command of an applied entry that has a session, with its still active leases."""
+    """Yield each lease command in a log entry that belongs to a consumer session.
+
+    Each command is paired with the leases that it granted and that are still active.
+    """
     if entry.kind is not EntryKind.COMMANDS or _SESSION_TAG not in entry.data:
         return
     for data in decode_group(entry.data):
@@ -730,7 +779,10 @@ def read_session_leases(entry: Entry, reader: TaskReader) -> Iterator[tuple[pb.L
 
 
 def _tasks_leased_by(command: pb.Lease, index: Index, reader: TaskReader) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the key and record of each task of ``command`` whose latest lease is from entry ``index``."""
+    """Yield the key and record of each task that ``command`` leased and that was not leased again since.
+
+    ``index`` is the index of the log entry that contains the command.
+    """
     for task_key, record in zip(command.task_keys, reader.records_at(command.task_keys), strict=True):
         if record is not None and token_of(record) >> SEQUENCE_BITS == index:
             yield task_key, record

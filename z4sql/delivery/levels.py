@@ -1,8 +1,9 @@
-"""Selects the next tasks of a namespace in which tasks have priorities, groups or limit keys.
+"""Selects the next tasks to deliver in a namespace that uses priorities, groups or limit keys.
 
-Tasks that may start are stored in levels of the due index (`z4sql.tasks.lanes`). The leader holds one cursor
-per level and no state per lane. It reads the tasks after the head of a lane only if consumers have credit for
-more tasks than the levels contain.
+The due-time index stores such tasks in separate sections, called levels, according to their priority. The
+tasks of one group or limit key form a lane, and only the first waiting tasks of a lane, its heads, are in the
+index (see `z4sql.tasks.lanes`). The leader keeps one cursor per level and no state per lane. It reads further
+into a lane only if consumers can accept more tasks than the levels contain.
 """
 
 from __future__ import annotations
@@ -24,17 +25,17 @@ from z4sql.tasks.record import NONE, STATE_AT, State, order_of, read_wait_times
 
 NEVER_US: Final = (1 << 63) - 2
 LOW_PRIORITY_INTERVAL: Final = 10
-"""One in this many starts goes to a lower priority, which prevents starvation."""
+"""One in every N delivered tasks is taken from a lower priority, so that no priority starves."""
 _READ_BATCH_SIZE: Final = 64
 _SCHEDULED: Final = int(State.SCHEDULED)
 _Candidate = tuple[int, Due]
-"""A task that may start, and its priority."""
+"""A pair of a priority and a task that is ready for delivery."""
 
 
 class Level:
-    """A buffered reader for one level of the due index.
+    """A buffered reader for one level of the due-time index, which is a section with its own key prefix.
 
-    The cursor advances as entries are read, and moves back when an entry is inserted before it.
+    The scan position advances as entries are read, and moves back when an entry is inserted before it.
     """
 
     def __init__(self, due: DueReader, ns_prefix: bytes) -> None:
@@ -43,12 +44,12 @@ class Level:
         self._cursor: bytes | None = None
         self._ahead: deque[bytes] = deque()
         self._wake_us = 0
-        """The time before which no unread entry is due."""
+        """A lower bound for the due time of the index entries that have not been read yet."""
 
     def first(self, now_us: int) -> bytes | None:
-        """Return the cursor of the next due entry without consuming it, or None if none is due.
+        """Return the position of the next due index entry without consuming it, or None if none is due.
 
-        The entry may have been deleted since it was read.
+        Entries are buffered, so the entry may already have been deleted from the store.
         """
         if not self._ahead and self._wake_us <= now_us:
             found = self._due.read_level(
@@ -64,11 +65,11 @@ class Level:
         return self._ahead[0] if self._ahead else None
 
     def take(self) -> bytes:
-        """Consume and return the cursor that `first` returned."""
+        """Consume the index entry that `first` returned, and return its position."""
         return self._ahead.popleft()
 
     def on_insert(self, cursor: bytes) -> None:
-        """Handle new entries in this level after ``cursor``."""
+        """Rewind the reader, if necessary, so that it finds entries that were inserted after ``cursor``."""
         if self._cursor is not None and cursor < self._cursor:
             # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the
             # key.
@@ -79,12 +80,17 @@ class Level:
 
     @property
     def wake_us(self) -> int:
-        """The time before which no entry is due. It is in the past if one may be due now."""
+        """The earliest time at which an entry may be due. A time in the past means that one may be due
+        now.
+        """
         return 0 if self._ahead else self._wake_us
 
 
 class Levels:
-    """Selects due tasks from all priority levels of the length-prefixed namespace ``ns_prefix``."""
+    """Selects the due tasks of one namespace in priority order.
+
+    ``ns_prefix`` is the namespace's storage key prefix: its name, preceded by a length byte.
+    """
 
     def __init__(self, store: Store, due: DueReader, ns_prefix: bytes) -> None:
         self._store = store
@@ -94,13 +100,16 @@ class Levels:
         used = range(1, LEVELS) if due.has_levels(ns_prefix, LEVELS) else ()
         self._levels = {number: Level(due, level_prefix(ns_prefix, number)) for number in used}
         self.wake_us = 0 if used else NEVER_US
-        """The time before which no entry is due in any level."""
+        """The earliest time at which a task with a priority, a group or a limit key may be due."""
         self._start_count = 0
         self._last_level: dict[int, int] = {}
-        """For each priority, the level that was served last: tasks without a lane, or heads of lanes."""
+        """For each priority, which of its two index sections supplied the previous task.
+
+        One section is for tasks with a group or limit key, and the other is for tasks with neither.
+        """
 
     def on_insert(self, cursor: bytes) -> None:
-        """Handle new entries after ``cursor``, in the level that the cursor belongs to."""
+        """Rewind the reader of the index section that contains ``cursor``, so that it finds new entries."""
         number = cursor[1 + len(self._ns_prefix)]
         if number not in self._levels:
             self._levels[number] = Level(self._due, level_prefix(self._ns_prefix, number))
@@ -167,9 +176,11 @@ class Levels:
         return selected, used
 
     def _next(self, waiting: set[int]) -> int:
-        """Return the level to serve next: that of the highest priority, or occasionally a lower one.
+        """Choose the index section from which to take the next task, and return its number.
 
-        Within one priority, tasks without a lane alternate with heads of lanes.
+        ``waiting`` holds the sections that have due tasks. The highest priority usually wins, but a lower
+        priority is chosen occasionally so that it does not starve. Each priority has one section for tasks
+        with a group or limit key and one for all other tasks, and the two are served alternately.
         """
         self._start_count += 1
         if len(waiting) == 1:
@@ -188,9 +199,9 @@ class Levels:
     def _read(
         self, cursors: Sequence[bytes], now: ClusterMoment, leasing: Container[bytes]
     ) -> dict[bytes, tuple[Due, bytes]]:
-        """Return the due entry and the current record for each cursor.
+        """Look up the task at each index position in ``cursors``, and return its `Due` and its record.
 
-        Tasks that are no longer scheduled or whose leases are in flight are omitted.
+        Tasks that are no longer scheduled, or that are already being leased, are omitted.
         """
         task_keys = [self._ns_prefix + cursor[-SUFFIX_BYTES:] for cursor in cursors]
         records = zip(cursors, task_keys, self._reader.records_at(task_keys), strict=True)
@@ -203,11 +214,14 @@ class Levels:
     def _select_by_limit_key(
         self, heads: Iterable[tuple[Due, bytes]], count: int, now: ClusterMoment, settings: NamespaceSettings
     ) -> Iterator[list[Due]]:
-        """Yield, for the limit key of each head, further tasks that may start, up to ``count`` in total.
+        """Yield lists of additional tasks to start, one list for each limit key that occurs in ``heads``.
 
-        The keys receive equal shares as far as their limits allow. If a key has several heads, they are
-        included in its list. The list is in the desired start order, because the state machine may admit only
-        its first tasks.
+        The due-time index contains only the first waiting tasks of each limit key, and ``heads`` holds those
+        that were selected. This method adds up to ``count`` of the tasks that wait behind them, divided
+        equally among the keys as far as their limits allow.
+
+        If ``heads`` has several tasks of one key, the key's list includes them too. Each list is in the order
+        in which the tasks should start, because the state machine may lease only the first few.
         """
         lanes: defaultdict[bytes, dict[bytes, _Candidate]] = defaultdict(dict)
         for due, record in heads:
@@ -237,7 +251,10 @@ class Levels:
             ]
 
     def _waiting(self, lane: Lane, now: ClusterMoment, known: Container[bytes], count: int) -> list[bytes]:
-        """Return the 16-byte key suffixes of a lane's first ``count`` due tasks that are not in ``known``."""
+        """Return the first ``count`` due tasks of a group or limit key, skipping the task keys in ``known``.
+
+        Each task is identified by the last 16 bytes of its storage key.
+        """
         found: list[bytes] = []
         for queue, head in sorted(lane.heads.items()):
             if len(found) >= count:
@@ -256,10 +273,11 @@ class Levels:
 
 
 def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
-    """Sort the tasks of a limit key by priority, but give one start in ten to a lower priority.
+    """Sort the tasks of a limit key by priority, but sometimes move a lower-priority task forward.
 
-    The position is pseudorandom, because a counter would synchronize with the rotation among keys. It is
-    derived from the last task's cursor, which differs each time the key regains capacity.
+    About one position in ten goes to a lower priority, to prevent starvation. The position comes from a hash
+    of the last task's index key. A counter would not work, because it could fall into step with the
+    round-robin among limit keys and always favor the same key.
     """
     ordered = sorted(candidates, key=lambda candidate: candidate[0], reverse=True)
     lower = [candidate for candidate in ordered if candidate[0] < ordered[0][0]]
@@ -271,7 +289,10 @@ def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
 
 
 def _due(task_key: bytes, record: bytes, index_entry: bytes, now: ClusterMoment) -> Due:
-    """Return the due entry of a task with a priority or a lane, found at the cursor ``index_entry``."""
+    """Build the `Due` for a task with a priority, a group or a limit key.
+
+    ``index_entry`` is the position in the due-time index at which the task was found.
+    """
     at_us, by_clock, expire_at_us = read_wait_times(record)
     ahead_us = now.clock_us - now.monotonic_us if by_clock else None
     return Due(task_key, at_us, 0, None if expire_at_us == NONE else expire_at_us, ahead_us, index_entry)

@@ -1,7 +1,7 @@
 """Expires leases and tasks, and deletes finished tasks when their retention period ends.
 
-A background loop visits all namespaces in bounded steps. After each pass, it sleeps at least `_IDLE_RATIO`
-times as long as it worked.
+A background loop does a limited amount of work in each namespace. After visiting all namespaces, the loop
+sleeps for at least `_IDLE_RATIO` times as long as it worked.
 """
 
 from __future__ import annotations
@@ -38,27 +38,30 @@ _LANES_PER_STEP: Final = 256
 _END: Final = bytes([NAMESPACE[0] + 1])
 _LEASE_GRACE_US: Final = 10_000_000
 _STEP_S: Final = 0.05
-"""The drift between cluster time and event loop time that counts as a jump, in seconds.
+"""The threshold for detecting a jump in cluster time relative to the event loop's clock, in seconds.
 
 A jump occurs if the machine was suspended or the cluster time was adjusted.
 """
 _CHECK_S: Final = 60.0
 _ARCHIVE_LATE_S: Final = 60
-"""How long an archive may delay deletion past the retention period before a warning, in seconds."""
+"""How long, in seconds, a task may wait for archiving past its retention period before a warning is
+logged.
+"""
 _SURVEY_S: Final = 2.0
 _MISSED_AFTER_US: Final = 2_000_000
 _RECENT_US: Final = 600_000_000
 _CHECK_SPAN_US: Final = 4_000_000
-"""The time span that `Retention._check_missed` scans in one step, in microseconds.
+"""The range of due times that `Retention._check_missed` scans without yielding, in microseconds.
 
-Only recent deliveries leave tombstones, so everything older than `_RECENT_US` is scanned in a single step.
+Scans are slow only where recent deliveries have left tombstones, so all due times older than `_RECENT_US` are
+scanned as one range.
 """
 
 _log = structlog.get_logger()
 
 
 class Retention:
-    """Ends leases, and expires and deletes tasks, during one leadership."""
+    """A background job on the leader that expires leases and tasks, and deletes old finished tasks."""
 
     def __init__(
         self,
@@ -76,16 +79,17 @@ class Retention:
         self._positions: dict[str, bytes | None] = {}
         """For each namespace, the cursor at which the scan of its due tasks resumes."""
         self._floors: dict[bytes, bytes] = {}
-        """For each length-prefixed namespace, the cursor at which a scan starts if its queue has none.
+        """For each namespace's key prefix, a position in the due-time index before all of its due tasks.
 
-        It skips the deleted entries of tasks that were already delivered.
+        Scans start here if the namespace has no delivery queue, to skip the tombstones of delivered tasks.
         """
         self._expiring: dict[bytes, Level] = {}
-        """For each length-prefixed namespace, the expiry index of its tasks that have a priority or a
-        lane.
+        """For each namespace's key prefix, a reader for the index that orders tasks by expiry time.
+
+        That index contains only tasks that have a priority, a group or a limit key.
         """
         self._key_limits: dict[bytes, tuple[float | None, ...]] = {}
-        """Each namespace's default limits for limit keys at the time its lanes were last refreshed."""
+        """The default per-key concurrency and rate limits last seen for each namespace, to detect changes."""
         self._loop = asyncio.get_running_loop()
         self._checked_s = self._loop.time()
         self._surveyed_s = self._checked_s
@@ -100,13 +104,17 @@ class Retention:
             self._sweeping.cancel()
 
     def reset(self) -> None:
-        """Discard all cursors, because a clock change has invalidated them."""
+        """Discard all saved scan positions, because a change of the cluster's clock has invalidated them."""
         self._positions.clear()
         self._floors.clear()
         self._expiring.clear()
 
     def on_insert(self, found: IndexInsertions | None) -> None:
-        """Move the scan start back to cover new due index entries. None means that they may be anywhere."""
+        """Move the saved scan positions back so that scans find newly indexed tasks.
+
+        If ``found`` is None, the positions of the new tasks are unknown, and scans restart from the
+        beginning.
+        """
         if found is None:
             self._floors.clear()
             return
@@ -115,7 +123,10 @@ class Retention:
                 self._floors[ns_prefix] = arrival.cursor
 
     def on_level_insert(self, levels: Mapping[bytes, bytes]) -> None:
-        """Handle insertions into expiry levels. ``levels`` maps each level to a cursor before them."""
+        """Rewind the readers of the expiry-time indexes so that they find newly added tasks.
+
+        ``levels`` maps the key prefix of each changed index section to a position before its new entries.
+        """
         for level, cursor in levels.items():
             ns_prefix = namespace_of_level(level)
             if level[-1] == EXPIRING and ns_prefix in self._expiring:
@@ -181,7 +192,11 @@ class Retention:
         self._leases.drop_lost(self._context.builder.stamp_us() - _LEASE_GRACE_US)
 
     async def _measure_quotas(self) -> None:
-        """Continue measuring new quotas whose SetQuota call returned or failed before it finished."""
+        """Continue counting the existing tasks that each newly set quota covers.
+
+        The SetQuota call normally does this counting, but the call can return or fail before the count is
+        complete.
+        """
         context, started_s = self._context, self._loop.time()
         names = [quota.name.decode() for quota in context.reader.quotas() if quota.cursor]
         self._worked_s += self._loop.time() - started_s
@@ -191,7 +206,7 @@ class Retention:
                     break
 
     async def _sweep_namespace(self, name: str, settings: NamespaceSettings) -> None:
-        """Do a bounded amount of expiry and deletion for one namespace."""
+        """Expire leases and tasks and delete old tasks in one namespace, up to a fixed number of batches."""
         for _ in range(_STEPS_PER_ROUND):
             started_s = self._loop.time()
             more = self._step(name, settings)
@@ -204,7 +219,7 @@ class Retention:
                 break
 
     def _step(self, name: str, settings: NamespaceSettings) -> bool:
-        """Check the next due entries for expired leases and tasks, and return True if more may remain."""
+        """Check the next batch of due tasks for expired leases and tasks. Return True if more may remain."""
         context = self._context
         now_us = context.builder.stamp_us()
         started = name not in self._positions
@@ -221,8 +236,9 @@ class Retention:
         return True
 
     def _expire_waiting(self, name: str, settings: NamespaceSettings) -> None:
-        """Expire a batch of tasks that are past their expire_at while they wait in a lane or priority
-        level.
+        """Expire a batch of waiting tasks whose expire_at has passed.
+
+        This covers only tasks that have a priority, a group or a limit key. `_step` handles the others.
         """
         context, ns_prefix = self._context, namespace_prefix(name.encode())
         now_us = context.builder.stamp_us()
@@ -238,7 +254,11 @@ class Retention:
         )
 
     async def _check_lanes(self, ns_prefix: bytes, settings: NamespaceSettings) -> None:
-        """Reindex the lanes whose limits have changed, and delete the leftover state of idle lanes."""
+        """Propose a refresh of each group and limit key in a namespace whose stored state is outdated.
+
+        The refresh applies changed limits, and deletes the state of groups and keys that are no longer in
+        use.
+        """
         context = self._context
         after, ended = b"", False
         while not ended:
@@ -306,8 +326,9 @@ class Retention:
             await asyncio.sleep(0)
 
     def _survey(self, name: str, settings: NamespaceSettings) -> None:
-        """Report a namespace's task counts and the age of its oldest due task, which is 0 while it is
-        paused.
+        """Report a namespace's task counts and the age of its oldest due task to the metrics observer.
+
+        The age is reported as 0 while the namespace is paused.
         """
         context = self._context
         started_s = self._loop.time()

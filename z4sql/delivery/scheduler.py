@@ -1,9 +1,9 @@
-"""Creates the tasks of schedules when they are due.
+"""Creates the tasks of recurring schedules when they are due.
 
-A schedule has at most one command in flight. Due schedules wait in a priority queue. A schedule that has just
-become due goes before one that is working off a backlog or being retried, and namespaces take turns. The
-time per loop iteration and the bytes in flight are bounded, so schedules cannot stall the peer or fill the
-queue of the Raft log.
+Each schedule has at most one command in flight. Due schedules wait in a priority queue, in which a schedule
+that has just become due precedes one that is catching up or being retried. Namespaces are served round-robin.
+The time per event loop iteration and the bytes in flight are limited, so that schedules cannot stall the peer
+or fill the queue of the Raft log.
 """
 
 from __future__ import annotations
@@ -33,11 +33,14 @@ from z4sql.tasks.schedules import (
 )
 
 _POLL_S: Final = 0.5
-"""The interval at which the index is read from its start, because schedules and the clock can change."""
+"""How often the schedule index is rescanned to detect changed schedules or clock changes, in seconds."""
 _SLICE_S: Final = 0.004
-"""The time per loop iteration for reading the index, and again for building commands."""
+"""The time limit per event loop iteration for finding due schedules, in seconds.
+
+The same limit applies separately to building their commands.
+"""
 _MAX_IN_FLIGHT_BYTES: Final = 128 << 10
-"""No further command is proposed above this size. It corresponds to about 1,000 small tasks."""
+"""The total size of in-flight commands at which the scheduler pauses. This is about 1,000 small tasks."""
 _BUSY_PAUSE_S: Final = 0.05
 _RETRY_S: Final = 2.0
 """The delay before a failed schedule is tried again."""
@@ -67,7 +70,10 @@ class _DueSchedule:
 
 
 class Scheduler:
-    """Creates the tasks of schedules during one leadership. It holds no state that the next leader needs."""
+    """A background job on the leader that creates the tasks of recurring schedules.
+
+    The scheduler's state is only a cache, so nothing is lost when the leader changes.
+    """
 
     def __init__(self, context: DeliveryContext) -> None:
         self._context = context
@@ -78,11 +84,17 @@ class Scheduler:
         self._due_counts: Counter[str] = Counter()
         self._in_flight_bytes = 0
         self._cursor: tuple[int, bytes] | None = None
-        """The last index entry that was read."""
+        """The due time and key of the last schedule that was read from the index, where the next scan
+        resumes.
+        """
         self._rewind_at_s = 0.0
         self._steps: ClockSteps | None = None
         self._reads_whole_index = False
-        """True after the clock was set back, when schedules may be waiting for times of the wrong clock."""
+        """True if the next scan must also check schedules that are not due yet.
+
+        This is needed after the clock was set back, because their next run times may be based on the wrong
+        clock.
+        """
         self._wake = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
 
@@ -109,7 +121,9 @@ class Scheduler:
                     await self._wake.wait()
 
     def _run_once(self) -> float:
-        """Do a bounded amount of work, and return the number of seconds until more is needed."""
+        """Find due schedules and propose their tasks. Return how many seconds to wait before the next
+        call.
+        """
         context = self._context
         now_us = context.clock_us(context.builder.stamp_us())
         if (steps := context.state.clock()) is not self._steps:
@@ -146,7 +160,9 @@ class Scheduler:
         return wait_s
 
     def _propose_queued(self, now_us: int) -> float:
-        """Propose commands for the first schedules in the queue, and return the seconds to wait."""
+        """Propose the tasks of the queued schedules, and return how many seconds to wait before
+        continuing.
+        """
         deadline_s = time.perf_counter() + _SLICE_S
         while self._queue and self._in_flight_bytes < _MAX_IN_FLIGHT_BYTES:
             due = heapq.heappop(self._queue)
@@ -162,7 +178,7 @@ class Scheduler:
         return _POLL_S
 
     def _propose(self, due: _DueSchedule, now_us: int) -> None:
-        """Propose the next command of a schedule, or stop tracking the schedule if it needs none."""
+        """Propose the creation of a schedule's due tasks, or stop tracking the schedule if nothing is due."""
         context = self._context
         schedule = schedule_of(context.store, due.key)
         if schedule is None or not self._needs_command(schedule, now_us):
@@ -199,7 +215,7 @@ class Scheduler:
             )
 
     def _needs_command(self, schedule: Schedule, now_us: int) -> bool:
-        """Return True if the schedule is due, or waits for a time that a wrong clock produced."""
+        """Return True if a schedule is due, or its next run time must be corrected after a clock change."""
         if schedule.is_due(now_us):
             return True
         was_clock_wrong = self._context.state.clock().set_back_us > SET_BACK_US

@@ -33,15 +33,18 @@ FAILOVER_RECONNECT_TIMEOUT_S: Final = 30.0
 This is longer because a client detects an unreachable leader only through keepalives.
 """
 MAX_ENTRIES: Final = 10_000
-"""The number of log entries that a new leader scans for sessions. Undelivered leases are always recent."""
+"""The maximum number of recent log entries that a new leader scans to recover consumer sessions.
+
+Older entries are not needed, because a lease whose task never reached its consumer is always recent.
+"""
 _READ_BYTES: Final = 128 << 10
-"""The size of the entries that are read in one loop iteration. They can hold 3,000 leases."""
+"""How many bytes of log entries are read per event loop iteration. This is enough for 3,000 leases."""
 
 _log = structlog.get_logger()
 
 
 class SessionTakenOver(Exception):
-    """A newer stream of the same session is known."""
+    """The stream was rejected because the client has already opened a newer stream for the same session."""
 
 
 @dataclass(slots=True)
@@ -57,16 +60,18 @@ class _Session:
 
 
 class Sessions:
-    """The sessions of consumers during one leadership."""
+    """The leader's table of consumer sessions, which let consumers keep their leases when they reconnect."""
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
         self.found = asyncio.Event()
-        """Set once the sessions of earlier leaders have been recovered, or the leadership has ended."""
+        """An event that is set when the sessions have been recovered from the log, or when delivery stops."""
         self._context = context
         self._leases = leases
         self._loop = asyncio.get_running_loop()
         self._sessions: dict[bytes, dict[frozenset[str], _Session]] = {}
-        """The sessions by ID and scope."""
+        """The sessions, keyed first by session ID and then by the set of subscribed namespaces and
+        patterns.
+        """
         self._recovery_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -82,10 +87,15 @@ class Sessions:
         self.found.set()
 
     def begin(self, consumer: Consumer) -> None:
-        """Start the session of a consumer, and take over the older sessions that its subscription covers.
+        """Start or resume the session of a consumer that has just connected.
+
+        The consumer takes over each earlier session with the same ID, provided that it subscribes to all of
+        that session's namespaces. It keeps the leases that its client still holds, and the other leases are
+        released.
 
         Raises:
-            SessionTakenOver: If a stream with the same session ID and scope has the same or a higher number.
+            SessionTakenOver: If a stream with the same session ID and the same namespaces has already
+                connected with an equal or higher sequence number.
         """
         claim, scope = consumer.claim, consumer.namespaces.scope
         if not claim.session:
@@ -129,7 +139,10 @@ class Sessions:
             session.timer = self._loop.call_later(RECONNECT_TIMEOUT_S, self._expire, name, scope)
 
     def _expire(self, name: bytes, scope: frozenset[str]) -> None:
-        """End a session whose consumer did not return, unless it still has leases from `Lease` calls."""
+        """End a session whose consumer did not reconnect in time, and release its leases.
+
+        A session that uses unary `Lease` calls is kept for as long as it has active leases.
+        """
         sessions = self._sessions[name]
         session = sessions[scope]
         session.leases = self._active_leases(session)

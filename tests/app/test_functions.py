@@ -79,7 +79,7 @@ def typed(
         {"anything": "\ud800"},
         {"misspelled": 1},
     ],
-    ids=ascii,
+    ids=lambda kwargs: next(iter(kwargs)),
 )
 def test_argument_that_is_invalid_or_would_change_is_rejected_by_name(kwargs: dict[str, object]) -> None:
     with pytest.raises(TypeError, match=repr(next(iter(kwargs)))):

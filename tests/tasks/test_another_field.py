@@ -23,7 +23,7 @@ import importlib.util, sys
 spec = importlib.util.find_spec("z4sql.tasks.record")
 source = open(spec.origin).read()
 for line, changed in (
-    ("    expire_at_us: Instant\\n", "    expire_at_us: Instant\\n    colour: U8\\n"),
+    ("    expire_at_us: Timestamp\\n", "    expire_at_us: Timestamp\\n    colour: U8\\n"),
     ("RECORD_VERSION: Final = 2\\n", "RECORD_VERSION: Final = 3\\n"),
 ):
     assert source.count(line) == 1, line
@@ -35,8 +35,8 @@ one = record.Record(record.new_record(
     created_at_us=1, due_us=2, metadata_text=b"{}", payload=b"load", request_id=b"r"
 ))
 one.colour = 7
-leased = record.leased(one.encode(), 2, 9, owner=b"w", until_us=5, stamp_us=3, clock_us=3)
-done, _ = record.acknowledged(leased, 9, 4)
+leased = record.apply_lease(one.encode(), 2, 9, owner=b"w", until_us=5, stamp_us=3, clock_us=3)
+done, _ = record.apply_ack(leased, 9, 4)
 header = record.read_header(done)
 assert header.colour == 7 and record.inline_payload(done, header) == b"load"
 

@@ -38,7 +38,9 @@ class SqlError(Exception):
 
     @property
     def is_permission_denial(self) -> bool:
-        """True if the user lacked a permission, which belongs in the audit log."""
+        """Whether this error reports a missing permission, and should therefore be written to the audit
+        log.
+        """
         return self.code in (1044, 1045, 1095, 1142, 1227)
 
 
@@ -184,14 +186,16 @@ class UdfError(SqlError):
 def udf_error(code: int, *arguments: object) -> UdfError:
     """Create the MySQL error ``code`` as a `UdfError`, for Python functions that DuckDB calls.
 
-    The arguments ``arguments`` fill the placeholders of the message template.
+    ``arguments`` fills the placeholders of the error's message template.
     """
     state, text = _MESSAGES[code]
     return UdfError(code, text.format(*arguments), state)
 
 
 def decode_udf_error(text: str) -> SqlError | None:
-    """Decode the `UdfError` error embedded in a DuckDB error message, or return None if there is none."""
+    """Return the `UdfError` that is embedded in a DuckDB error message as a `SqlError`, or None if there
+    is none.
+    """
     _, mark, arguments = text.partition(_MARK)
     if not mark:
         return None

@@ -30,7 +30,7 @@ _T = TypeVar("_T")
 
 
 def process_memory() -> tuple[int, int]:
-    """Return the bytes of this process's resident set and data segment, or zeros if there is no /proc."""
+    """Return the sizes of this process's resident set and data segment in bytes, or zeros without /proc."""
     try:
         descriptor = os.open("/proc/self/statm", os.O_RDONLY)
     except OSError:
@@ -61,7 +61,11 @@ _running = _Running()
 
 @contextmanager
 def cancellation_scope(stopped: Callable[[], SqlError | None]) -> Iterator[None]:
-    """Run a query in this thread. Its functions fail as soon as ``stopped`` returns an error."""
+    """Make the query that runs in this thread cancelable for the duration of the `with` block.
+
+    ``stopped`` returns the error with which the query was canceled, or None. `require_running` raises that
+    error.
+    """
     before, _running.stopped = _running.stopped, stopped
     try:
         yield
@@ -70,7 +74,10 @@ def cancellation_scope(stopped: Callable[[], SqlError | None]) -> Iterator[None]
 
 
 def start_budget(limit_mb: int, start_bytes: int) -> None:
-    """Limit the query in this thread to ``limit_mb`` more than the resident size ``start_bytes``."""
+    """Set the memory limit of the query that runs in this thread.
+
+    The query fails if the process's resident size grows more than ``limit_mb`` MiB beyond ``start_bytes``.
+    """
     _running.budget = _Budget(limit_mb, start_bytes)
 
 
@@ -107,7 +114,11 @@ def reserve(size_bytes: int) -> None:
 
 
 def cache_patterns(compile_pattern: Callable[..., _T]) -> Callable[..., _T]:
-    """Cache a function that compiles strings from a query, retaining only the latest of the long ones."""
+    """Decorate a function that compiles patterns from a query, so that its results are cached.
+
+    Up to 512 short patterns are cached. Long patterns use a lot of memory, so only the most recent one is
+    cached.
+    """
     compile_short = lru_cache(maxsize=512)(compile_pattern)
 
     @lru_cache(maxsize=1)

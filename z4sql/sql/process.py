@@ -52,7 +52,10 @@ The peer then restarts the process. See proc(5).
 """
 _MAX_OOM_SCORE: Final = 1000
 _OVERHEAD_BYTES: Final = 768 << 20
-"""Allowance for everything but queries: the copy's write buffers, caches, connections and thread stacks."""
+"""The memory, in bytes, that the process may use in addition to the memory limit for queries.
+
+It covers the store's write buffers, the caches, the connections and the thread stacks.
+"""
 _SHUTDOWN_GRACE_S: Final = 2.0
 _REPORT_INTERVAL_S: Final = 1.0
 _PR_SET_PDEATHSIG: Final = 1
@@ -223,9 +226,10 @@ def _lower_priority() -> None:
 
 
 def _limit_memory(query_limit_mb: int) -> None:
-    """Have the kernel reject allocations that neither DuckDB nor `z4sql.sql.memory` accounted for.
+    """Set an operating system limit on this process's memory, as a backstop for untracked allocations.
 
-    The query that requested the memory fails with error 1104. Call this after the threads have started.
+    A query whose allocation exceeds the limit fails with error 1104. Call this after the threads have
+    started, because their stacks count toward the limit.
     """
     # Arrow's allocator reserves a large region at its first use, which must be part of the baseline.
     pa.allocate_buffer(1)

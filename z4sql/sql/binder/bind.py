@@ -37,11 +37,17 @@ from z4sql.sql.parser.nodes import (
 from z4sql.sql.values.types import TableDefinition
 
 _BINDING_KEY: Final = "meaning"
-"""Key in a node's ``meta`` for its binding: a column, select list item, query block or table."""
+"""The key under which a syntax tree node's ``meta`` stores what the node refers to.
+
+The value is a column, a select list item, a query block or a table.
+"""
 
 
 class _Shared:
-    """Base class for bindings. Copying a node shares its binding instead of duplicating it."""
+    """The base class for the objects that record what a syntax tree node refers to.
+
+    Deep-copying a node shares such an object instead of duplicating it.
+    """
 
     __slots__ = ()
 
@@ -51,14 +57,20 @@ class _Shared:
 
 @dataclass(slots=True, eq=False)
 class QueryBlock(_Shared):
-    """The binding of one SELECT. ``outer`` is the enclosing block whose columns it can reference."""
+    """One SELECT of a query, with its tables and select list resolved.
+
+    ``outer`` is the enclosing SELECT whose columns this one can reference, if any.
+    """
 
     select: exp.Select
     outer: QueryBlock | None
     with_tables: Mapping[str, CommonTable]
     """The common table expressions (CTEs) that are in scope, keyed by name."""
     derived: TableReference | None = None
-    """The derived table that is the only consumer of this block's rows, if filters on it commute."""
+    """The derived table whose filters may be pushed down to this SELECT's output, or None.
+
+    It is set only if that table is the sole consumer of the SELECT's rows.
+    """
     tables: tuple[TableReference, ...] = ()
     from_: FromItem | None = None
     windows: Mapping[str, exp.Expression] = field(default_factory=dict)
@@ -93,7 +105,10 @@ class QueryBlock(_Shared):
 
     @property
     def is_transparent(self) -> bool:
-        """Whether a condition on its output columns may be applied to its input rows."""
+        """Whether a filter on this SELECT's output may be applied to its input rows instead.
+
+        This is false if the SELECT uses grouping, aggregates, window functions, LIMIT or OFFSET.
+        """
         arguments = self.select.args
         if any(arguments.get(name) for name in ("group", "having", "limit", "offset", "windows")):
             return False
@@ -109,9 +124,8 @@ class TableReference(_Shared):
     """One entry of a FROM clause: a catalog table, a CTE, a derived table or a JSON_TABLE call.
 
     Attributes:
-        shown: All query blocks that can produce the table's rows.
-        arms: The query blocks that produce its rows in such a way that a filter on the table can be pushed
-            down to their output.
+        shown: All SELECTs that can produce the table's rows.
+        arms: The SELECTs to whose output a filter on this table can be pushed down.
     """
 
     alias: str
@@ -355,10 +369,10 @@ def unknown_column(name: str, table: str, clause: str = "field list") -> Unknown
 
 
 class _ItemVisibility(Enum):
-    """How select list items take part in name resolution.
+    """Whether an unqualified name may refer to a select list item, such as an alias, and with what priority.
 
-    They are visible nowhere, only inside subqueries, with lower priority than columns, or with higher
-    priority than columns.
+    ``HIDDEN`` never allows it, and ``IN_QUERIES`` allows it only inside subqueries. With ``BEHIND_COLUMNS`` a
+    table column of the same name takes priority, and with ``BEFORE_COLUMNS`` the item does.
     """
 
     HIDDEN = auto()
@@ -369,7 +383,10 @@ class _ItemVisibility(Enum):
 
 @dataclass(slots=True, frozen=True)
 class _NameScope:
-    """The names in scope at one position in ``block``. Names not found here are looked up in ``outer``."""
+    """The tables, columns and aliases that names can refer to in one clause of the SELECT ``block``.
+
+    A name that is not found in this scope is looked up in the enclosing scope, ``outer``.
+    """
 
     block: QueryBlock
     tables: Sequence[TableReference]
@@ -378,9 +395,9 @@ class _NameScope:
     items: _ItemVisibility = _ItemVisibility.HIDDEN
     clause: str = "field list"
     window: str | None = None
-    """The name of the window whose specification is being bound, or None outside of one.
+    """The name of the window whose specification this scope covers.
 
-    It is "" inside the arguments of an aggregate or window function.
+    The value is "" inside the arguments of an aggregate or window function, and None elsewhere.
     """
 
     def meaning(self, node: exp.Column) -> BoundColumn | ListItem:
@@ -401,7 +418,7 @@ class _NameScope:
 
     @property
     def of_queries(self) -> _NameScope:
-        """The outer scope for a subquery at this position."""
+        """The scope in which a subquery of this clause looks up the names that it does not define itself."""
         return (
             self
             if self.items is _ItemVisibility.HIDDEN
@@ -410,7 +427,10 @@ class _NameScope:
 
     @property
     def of_arguments(self) -> _NameScope:
-        """The scope for arguments of aggregate and window functions, in which columns take priority."""
+        """The scope for the arguments of an aggregate or window function in this clause.
+
+        In that scope, a table column takes priority over a select list alias of the same name.
+        """
         items = _ItemVisibility.BEHIND_COLUMNS if self.items is _ItemVisibility.BEFORE_COLUMNS else self.items
         return replace(self, items=items, window="")
 
@@ -475,14 +495,16 @@ class _Binder:
         self.tables: list[TableReference] = []
         self.with_tables: list[CommonTable] = []
         self._spelled: dict[str, list[str]] = {}
-        """The spellings seen for each lowercase table name.
+        """The different capitalizations of each table name in the query, keyed by the lowercase name.
 
-        The engine ignores case, so it would confuse them.
+        The engine ignores case, so each capitalization needs a distinct name there.
         """
 
     def _engine_name(self, name: str) -> str:
-        """Return an engine name for ``name`` that differs from those of its other spellings, ignoring
-        case.
+        """Return the name to use in the engine for the table or alias ``name``.
+
+        The engine ignores case, so a name that differs from an earlier one only in case gets a numeric
+        suffix.
         """
         spelled = self._spelled.setdefault(name.lower(), [])
         if name not in spelled:
@@ -701,7 +723,9 @@ class _Binder:
         return definition
 
     def _joined(self, left: FromItem, owner: exp.Expression, names: _NameScope) -> FromItem:
-        """Bind the joins attached to ``owner`` and return them joined to ``left``."""
+        """Resolve the JOIN clauses of the node ``owner``, and return the join tree that starts with
+        ``left``.
+        """
         for node in owner.args.get("joins") or ():
             left = self._join(node, left, self._from_item(node.this, names.beside(left)), names)
         return left
@@ -733,7 +757,10 @@ class _Binder:
 
 
 def _derive(table: TableReference, arms: Sequence[QueryBlock]) -> None:
-    """Record that ``table`` is the only consumer of the rows of the query blocks ``arms``."""
+    """Record that filters on the derived table ``table`` can be pushed down to the SELECTs in ``arms``.
+
+    ``table`` must be the only consumer of their rows.
+    """
     table.arms = arms
     for arm in arms:
         arm.derived = table
@@ -1052,9 +1079,10 @@ def build_standalone_query(node: exp.Expression) -> exp.Expression | None:
 
 
 def _is_after_grouping(block: QueryBlock, outer: exp.Select) -> bool:
-    """Return whether the subquery ``block`` can be evaluated for a grand total row of ``outer``.
+    """Return whether the subquery ``block`` can be evaluated for a grand total row of the SELECT ``outer``.
 
-    Aggregation produces such a row even if WHERE matches no rows, so WHERE cannot be assumed to hold for it.
+    An aggregate query produces a grand total row even if no row matches its WHERE clause. The planner
+    therefore cannot use that clause to restrict the subquery's scans.
     """
     group = outer.args.get("group")
     if not aggregates(outer) or (group is not None and not group.args.get("rollup")):
@@ -1106,9 +1134,9 @@ def _joined(item: FromItem | None) -> Iterator[exp.Expression]:
 
 
 def _block_reading(table: TableReference, towards: TableReference) -> QueryBlock | None:
-    """Return the query block of the derived table ``table`` that reads ``towards``.
+    """Return the SELECT within the derived table ``table`` that reads the table reference ``towards``.
 
-    If no block reads it, return the table's only block, or None if it does not have exactly one.
+    If there is no such SELECT, return the derived table's only SELECT, or None unless it has exactly one.
     """
     block: QueryBlock | None = towards.block
     while block is not None:

@@ -381,7 +381,10 @@ class Types:
         return ResultColumn("", NULL, nullable=is_nullable)
 
     def _may_be_null(self, node: exp.Expression) -> bool:
-        """Return whether result metadata reports ``node`` as nullable. Unrecognized expressions are."""
+        """Return whether the result metadata should report the expression ``node`` as nullable.
+
+        An expression that this method does not recognize is reported as nullable.
+        """
         item, name = list_item(node), function_name(node)
         if item is not None:
             return self._may_be_null(item.node)

@@ -24,7 +24,7 @@ INNODB_METRICS INNODB_SESSION_TEMP_TABLESPACES INNODB_TABLES INNODB_TABLESPACES 
 INNODB_TEMP_TABLE_INFO INNODB_TRX INNODB_VIRTUAL
 """
 _NAMED_AS_TYPED: Final = frozenset(_WITHOUT_VIEWS.split())
-"""Tables of information_schema whose result columns are named as typed in the query.
+"""The information_schema tables whose result column names preserve the capitalization used in the query.
 
 Ordinary tables behave the same way. The other information_schema tables use the column's declared spelling.
 This was observed in MySQL 9.7.

@@ -58,7 +58,10 @@ _DEFINITIONS: Final = {
     for table in read_tables("z4_tables.txt")
 }
 PAYLOAD_JSON: Final = ColumnDefinition("payload_json", SqlType(Kind.JSON), "json")
-"""The payload as a JSON document, or NULL. ``SELECT *`` omits it, because it would parse every payload."""
+"""The computed column that exposes a task's payload as JSON, or NULL if the payload is not valid JSON.
+
+``SELECT *`` omits this column, because including it would parse every payload.
+"""
 TASKS = replace(_DEFINITIONS["tasks"], bounded=True, aliases={"queue": "namespace"}, computed=(PAYLOAD_JSON,))
 TASK_EVENTS = replace(
     _DEFINITIONS["task_events"],
@@ -75,10 +78,10 @@ LIVE = tuple(
 
 
 class View(NamedTuple):
-    """A view of tasks from all namespaces that can be queried without bounds.
+    """The definition of a view of tasks from all namespaces, which needs no namespace or time filter.
 
-    It contains at most `MAX_VIEW_ROWS` tasks, choosing the tasks whose ``time`` column is closest to the
-    current time.
+    The view contains at most `MAX_VIEW_ROWS` tasks, choosing the tasks whose ``time`` column is closest to
+    the current time.
 
     Attributes:
         states: The task states that the view includes.

@@ -23,18 +23,21 @@ from z4sql.sql.memory import out_of_memory, process_memory, require_running, res
 
 BATCH_ROWS = 8_192
 _LONG_ROWS: Final = 128
-"""Rows to read at a time if they may be long. Short ones are then merged into batches of `BATCH_ROWS`."""
+"""The number of result rows to fetch from DuckDB at a time if the rows may be large.
+
+If the rows turn out to be small, they are merged into batches of up to about `BATCH_ROWS` rows.
+"""
 _MERGED_BYTES: Final = 1 << 20
 _SHORT_BYTES: Final = 128
 _MAX_RETAINED_BYTES: Final = 64 << 20
 _ALLOCATION_FAILED: Final = re.compile(r"MemoryError|bad_alloc|(?:m|re)alloc of size")
 
 _STABLE_SCHEMA: Final = "stable"
-"""The schema that holds non-volatile variants of the functions that raise warnings.
+"""The DuckDB schema that holds non-volatile variants of the functions that raise warnings.
 
-Those functions are normally declared volatile, so that DuckDB evaluates every call and no warning is lost.
-DuckDB rejects volatile functions in the keys of a window, so such a query is retried with this schema, where
-the variants have the same names.
+These functions are normally declared volatile, so that DuckDB evaluates every call and no warning is lost.
+DuckDB rejects volatile functions in the keys of a window, so such a query is retried with this schema first
+in the search path. The variants have the same names as the originals.
 """
 
 _STREAMED_KINDS: Final[dict[str, type[Exception]]] = {
@@ -154,7 +157,10 @@ def _release_free_memory() -> None:
 
 
 class MemberExtractor:
-    """Extracts members of flat JSON documents with DuckDB, so that the values match those of a query."""
+    """An extractor that reads the values of given keys from JSON objects into Arrow columns.
+
+    It uses DuckDB, so that the values match the ones that a query would extract.
+    """
 
     def __init__(self, cursor: duckdb.DuckDBPyConnection) -> None:
         self._cursor = cursor

@@ -61,16 +61,22 @@ class Grouped:
 
 @dataclass(slots=True)
 class Scope:
-    """The grouping state of one SELECT, or of the result of a query expression that ORDER BY refers to."""
+    """The GROUP BY state of one SELECT while it is being translated for DuckDB.
+
+    The ORDER BY clause of a set operation or parenthesized query also gets a scope.
+    """
 
     block: QueryBlock
     grouped: list[Grouped] = field(default_factory=list)
     aggregated: bool = False
-    """Whether the clauses that remain to be lowered operate on groups rather than on input rows."""
+    """Whether the clauses that remain to be translated operate on groups rather than on input rows."""
     in_aggregate: bool = False
     """Whether this query is inside the argument of an aggregate, where it sees the ungrouped outer rows."""
     loose: bool = False
-    """Whether an ungrouped column takes its value from an arbitrary row of the group, instead of failing."""
+    """Whether a column that is not in GROUP BY takes its value from an arbitrary row of the group.
+
+    If False, referring to such a column is an error, as under ONLY_FULL_GROUP_BY.
+    """
     determined: frozenset[BoundColumn] = frozenset()
     """The columns that have a single value in each group."""
     ungrouped: list[str] = field(default_factory=list)
@@ -123,7 +129,10 @@ class LoweredQuery:
     node: Node
     query: exp.Expression
     sides: tuple[LoweredQuery, ...] = ()
-    """The operands, if this is a plain UNION. An enclosing UNION converts all of them to its own types."""
+    """The operands if this query is a UNION without ORDER BY, LIMIT or WITH, otherwise empty.
+
+    An enclosing UNION uses them to convert each operand directly to its own column types.
+    """
     distinct: bool = False
     """Whether this is a UNION that removes duplicate rows."""
     row: tuple[Value, ...] | None = None
@@ -183,17 +192,19 @@ class Lowering:
     with_tables: dict[CommonTable, Cte] = field(default_factory=dict)
     in_aggregate: bool = False
     over: Operand = ""
-    """The OVER clause to append to the window function that is being lowered."""
+    """The OVER clause to append to the window function that is being translated."""
     depth: int = 0
     long_values: LongValues = field(default_factory=LongValues)
     operands: list[Sized] = field(default_factory=list)
-    """The operands of the current expression that have been lowered so far, with their estimated lengths."""
+    """The operands of the current expression that have been translated so far, with their estimated
+    lengths.
+    """
     steady: bool = True
-    """Whether everything lowered so far is deterministic. RAND(), for example, is not."""
+    """Whether every expression translated so far is deterministic. RAND(), for example, is not."""
     random_series: int = 0
-    """The number of seeded RAND(N) calls lowered so far."""
+    """The number of seeded RAND(N) calls translated so far, used to give each call a separate generator."""
     node: exp.Expression | None = None
-    """The expression that is currently being lowered."""
+    """The expression that is currently being translated."""
     arguments: list[Node] = field(default_factory=list)
     """The nodes generated so far for the operands of the current expression."""
     outermost: exp.Expression | None = None
@@ -210,7 +221,7 @@ class Lowering:
 
     @property
     def result_type(self) -> SqlType:
-        """The MySQL type of the current expression. Read it only after the operands have been lowered."""
+        """The MySQL type of the expression being translated. Read it only after translating the operands."""
         assert self.node is not None
         return self.types.of(self.node)
 
@@ -277,7 +288,7 @@ class Lowering:
         return lowered
 
     def _lower_list_item(self, item: ListItem) -> Typed:
-        """Lower a reference to a select list item of this query or of an enclosing query."""
+        """Translate a reference to a select list item of this query or of an enclosing query."""
         scopes = self.scopes
         at = next(at for at, scope in enumerate(scopes) if scope.block is item.block)
         self.scopes = scopes[: at + 1]
@@ -307,25 +318,29 @@ class Lowering:
 
     @contextmanager
     def within_aggregate(self) -> Iterator[None]:
-        """Mark the block as lowering an aggregate's argument, where expressions refer to ungrouped rows."""
+        """Translate expressions inside the `with` block as arguments of an aggregate function.
+
+        Column references in such expressions refer to the input rows instead of the groups.
+        """
         before, self.in_aggregate = self.in_aggregate, True
         yield
         self.in_aggregate = before
 
     def take_over_clause(self) -> Operand:
-        """Return the pending OVER clause and clear it.
+        """Return the OVER clause of the window function being translated, or "" if there is none.
 
-        A window function calls this before lowering its arguments, so that nested functions do not get the
-        clause.
+        The clause is returned only once. A window function calls this before translating its arguments, so
+        that nested functions do not receive the same clause.
         """
         over, self.over = self.over, ""
         return over
 
 
 def _may_skip_arguments(node: exp.Expression) -> bool:
-    """Return whether the operands of ``node`` are not simply evaluated once for the current row.
+    """Return whether ``node`` may evaluate its operands other than exactly once for the current row.
 
-    Conditionals may skip operands, and aggregates evaluate theirs over many rows.
+    This is true of conditionals, which may skip operands, and of aggregates and subqueries, which evaluate
+    them over many rows.
     """
     if isinstance(node, exp.Anonymous):
         return node.name.upper() in ("IF", "IFNULL", "COALESCE")
@@ -351,7 +366,7 @@ def _column(lowering: Lowering, node: exp.Expression) -> Typed:
 
 
 def _outer_column(lowering: Lowering, column: BoundColumn) -> Typed:
-    """Lower a correlated reference to a column of an enclosing query."""
+    """Translate a subquery's reference to a column of an enclosing query."""
     at = next(at for at, scope in enumerate(lowering.scopes) if column.table in scope.block.tables)
     scope, value = lowering.scopes[at], lowering.value(column)
     if lowering.in_aggregate or lowering.scopes[at + 1].in_aggregate:
@@ -362,15 +377,19 @@ def _outer_column(lowering: Lowering, column: BoundColumn) -> Typed:
 
 
 def _as_query(value: Typed) -> Typed:
-    """Wrap a grouped value of an enclosing query in a scalar subquery, the only form DuckDB accepts."""
+    """Wrap a value from an enclosing grouped query in a scalar subquery.
+
+    DuckDB accepts a correlated reference to such a value only in this form.
+    """
     stored = None if value.stored is None else clause("(select {})", value.stored)
     return Typed(clause("(select {})", value), value.type, stored=stored)
 
 
 def _ungrouped_column(lowering: Lowering, scope: Scope, column: BoundColumn, value: Typed) -> Typed:
-    """Return the expression for a column that is not a grouping key of ``scope``.
+    """Translate a reference to a column that is not in the GROUP BY clause of the SELECT ``scope``.
 
-    If the column has no single value per group and that is not allowed, it is added to ``scope.ungrouped``.
+    If the column may have several values per group and the SQL mode forbids that, it is added to
+    ``scope.ungrouped``, so that the caller can report an error.
     """
     if scope.loose or column in scope.determined:
         return any_value_in_group(value)

@@ -26,16 +26,28 @@ _STRINGS: Final = frozenset({Kind.STRING, Kind.BINARY, Kind.JSON})
 _SHORT_BYTES: Final = 64
 _LONG_BYTES: Final = 1_024
 ACCUMULATED_BYTES: Final = 2 * _LONG_BYTES
-"""Estimated bytes of values that grow with the number of rows: string aggregates and recursive queries."""
+"""The assumed length, in bytes, of a value that grows with the number of rows.
+
+String aggregates and recursive queries produce such values.
+"""
 _HUGE_BYTES: Final = 64 << 10
-"""Estimated bytes at which comparisons get a memory check too, which prevents their use in a hash join."""
+"""The estimated operand length, in bytes, from which a comparison also gets a memory check.
+
+The threshold is high because the check prevents DuckDB from using the comparison in a hash join.
+"""
 _UNKNOWN_BYTES: Final = 1 << 30
 _MAX_UNCHECKED_BYTES: Final = 32 << 10
-"""Limit on the estimated bytes for one row. Above it, calls with short values get a memory check too."""
+"""The estimated total length, in bytes, of the values that one row may compute without memory checks.
+
+Above this total, function calls get a memory check even if their own values are short.
+"""
 _MAX_VARIABLE_BYTES: Final = 16 << 20
-"""Total length of the user variables in a statement. Each use is copied into the SQL for the engine."""
+"""The maximum total length, in bytes, of the user variables that a statement refers to.
+
+Every reference counts, because each one copies the value into the SQL for the engine.
+"""
 _COPIES: Final = 3
-"""Copies of a result that exist while the engine converts it and passes it on."""
+"""The number of copies of a value that exist in memory while the engine converts and returns it."""
 
 _GROWTH: Final = {
     **dict.fromkeys(("hex", "to_base64", "quote", "json_quote", "json_array", "json_object"), 2),
@@ -45,17 +57,20 @@ _GROWTH: Final = {
 }
 """Size of a function's result as a multiple of the size of its arguments. The default is 1."""
 _SIZED: Final = {"repeat": 1, "space": 0, "lpad": 1, "rpad": 1}
-"""Functions that take a count or a length, and the position of that argument."""
+"""The functions whose result length depends on a count or length argument, and that argument's index."""
 _UNPREDICTABLE: Final = frozenset({"uncompress", "export_set", "json_search"})
 _ACCUMULATING: Final = frozenset({"groupconcat", "json_arrayagg", "json_objectagg"})
 _CONCATENATING: Final = frozenset({"concat", "concat_ws", "json_array", "json_object"})
-"""Functions whose result contains every argument, so that one that is too long need not be built."""
+"""The functions whose result contains every argument in full.
+
+A result that would be too long can be detected from the argument lengths, without building it.
+"""
 _PACKET_LIMITED: Final = frozenset({"insert", "quote", "to_base64", "json_array", "json_object"})
-"""Functions whose finished result is compared with ``max_allowed_packet``, as in MySQL."""
+"""The functions whose result is checked against ``max_allowed_packet`` after it is built, as in MySQL."""
 
 
 class Sized(NamedTuple):
-    """A lowered expression and the estimated length of its value."""
+    """An expression translated for DuckDB, and the estimated length of its value in bytes."""
 
     value: Typed
     size_bytes: int
@@ -63,19 +78,24 @@ class Sized(NamedTuple):
 
 @dataclass(slots=True)
 class LongValues:
-    """The length estimates of one statement."""
+    """An estimator of the string lengths in one statement, which adds memory checks to potentially long
+    values.
+    """
 
     longest_bytes: int = _SHORT_BYTES
-    """The largest estimate so far, in bytes. It is also the estimate for the columns of derived tables."""
+    """The largest estimated value length in the statement so far, in bytes.
+
+    It also serves as the estimate for the columns of derived tables.
+    """
     _columns: dict[BoundColumn, int] = field(default_factory=dict)
     _total_bytes: int = 0
     _variable_bytes: int = 0
 
     def estimate(self, node: exp.Expression, value: Typed, operands: Sequence[Sized]) -> Sized:
-        """Estimate the length of ``value``, which was lowered from ``node`` and its ``operands``.
+        """Estimate the length in bytes of ``value``, the translation of ``node`` with the given ``operands``.
 
         Raises:
-            SqlError: The statement uses too many long user variables (1104).
+            SqlError: If the statement uses too many long user variables (1104).
         """
         if value.kind not in _STRINGS:
             return Sized(value, 0)
@@ -144,7 +164,10 @@ def compares_huge_values(node: exp.Expression, operands: Sequence[Sized]) -> boo
 
 
 def guard_result(cell: Sized) -> Typed:
-    """Return a column of the result, with a memory check for the copy that is sent to the client."""
+    """Return the expression for a result column, adding a memory check if its value may be long.
+
+    The check accounts for the copies that are made to send the value to the client.
+    """
     if cell.size_bytes <= _LONG_BYTES:
         return cell.value
     length = "octet_length({0})" if cell.value.kind is Kind.BINARY else "strlen({0})"

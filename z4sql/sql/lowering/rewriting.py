@@ -40,12 +40,18 @@ _LEG: Final = re.compile(r"/([^'\"/]+)")
 
 
 def remove_redundant_folding(query: Node) -> Node:
-    """Return ``query`` without case and accent folding for strings that folding cannot change."""
+    """Return ``query`` without the case and accent normalization of strings that are already normalized.
+
+    This saves work when comparing task states and numerically formatted times.
+    """
     return query.rewritten(_remove_folding)
 
 
 def _remove_folding(node: Node) -> Node:
-    """Remove the folding of task states, which are lowercase ASCII, and of numeric time formats."""
+    """Remove case and accent normalization from ``node`` if it is applied to a task state or a numeric time.
+
+    Normalization does not change these strings. Any other node is returned unchanged.
+    """
     match node:
         case Call(name="my_ci", operands=(Column(name="state") as state,)):
             return state
@@ -107,9 +113,11 @@ def rewrite_for_counted_rows(
 
 
 def _by_units(deliver_at: Column, zone: tzinfo) -> Callable[[Node], Node]:
-    """Return a rewrite rule that replaces ``deliver_at`` with its minute or quarter hour.
+    """Return a rewrite rule that replaces ``deliver_at`` with a column that has minute or 15-minute
+    precision.
 
-    The rule applies only to expressions that do not need a finer resolution.
+    The rule applies only to expressions that do not need a finer resolution. Many rows then have equal
+    values, so the scan can return counts instead of individual rows.
     """
     clocks = {deliver_at: (QUARTER_HOUR, MINUTE), to_local(deliver_at, zone): _aligned_units(zone)}
 
@@ -129,7 +137,11 @@ def _by_units(deliver_at: Column, zone: tzinfo) -> Callable[[Node], Node]:
 
 
 def _aligned_units(zone: tzinfo) -> tuple[str, ...]:
-    """Return the time buckets that align with all of the zone's UTC offsets and offset changes."""
+    """Return the reduced-precision `deliver_at` columns that can be used in the time zone ``zone``.
+
+    The per-minute or per-quarter-hour column qualifies if all of the zone's UTC offsets and offset changes
+    are multiples of that interval.
+    """
     offset_us = fixed_offset_us(zone)
     steps = transitions(zone) if offset_us is None else ((0, offset_us),)
     return tuple(
@@ -140,9 +152,10 @@ def _aligned_units(zone: tzinfo) -> tuple[str, ...]:
 
 
 def _truncation_unit(node: Node) -> tuple[Node, str] | None:
-    """Return the timestamp that ``node`` truncates, and a time bucket in which ``node`` is constant.
+    """Recognize an expression that uses only part of a timestamp, such as its date or hour.
 
-    The result is None if ``node`` is not a recognized truncation.
+    Return the timestamp operand and the precision that is sufficient to evaluate the expression, `MINUTE` or
+    `QUARTER_HOUR`. Return None if ``node`` is not such an expression.
     """
     match node:
         case Call(name="strftime", operands=(Node() as moment, Constant(value=str(form)))):
@@ -183,12 +196,13 @@ def _by_minute(node: Node) -> Node:
 
 
 def with_member_columns(query: Node) -> tuple[Node, tuple[str, ...], bool]:
-    """Rewrite extractions of metadata members as references to columns that the scan provides.
+    """Rewrite ``query`` to read each metadata key from a column of the scan instead of parsing JSON.
 
-    Metadata is a flat object of strings, so every form of extraction can be derived from the member's string.
+    Metadata is a flat object of strings, so the result of every JSON extraction can be derived from the key's
+    string value.
 
     Returns:
-        The rewritten query, the names of the member columns, and whether the query still reads ``metadata``.
+        The rewritten query, the names of the new columns, and whether the query still reads ``metadata``.
     """
     changed = query.rewritten(_as_column)
     columns = dict.fromkeys(each.name for each in changed.walk() if isinstance(each, Column))

@@ -382,20 +382,27 @@ class _Select:
 
     @property
     def _uses_row_scale(self) -> bool:
-        """Whether decimals are sent with their per-row scale, instead of the column's common scale.
+        """Whether each decimal in the result keeps its own number of fractional digits.
 
-        MySQL uses the common scale when the rows pass through a temporary table.
+        If False, all values in a column are formatted with the column's scale. MySQL does that when the rows
+        pass through a temporary table, as they do for DISTINCT and window functions.
         """
         is_outermost = self._query is self._lowering.outermost
         return is_outermost and not self._distinct and self._query.find(exp.Window) is None
 
     @property
     def _has_collation_key(self) -> bool:
-        """Whether a selected value has a collation key, so that rows with different strings may be equal."""
+        """Whether any selected value is compared by a normalized key, as a case-insensitive string is.
+
+        If so, DISTINCT must treat some rows with different values as duplicates.
+        """
         return any(group_key(cell) != cell.node for cell in self._cells)
 
     def _distinct_clause(self) -> Operand:
-        """Return the DISTINCT clause. Among equal rows, the first is returned with its original spelling."""
+        """Return the DISTINCT clause, or "" if there is none.
+
+        If rows are equal under the collation but spelled differently, the clause retains the first one.
+        """
         if not self._distinct:
             return ""
         if not self._has_collation_key:
@@ -465,10 +472,12 @@ class _Select:
         return value
 
     def _require_grouped(self, place: str) -> None:
-        """Check that the expression just lowered at ``place`` has a single value for each group.
+        """Check that the most recently translated expression has a single value for each group.
+
+        ``place`` describes the expression's location for the error message.
 
         Raises:
-            SqlError: If it uses a column that is neither grouped nor aggregated (1055, 1140).
+            SqlError: If the expression uses a column that is neither grouped nor aggregated (1055, 1140).
         """
         if self._scope.ungrouped:
             grouped = self._query.args.get("group") is not None

@@ -132,9 +132,11 @@ class Node:
 
 
 def _sum_of(own: Weight, operands: Operands, uses: Sequence[int], *, names_heavy: bool = False) -> Weight:
-    """Return the weight ``own`` plus the weight of each operand multiplied by its count in ``uses``.
+    """Return the total cost of a node, given its own cost ``own`` and its operands.
 
-    If ``names_heavy`` is true, expensive operands count only once, because they are bound to a name.
+    Each operand's cost is multiplied by the number of times that it is used, as listed in ``uses``. If
+    ``names_heavy`` is true, an expensive operand counts only once, because the SQL evaluates it once and
+    refers to it by name.
     """
     size, calls_python, has_query = own
     for operand, count in zip(operands, uses, strict=True):
@@ -213,7 +215,10 @@ def _format_int(value: int) -> str:
 
 
 class _Function(Node):
-    """A node whose SQL may repeat operands. Expensive ones are evaluated once and bound by a lambda."""
+    """A node whose SQL may use an operand several times.
+
+    An expensive operand is passed to a DuckDB lambda as an argument, so that it is evaluated only once.
+    """
 
     __slots__ = ()
 
@@ -434,7 +439,10 @@ _AGGREGATE: Final = re.compile(
     r"\b(?:any_value|arg_m\w+|avg|bool_\w+|count|first|grouping|json_group\w+|list|max|min|string_agg|sum)\("
     r"|\bover\b"
 )
-"""Pattern for aggregate and window calls, whose per-row arguments cannot be bound by a lambda."""
+"""The pattern that matches calls of aggregate and window functions.
+
+Their arguments are evaluated for many rows, so they cannot be evaluated once and passed to a lambda.
+"""
 
 
 MAX_SIZE: Final = 150_000
@@ -451,9 +459,9 @@ class Shape(NamedTuple):
     Attributes:
         size: The number of tokens after macro expansion.
         uses: The number of times that each operand appears after macro expansion.
-        repeats: Whether an operand is repeated and may be bound by a lambda.
-        calls_python: Whether it calls a Python function.
-        has_query: Whether it contains a subquery.
+        repeats: Whether some operand appears more than once and could instead be evaluated once in a lambda.
+        calls_python: Whether the SQL calls a Python function.
+        has_query: Whether the SQL contains a subquery.
     """
 
     size: int
@@ -465,7 +473,10 @@ class Shape(NamedTuple):
 
 @cache
 def call_shape(name: str, count: int) -> Shape:
-    """Return the `Shape` of a call of the function or macro ``name`` with ``count`` arguments."""
+    """Return the expanded size and other cost properties of a call of ``name`` with ``count`` arguments.
+
+    ``name`` is a DuckDB function or one of z4's macros.
+    """
     macro = _macros().get(name)
     if macro is not None and len(macro.uses) == count:
         return macro
@@ -482,7 +493,10 @@ def _macros() -> Mapping[str, Shape]:
 
 
 def _shape_of(text: str, operands: Sequence[str], macros: Mapping[str, Shape]) -> Shape:
-    """Compute the `Shape` of the SQL ``text``, in which ``operands`` are the names of the parameters."""
+    """Compute the size and other cost properties of the SQL ``text`` after macro expansion.
+
+    ``operands`` lists the names of the parameters that occur in ``text``.
+    """
     words = _words(text, macros)
     uses = tuple([words[one] for one in operands])
     # Every `my_` function that is not a macro is implemented in Python.

@@ -51,9 +51,9 @@ class Typed:
     exact: Node | None = None
     """The numeric value to use in arithmetic, if it differs from the displayed value."""
     stored: Node | None = field(default=None, kw_only=True)
-    """The stored UTC value of a TIMESTAMP column, if it cannot be recovered from the local time."""
+    """The UTC value of a TIMESTAMP column, if the session's time zone can make its local time ambiguous."""
     whole: Node | None = field(default=None, kw_only=True)
-    """The integer value of a decimal, if MySQL truncates it instead of rounding."""
+    """The expression for converting this decimal to an integer, if MySQL truncates it instead of rounding."""
     text: Node | None = field(default=None, kw_only=True)
     """The display string of a decimal, if the number of digits varies between rows."""
     unrounded: Typed | None = field(default=None, kw_only=True)
@@ -83,9 +83,10 @@ class Typed:
 
 
 def evaluate_once(values: Sequence[Typed], body: Callable[[Sequence[Typed]], Node]) -> Node:
-    """Build ``body(values)`` so that expensive values are evaluated once even if ``body`` repeats them.
+    """Build the expression ``body(values)`` so that each expensive value is evaluated only once.
 
-    This is needed only across several nodes, because `sql` already does it within one pattern.
+    Use this if ``body`` refers to a value in several nodes. Within a single pattern, `sql` already avoids
+    repeated evaluation.
     """
     return _with_names(body(values), [value.node for value in values])
 
@@ -225,10 +226,10 @@ def integer(value: Typed) -> Node:
 
 
 def _without_fraction(value: Typed) -> Typed:
-    """Round a datetime or TIME to whole seconds.
+    """Round a datetime or TIME to whole seconds. Other values are returned unchanged.
 
-    This must precede the conversion to a number, whose digits would not carry from 59 seconds to the next
-    minute.
+    Call this before converting the value to an integer. Rounding the numeric form instead would turn 59.5
+    seconds into 60 without advancing the minute.
     """
     if not value.type.scale:
         return value
@@ -309,7 +310,7 @@ _TIMESTAMP_KINDS: Final = {
     Kind.JSON: "my_json_datetime({})",
     Kind.BINARY: "my_datetime(my_text({}))",
 }
-"""The SQL pattern that converts each kind of value to a datetime."""
+"""The SQL pattern that converts a value to a datetime, keyed by the value's type."""
 _TIMES: Final = {
     Kind.DATE: "(case when {} is not null then 0 end)::bigint",
     Kind.DATETIME: "(epoch_us({})%86400000000)",
@@ -469,7 +470,8 @@ def unrounded(value: Typed) -> Typed:
 
 
 def divisor(left: Typed, right: Typed, node: Node, *, warns: bool) -> Node:
-    """Wrap a divisor so that it is NULL if it is zero.
+    """Return the expression to use as a divisor, which is NULL instead of zero, as division in MySQL
+    requires.
 
     Args:
         left: The dividend.

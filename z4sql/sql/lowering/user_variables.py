@@ -47,7 +47,9 @@ class RunningTotal:
     step: Typed
 
     def total(self, column: str) -> Typed:
-        """Return the window expression for the running total, given the column that holds the steps."""
+        """Return the window expression that computes the running total from the per-row increments in
+        ``column``.
+        """
         type_ = self.step.type
         added = Typed(clause("(sum({}) {})::{}", column, _RUNNING_FRAME, engine_type(type_)), type_)
         total = build_arithmetic(self.start, added, self.operator)
@@ -117,8 +119,8 @@ def with_running_totals(query: Node, names: Sequence[str], running: dict[int, Ru
     """Wrap ``query`` in a SELECT that computes running totals in the order of its rows.
 
     Args:
-        query: The lowered query, whose columns hold the steps of the totals.
-        names: The names of all its columns.
+        query: The translated query. For each running total, one of its columns holds the per-row increment.
+        names: The names of all columns of ``query``.
         running: The running totals, by column index.
     """
     cells = [

@@ -682,7 +682,7 @@ class MySQL(mysql.MySQL):
         # --- expressions
 
         def _operation(self, least: int = _OR, this: _Node | None = None) -> _Node:
-            """Parse an expression whose operators have a precedence of at least ``least``.
+            """Parse an expression, stopping at the first operator whose precedence is lower than ``least``.
 
             ``this`` is the first operand, if the caller has already parsed it.
             """
@@ -1359,7 +1359,10 @@ class MySQL(mysql.MySQL):
             "TIMESTAMPDIFF": _with_unit,
             "TRIM": _trim,
         }
-        """Parsing rules for functions with special argument syntax. Each stops before the final ``)``."""
+        """The parsing rules for functions with special argument syntax, keyed by function name.
+
+        Each rule parses the arguments but does not consume the closing parenthesis.
+        """
 
 
 _DIALECT: Final = MySQL()
@@ -1384,7 +1387,7 @@ def parse_query(statement: Statement) -> exp.Expression:
     Hints, locking clauses and other modifiers that do not affect the rows are omitted from the tree.
 
     Raises:
-        SyntaxProblem: If the query has a syntax error (1064).
+        SqlSyntaxError: If the query has a syntax error (1064).
         ReadOnly: If the statement writes data (1290).
         Unsupported: If the query uses a feature that is not supported (1235).
         SqlError: If the query has too many columns (1117), tables (1116) or list items (3170), or is nested

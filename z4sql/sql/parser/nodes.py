@@ -18,7 +18,10 @@ SELECT without WHERE, it is the empty range at which the clause would be inserte
 covers both words.
 """
 IMPLIED: Final = "implied"
-"""Key in a node's ``meta`` that marks a WHERE conjunct as TRUE for every row that is scanned."""
+"""The ``meta`` key that marks a WHERE condition as TRUE for every row in the scanned key ranges.
+
+The engine does not need to evaluate such a condition.
+"""
 
 
 COMPARISONS: Final[dict[type[exp.Expression], str]] = {
@@ -63,7 +66,10 @@ def conjuncts(node: exp.Expression, kind: type[exp.Connector] = exp.And) -> list
 
 
 def without_implied(node: exp.Expression) -> exp.Expression | None:
-    """Return the condition ``node`` without the conjuncts marked `IMPLIED`, or None if none remain."""
+    """Return the condition ``node`` without the AND operands that every scanned row is known to satisfy.
+
+    Such operands are marked with `IMPLIED`. Return None if no operand remains.
+    """
     parts = conjuncts(node)
     left = [part for part in parts if not part.meta.get(IMPLIED)]
     if len(left) == len(parts):

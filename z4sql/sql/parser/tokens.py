@@ -345,7 +345,7 @@ def read_statement(text: str, modes: Set[str] = NO_MODES) -> Statement:
         modes: The active `sql_mode` values.
 
     Raises:
-        SyntaxProblem: If a quote or comment is not closed, or there are several statements (1064).
+        SqlSyntaxError: If a quote or comment is not closed, or there are several statements (1064).
         SqlError: If the text is empty (1065), exceeds `MAX_TEXT_BYTES` (1153) or `MAX_TOKENS` (3170), has a
             number that is longer than `MAX_NUMBER` or overflows (1367), or is not valid Unicode (1300).
     """
@@ -379,10 +379,10 @@ class _Markup:
         self._clauses = 0
         self.hints: list[str] = []
         self.opened = -1
-        """The position of an opening brace that belongs to the next token, or -1."""
+        """The offset of an ODBC escape's opening brace if it precedes the next token, otherwise -1."""
 
     def read(self, value: str, start: int, tokens: list[Token]) -> tuple[T | None, str, int]:
-        """Process the markup ``value`` found at offset ``start``.
+        """Process an optimizer hint, version comment delimiter or ODBC brace, ``value``, at offset ``start``.
 
         Returns:
             The type of the resulting token (None if there is none), its value, and the offset to resume at.
@@ -413,7 +413,11 @@ class _Markup:
         return None, value, at
 
     def finish(self, at: int) -> list[str]:
-        """Return the hints. Raise a syntax error if text remains at ``at`` or something was not closed."""
+        """Check that the whole statement was tokenized, and return its optimizer hints.
+
+        Raise a syntax error if unrecognized text remains at offset ``at``, or if a version comment or an ODBC
+        brace was not closed.
+        """
         blanks = _BLANKS.match(self._text, at)
         end = at if blanks is None else blanks.end()
         if end < len(self._text) or self._in_code or self._clauses:
@@ -535,7 +539,7 @@ def classify_statement(source: Statement) -> Verb:
     Raises:
         ReadOnly: If the statement writes data (1290).
         SqlError: If it is an administrative statement (1227).
-        SyntaxProblem: If it is not a MySQL statement (1064).
+        SqlSyntaxError: If it is not a MySQL statement (1064).
         Unsupported: If it is a MySQL statement that z4 does not implement (1235).
     """
     if not source.tokens:

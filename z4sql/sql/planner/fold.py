@@ -423,8 +423,8 @@ class ConstantFolder:
         Return None if the constant is NULL or the conversion is uncertain.
 
         Raises:
-            BadTemporal: If a literal is not a valid timestamp. As in MySQL, this is error 1525 rather than an
-                empty result.
+            InvalidTemporal: If a literal is not a valid timestamp. As in MySQL, this is error 1525 rather
+                than an empty result.
         """
         match constant:
             case DateTime():
@@ -480,7 +480,7 @@ def _number_to_datetime(value: Decimal) -> DateTime | None:
     MySQL manual: Type Conversion in Expression Evaluation (a constant is converted to the column's type).
 
     Raises:
-        BadTemporal: If the number is not a valid timestamp.
+        InvalidTemporal: If the number is not a valid timestamp.
     """
     moment = datetime_of_number(f"{value:f}")
     if moment is None and value:

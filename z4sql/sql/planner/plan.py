@@ -154,7 +154,7 @@ class Planner:
 
         Raises:
             Unbounded: If a reference to a bounded table lacks a required bound (1104).
-            BadTemporal: If deliver_at is compared with a literal that is not a valid timestamp (1525).
+            InvalidTemporal: If deliver_at is compared with a literal that is not a valid timestamp (1525).
             EngineNeeded: If planning requires the engine and none was provided.
         """
         for table in self._bound.tables:

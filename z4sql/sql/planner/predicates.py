@@ -270,7 +270,7 @@ class Predicates:
         """Return the bounds of the rows for which ``node``, or ``NOT node`` if ``negated``, is TRUE.
 
         Raises:
-            BadTemporal: If deliver_at is compared with a literal that is not a valid timestamp.
+            InvalidTemporal: If deliver_at is compared with a literal that is not a valid timestamp.
         """
         if is_closed(node):
             return self._constant(node, negated)

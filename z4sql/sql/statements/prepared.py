@@ -232,7 +232,7 @@ def read_prepare(source: Statement, variables: Mapping[str, Parameter]) -> tuple
     """Parse ``PREPARE name FROM 'text' | @variable``, and return the statement's name and SQL text.
 
     Raises:
-        SyntaxProblem: If the statement is malformed (1064).
+        SqlSyntaxError: If the statement is malformed (1064).
     """
     cursor = Cursor(source, 1)
     name = cursor.name()
@@ -247,7 +247,7 @@ def read_execute(source: Statement, variables: Mapping[str, Parameter]) -> tuple
     """Parse ``EXECUTE name [USING @variable, ...]``, and return the name and the variables' values.
 
     Raises:
-        SyntaxProblem: If the statement is malformed (1064).
+        SqlSyntaxError: If the statement is malformed (1064).
     """
     cursor = Cursor(source, 1)
     name = cursor.name()
@@ -267,7 +267,7 @@ def read_deallocate(source: Statement) -> str:
     """Parse DEALLOCATE PREPARE or DROP PREPARE, and return the name of the prepared statement.
 
     Raises:
-        SyntaxProblem: If the statement is malformed (1064).
+        SqlSyntaxError: If the statement is malformed (1064).
     """
     cursor = Cursor(source, 1)
     if not cursor.accept("PREPARE"):

@@ -388,7 +388,7 @@ class Front:
         """Return the result of SHOW or DESCRIBE, given either a SELECT to run or a finished result.
 
         Raises:
-            SyntaxProblem: If the client's WHERE condition has a syntax error (1064).
+            SqlSyntaxError: If the client's WHERE condition has a syntax error (1064).
         """
         if isinstance(shown, ResultSet):
             return shown
@@ -564,7 +564,7 @@ class Front:
         """Parse and validate a query, and return its syntax tree.
 
         Raises:
-            SyntaxProblem: If the query has a syntax error or an unbound placeholder (1064).
+            SqlSyntaxError: If the query has a syntax error or an unbound placeholder (1064).
         """
         for at, token in enumerate(source.tokens):
             if token.token_type is T.PLACEHOLDER:

@@ -93,7 +93,7 @@ def split_set_statement(source: Statement) -> tuple[Statement, Statement]:
     """Split ``SET STATEMENT settings FOR statement`` into a SET SESSION and the inner statement.
 
     Raises:
-        SyntaxProblem: If the statement is malformed (1064).
+        SqlSyntaxError: If the statement is malformed (1064).
     """
     end = len(source.tokens)
     at = next((index for index in range(2, end) if source.word(index) == "FOR"), end)

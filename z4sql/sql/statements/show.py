@@ -580,7 +580,7 @@ def read_explain(source: Statement) -> Explain | None:
 
     Raises:
         ReadOnly: If the statement to explain is a write (1290).
-        SyntaxProblem: If the statement is malformed (1064).
+        SqlSyntaxError: If the statement is malformed (1064).
     """
     cursor = Cursor(source, 1)
     chosen, analyze = None, False

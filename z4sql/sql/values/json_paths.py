@@ -37,7 +37,7 @@ def path_legs(text: str) -> JsonPath:
     """Parse a JSON path such as ``$.a[0]`` into its steps.
 
     Raises:
-        Rejected: If the path is invalid (3143).
+        UdfError: If the path is invalid (3143).
     """
     found, legs, at = _START.match(text), [], 0
     while found is not None and found.end() < len(text):
@@ -89,7 +89,7 @@ def read_paths(encoded: str) -> tuple[JsonPath, ...]:
     """Parse a JSON array of path strings.
 
     Raises:
-        Rejected: If a path is invalid (3143).
+        UdfError: If a path is invalid (3143).
     """
     return tuple(map(path_legs, json.loads(encoded)))
 
@@ -98,7 +98,7 @@ def require_single_match(legs: JsonPath) -> JsonPath:
     """Check that a JSON path matches at most one value, and return the path.
 
     Raises:
-        Rejected: If the path contains a wildcard or an array range (3149).
+        UdfError: If the path contains a wildcard or an array range (3149).
     """
     if any(isinstance(leg, tuple) for leg in legs):
         raise udf_error(3149)

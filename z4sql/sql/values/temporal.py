@@ -89,7 +89,7 @@ def parse_temporal(text: str) -> Temporal:
     """Parse a date or datetime literal.
 
     Raises:
-        BadTemporal: If MySQL would reject the literal (1525).
+        InvalidTemporal: If MySQL would reject the literal (1525).
     """
     parsed = try_temporal(text)
     if parsed is None:

@@ -85,7 +85,7 @@ class SqlType:
     flat: bool = False
     """Whether the value is a JSON document whose members are all strings, as task metadata is."""
     string: bool = False
-    """Whether the value was extracted from a `flat` document, and so is a JSON string or NULL."""
+    """Whether the value is known to be a JSON string or NULL, as a value extracted from task metadata is."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -129,7 +129,10 @@ class TableDefinition:
     comment: str = ""
     aliases: dict[str, str] = field(default_factory=dict, hash=False)
     computed: tuple[ColumnDefinition, ...] = ()
-    """Columns that a query computes from others. Neither ``*`` nor the schema tables list them."""
+    """The columns whose values are derived from other columns at query time.
+
+    They are omitted from ``SELECT *`` and from the information_schema tables.
+    """
 
     def column(self, name: str) -> ColumnDefinition | None:
         """Return the column with this name or alias, ignoring case, or None if there is none."""

@@ -43,7 +43,9 @@ class Warnings:
         self.count = 0
         self._once: set[str] = set()
         self.kept: dict[int, Iterator[float]] = {}
-        """The state of each seeded RAND() call, keyed by the call's position in the statement."""
+        """The random number generator of each seeded RAND() call, keyed by the call's position in the
+        statement.
+        """
 
     def add(self, code: int, messages: Iterable[str], count: int) -> None:
         """Record ``count`` warnings, consuming only as many ``messages`` as can still be stored."""
@@ -102,11 +104,13 @@ def warn_once(code: int, message: str) -> None:
 
 
 def query_sequence(place: int, begin: Callable[[], Iterator[float]]) -> Iterator[float]:
-    """Return a number sequence that persists across the rows of this thread's query.
+    """Return the random number generator for one RAND() call in this thread's query.
+
+    The same generator is returned for every row, so that a seeded call continues its sequence.
 
     Args:
-        place: The position in the statement of the function call that owns the sequence.
-        begin: A function that creates the sequence on first use.
+        place: The position of the call in the statement.
+        begin: A function that creates the generator on first use.
     """
     found = {} if _current.warnings is None else _current.warnings.kept
     return found[place] if place in found else found.setdefault(place, begin())

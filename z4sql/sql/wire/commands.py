@@ -204,7 +204,7 @@ def read_query(payload: bytes, capabilities: Capabilities, codec: str) -> str:
 
     Raises:
         MalformedPacket: If a field is invalid or extends past the end of the packet.
-        BadCharacters: If the text is not valid in the client's character set.
+        InvalidCharacters: If the text is not valid in the client's character set.
     """
     reader = PacketReader(payload)
     if capabilities & Capabilities.CLIENT_QUERY_ATTRIBUTES:

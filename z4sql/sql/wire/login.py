@@ -86,7 +86,10 @@ class Accounts:
     """The password checker of the SQL port, which also throttles failures and writes the audit log."""
 
     def __init__(self, users: Users, first_delay_s: float) -> None:
-        """Create the accounts. `first_delay_s` is the delay after the first failure; see `LoginThrottle`."""
+        """Create a password checker for `users`.
+
+        `first_delay_s` is the delay, in seconds, that is imposed after a first failed login.
+        """
         self._users = users
         self._throttle = LoginThrottle(first_delay_s)
         self.log = AccessLog("sql")
@@ -184,8 +187,8 @@ def _sha1(data: bytes) -> bytes:
 def _xor(response: bytes, mask: bytes, length: int) -> bytes:
     """Return `response` XOR `mask`.
 
-    An `response` of the wrong length is replaced by zeros, so that it fails the check but takes the same
-    time.
+    A `response` that is not `length` bytes long is replaced by zeros, so that the password check fails but
+    takes the same time.
     """
     padded = response[:length].ljust(length, b"\0") if len(response) == length else bytes(length)
     return bytes(a ^ b for a, b in zip(padded, mask, strict=True))
@@ -331,7 +334,11 @@ def _text(data: bytes, codec: str) -> str:
 
 @dataclass(slots=True, frozen=True)
 class OpenedStream:
-    """A client's stream after any TLS upgrade, with its unparsed login packet and the challenge sent."""
+    """A client connection that has received the greeting, started TLS if requested, and sent its login
+    packet.
+
+    `login_packet` has not been parsed yet. `nonce` is the password challenge that the server sent.
+    """
 
     stream: PacketStream
     login_packet: bytes

@@ -31,7 +31,8 @@ __all__ = ["Capabilities", "ColumnType", "Commands", "ServerStatus", "str_len", 
 MAX_PAYLOAD: Final = 0xFFFFFF
 """The maximum payload of one packet, in bytes.
 
-A payload of at least this size continues in the next packet. An exact multiple ends with an empty packet.
+A payload of at least this size continues in the next packet. If its length is an exact multiple of this size,
+an empty packet marks its end.
 """
 
 Buffer = bytes | bytearray | memoryview
@@ -157,8 +158,8 @@ def error_packet(error: SqlError, *, with_state: bool = True) -> bytes:
 def text_codec(collation_id: int) -> str:
     """Return the Python codec for a client's collation ID, or UTF-8 if the ID is unknown.
 
-    MariaDB clients send the low byte of MariaDB's own collation IDs, so rejecting unknown IDs would lock them
-    out.
+    Unknown IDs are accepted because MariaDB clients send IDs that MySQL does not define, and could not
+    connect otherwise.
     """
     try:
         name = Collation(collation_id).charset.name
@@ -178,7 +179,7 @@ def decode_text(data: bytes, codec: str) -> str:
     UTF-8 is not tried for multibyte character sets, in which part of a character can look like a backslash.
 
     Raises:
-        BadCharacters: If the text cannot be decoded.
+        InvalidCharacters: If the text cannot be decoded.
     """
     if codec not in _MULTIBYTE:
         try:

@@ -249,8 +249,8 @@ class OpenStatement:
         text_bytes: The length of the SQL text, which counts toward the connection's limit.
         types: The parameter types that the client sent most recently.
         long_data: The data received with COM_STMT_SEND_LONG_DATA, by parameter index.
-        long_data_error: An error from that command. It has no response, so the next execution reports the
-            error.
+        long_data_error: An error from COM_STMT_SEND_LONG_DATA. That command has no response, so the next
+            execution of the statement reports the error.
     """
 
     statement_id: int

@@ -528,7 +528,10 @@ _AUTOCOMMIT: Final = int(ServerStatus.SERVER_STATUS_AUTOCOMMIT)
 _MAX_SLICE_ROWS: Final = 16_384
 _SLICE_BYTES: Final = 4 << 20
 _MAX_INLINE_BYTES: Final = 64 * 1024
-"""The size, in bytes, up to which rows are encoded on the event loop, as a thread would cost more."""
+"""The size, in bytes, up to which rows are encoded on the event loop instead of in a thread.
+
+For smaller batches, handing the work to a thread would cost more than the encoding itself.
+"""
 
 # Use a dedicated pool. Queries block threads of the loop's default executor until their rows are consumed,
 # which could leave no thread there to encode those rows.

@@ -31,7 +31,7 @@ class WireSettings:
     """The maximum number of connections per user, or 0 for no limit."""
     login_timeout_s: float = 10.0
     failed_login_pause_s: float = FIRST_DELAY_S
-    """Delay of the next attempt for the same user and address after a first failed login."""
+    """The delay, in seconds, before a user may retry from the same address after a first failed login."""
     read_timeout_s: float = 30.0
     """The timeout, in seconds, for reading the rest of a packet after its header has arrived."""
     write_timeout_s: float = 600.0
@@ -176,9 +176,9 @@ class PacketStream:
         await self._drain()
 
     def release_soon(self) -> None:
-        """Schedule the buffered data to be sent after a short delay, unless it is sent before then.
+        """Schedule the buffered data to be sent after a short delay, unless it is flushed before then.
 
-        This keeps finished rows from waiting for the rest of a slow query.
+        This lets the client receive the first rows of a slow query while the rest are still being computed.
         """
         if self._buffer and self._release_timer is None:
             loop = asyncio.get_running_loop()

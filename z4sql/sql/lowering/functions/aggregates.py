@@ -50,7 +50,10 @@ COUNT_ROWS: Final = "count(*){}"
 COUNT_VALUES: Final = "count({}{}){}"
 SUM: Final = "sum({}{}){}"
 SUM_OF_WHOLE: Final = "sum({}({})){}"
-"""The SQL pattern for SUM over integers. It is distinct from `SUM` so that rewrites can recognize it."""
+"""The SQL pattern for SUM over integers.
+
+It differs from `SUM` so that the optimizer can recognize integer sums and compute them from row counts.
+"""
 AVERAGE: Final = "avg({}{}){}"
 _WHOLE: Final = frozenset({Kind.BOOL, Kind.INT, Kind.UINT})
 
@@ -157,7 +160,10 @@ def _any_value(lowering: Lowering, arguments: Arguments) -> Node | Typed:
 
 
 def as_timestamp(lowering: Lowering, value: Typed, utc: Node) -> Typed:
-    """Wrap ``utc``, an aggregate over the TIMESTAMP column ``value``, for display in the session's zone."""
+    """Convert the UTC result of an aggregate over a TIMESTAMP column to the session's time zone.
+
+    ``utc`` is the aggregate expression, and ``value`` is the aggregated column, which provides the type.
+    """
     return Typed(to_local(utc, lowering.context.time_zone), value.type, stored=utc)
 
 
@@ -259,7 +265,7 @@ def _sorted_by(value: Typed) -> Node:
 def _distinct_concat(
     parts: Sequence[Typed], whole: Node, keys: Sequence[Node], descending: Sequence[bool], separator: Node
 ) -> Node:
-    """Build GROUP_CONCAT(DISTINCT ...), which keeps the first spelling of each distinct string.
+    """Build GROUP_CONCAT(DISTINCT ...), which retains the first of any strings that compare equal.
 
     The strings are sorted by ``keys``, or by their own values if there are no keys.
     """
@@ -316,7 +322,7 @@ declare("GROUP_CONCAT")
 
 @function("GROUPING", INT)
 def _grouping(lowering: Lowering, arguments: Arguments) -> Node:
-    """Translate GROUPING(), which reports the keys that a WITH ROLLUP row aggregates over.
+    """Translate GROUPING(), which reports the GROUP BY keys that were rolled up in a WITH ROLLUP summary row.
 
     MySQL manual: GROUPING().
     """

@@ -26,10 +26,11 @@ from z4sql.sql.values.warnings import (
 
 
 def _warning(name: str, arguments: str, code: int, form: str, result_type: str = "TINYINT") -> _OverColumns:
-    """Register a function that raises the warning ``code`` for each row that has no NULL argument.
+    """Register the DuckDB function ``name``, which raises the MySQL warning ``code``.
 
-    The arguments fill the placeholders of the message ``form``. The function returns zeros if ``result_type``
-    is TINYINT, and NULLs of that type otherwise.
+    The function raises one warning for each row in which none of its arguments is NULL. The arguments fill
+    the placeholders of the message template ``form``. The function returns zeros if ``result_type`` is
+    TINYINT, and NULLs of that type otherwise.
     """
 
     def warned(*columns: pa.Array) -> pa.Array:
@@ -87,13 +88,18 @@ def bad_constant(kinds: pa.Array, texts: pa.Array) -> pa.Array:
 
 @over_columns("my_reserve", "BIGINT", "BOOLEAN")
 def reserve_rows(sizes: pa.Array) -> pa.Array:
-    """Reserve memory for values of ``sizes`` bytes, one for each row, and return TRUE for each."""
+    """Check that the query may allocate values of the given ``sizes``, in bytes, and return TRUE for each
+    row.
+    """
     reserve(pc.sum(sizes).as_py() or 0)
     return pa.array(np.ones(len(sizes), np.bool_))
 
 
 def fits_packet(function: str, size_bytes: int) -> bool:
-    """Return whether a result fits ``max_allowed_packet``. Reserve its memory if so, and warn otherwise."""
+    """Return whether a result of ``size_bytes`` bytes from the SQL ``function`` fits ``max_allowed_packet``.
+
+    If it fits, also check the query's memory limit. If it does not fit, raise warning 1301.
+    """
     if size_bytes > PACKET_BYTES:
         warn(1301, _TRUNCATED.format(function))
         return False

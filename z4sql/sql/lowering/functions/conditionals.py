@@ -28,7 +28,10 @@ _DATED = TIMESTAMP_KINDS | {Kind.DATE}
 
 
 def _type_of_choice(types: Types, nodes: Arguments) -> SqlType:
-    """Return the common type of alternative results. A TIME mixed with dates counts as a DATETIME."""
+    """Return the result type of a conditional expression whose branches return the values ``nodes``.
+
+    If the branches mix TIME with dates, TIME is treated as DATETIME.
+    """
     found = types.each(nodes)
     kinds = {type_.kind for type_ in found} - {Kind.NULL}
     if kinds & _DATED and kinds <= _DATED | {Kind.TIME}:
@@ -37,7 +40,10 @@ def _type_of_choice(types: Types, nodes: Arguments) -> SqlType:
 
 
 def _operands(lowering: Lowering, nodes: Arguments) -> list[Typed]:
-    """Translate alternative results. If the result is a datetime, each TIME gets the current date."""
+    """Translate the possible results ``nodes`` of a conditional expression such as IF or COALESCE.
+
+    If the expression's type is a datetime, each TIME value is combined with the current date.
+    """
     values = [lowering.expression(node) for node in nodes]
     if lowering.result_type.kind not in TIMESTAMP_KINDS:
         return values
@@ -63,7 +69,11 @@ def _if(lowering: Lowering, arguments: Arguments) -> Typed:
 
 
 def _to_condition(value: Typed) -> Node:
-    """Convert ``value`` to a condition for IF or CASE, which first convert any JSON value to a number."""
+    """Convert ``value`` to a boolean for use as the condition of IF or CASE.
+
+    A JSON value is converted to a number and compared with zero, as MySQL does in these two constructs. Other
+    values follow the usual rules of `to_condition`.
+    """
     return sql("({}<>0)", number(value)) if value.kind is Kind.JSON else to_condition(value)
 
 
@@ -147,7 +157,10 @@ def _null_if_any_null(values: Sequence[Typed], found: Callable[[Sequence[Typed]]
 
 
 def _format_as_dates(lowering: Lowering, values: list[Typed]) -> list[Typed]:
-    """Format all values as date strings of one format. An invalid date becomes the earliest date."""
+    """Convert ``values`` to date strings of the same format, so that they can be compared as strings.
+
+    An invalid date is replaced by the earliest supported date.
+    """
     moments = [to_datetime(value, lowering.day_of(value)) for value in values]
     whole_days = all(value.kind is Kind.DATE for value in values if value.kind in _DATED)
     type_ = DATE if whole_days else datetime(max(moment.type.scale for moment in moments))

@@ -156,8 +156,8 @@ def with_zeros(
     Args:
         lowering: The state of the translation.
         value: The date argument.
-        part: Builds the result from a valid timestamp.
-        of_zeros: Builds the result from the string of a date with zeros.
+        part: A function that builds the result from a valid timestamp.
+        of_zeros: A function that builds the result from the string form of a date with a zero field.
         day: Whether only the date is needed. See `to_datetime`.
     """
     moment = to_datetime(value, lowering.day_of(value), day=day)
@@ -257,7 +257,7 @@ _CLOCK_PARTS: Final = re.compile("%[HhIiklsSTrpf]")
 _DAY_PARTS: Final = re.compile("%[aBbcDdejMmUuVvWwXxYy]")
 _MONTHS, _DAYS = tuple(calendar.month_name)[1:], tuple(calendar.day_name)
 _DIGITS: Final = {"Y": 4, "X": 4, "x": 4, "j": 3, "f": 6, "w": 1}
-"""The maximum number of digits for each numeric specifier whose maximum is not two."""
+"""The maximum number of digits that STR_TO_DATE reads for each numeric specifier. The default is two."""
 _NAMES: Final = {"M": _MONTHS, "b": tuple(calendar.month_abbr)[1:], "W": _DAYS, "a": tuple(calendar.day_abbr)}
 _SKIPPED: Final = {".": r"[^\w\s]*", "@": r"[^\W\d_]*", "#": "[0-9]*"}
 

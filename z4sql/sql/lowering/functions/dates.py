@@ -219,7 +219,11 @@ def _week_mode(lowering: Lowering, arguments: Arguments) -> Operand:
 
 
 def _register_week_function(name: str, known: Mapping[int, str], in_python_: str) -> None:
-    """Register a week function. Modes in ``known`` map to SQL functions, and others use ``in_python_``."""
+    """Register the SQL function ``name``, which is WEEK or YEARWEEK.
+
+    ``known`` maps week modes to the DuckDB functions that implement them. All other modes call the Python
+    function that is registered as ``in_python_``.
+    """
 
     @function(name, INT)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
@@ -348,7 +352,10 @@ def interval(lowering: Lowering, amount: exp.Expression, unit: str, sign: int = 
 
 
 def _digits_of_seconds(type_: SqlType) -> int:
-    """Return the fractional digits of a SECOND interval of this type. A string gets the maximum."""
+    """Return the number of fractional digits in ``INTERVAL x SECOND`` if ``x`` has the type ``type_``.
+
+    For a string, this is the maximum of 6.
+    """
     return MAX_FSP if type_.kind is Kind.STRING else fsp(type_)
 
 

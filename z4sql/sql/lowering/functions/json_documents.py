@@ -76,7 +76,11 @@ def _text_key(value: str) -> bytes:
 
 
 def _number(value: float | Decimal) -> bytes:
-    """Encode a number for a sort key, as the nearest double followed by an integer's difference from it."""
+    """Encode a JSON number as bytes that sort in numeric order.
+
+    The key starts with the nearest double. The difference from that double follows, to distinguish large
+    integers that round to the same double.
+    """
     nearest = float(value) + 0.0
     (bits,) = struct.unpack(">Q", struct.pack(">d", nearest))
     ordered = bits ^ (_SIGN if bits < _SIGN else (1 << 64) - 1)
@@ -98,7 +102,7 @@ def read_json(text: str) -> JsonValue:
 
     Raises:
         json.JSONDecodeError: If the string is not valid JSON.
-        Rejected: If it is nested more than `MAX_DEPTH` levels deep (3157).
+        UdfError: If it is nested more than `MAX_DEPTH` levels deep (3157).
     """
     if text.count("[") + text.count("{") > MAX_DEPTH:
         marks = re.sub(r"[^][{}]", "", _TEXT.sub("", text))
@@ -134,7 +138,7 @@ def parse_argument(text: str, number: int, function: str) -> JsonValue:
     """Parse the JSON string that was passed as argument ``number`` of the SQL function ``function``.
 
     Raises:
-        Rejected: If the string is not valid JSON (3141) or is nested too deeply (3157).
+        UdfError: If the string is not valid JSON (3141) or is nested too deeply (3157).
     """
     try:
         return read_json(text)
@@ -177,7 +181,7 @@ def json_valid(text: str) -> bool:
     """Implement JSON_VALID: return whether ``text`` is valid JSON.
 
     Raises:
-        Rejected: If the document is nested too deeply (3157).
+        UdfError: If the document is nested too deeply (3157).
     """
     try:
         read_json(text)
@@ -191,7 +195,7 @@ def json_unquote(text: str) -> str:
     """Implement JSON_UNQUOTE for a string. A string without enclosing double quotes is unchanged.
 
     Raises:
-        Rejected: If the string is quoted but is not a valid JSON string (3141).
+        UdfError: If the string is quoted but is not a valid JSON string (3141).
     """
     if len(text) < 2 or text[0] != '"' or text[-1] != '"':
         return text
@@ -260,7 +264,10 @@ def _serialize(value: JsonValue, between: str, indent: str, line: str) -> str:
 
 
 def _join(separator: str, cells: Iterable[str]) -> str:
-    """Join printed values within the memory limit. The same long value may occur many times."""
+    """Join serialized JSON values with ``separator``, after checking the query's memory limit.
+
+    The check is needed because a document can contain the same long value many times.
+    """
     parts = list(cells)
     reserve(3 * (sum(map(len, parts)) + len(separator) * len(parts)))
     return separator.join(parts)
@@ -365,7 +372,7 @@ def json_object_of(members: str) -> str:
     If a name is repeated, its last value is used.
 
     Raises:
-        Rejected: If a name is null (3158).
+        UdfError: If a name is null (3158).
     """
     cells = load_canonical(members)
     assert isinstance(cells, list)
@@ -533,9 +540,10 @@ def member(lowering: Lowering, node: exp.Expression) -> Typed:
 
 
 def is_content(node: exp.Expression) -> bool:
-    """Return whether a binary expression comes from a column and has no maximum length.
+    """Return whether MySQL would treat the binary expression ``node`` as a BLOB.
 
-    MySQL treats such a value as a BLOB, and gives a different type to the result of CAST, LEFT or RIGHT.
+    This is the case if the expression refers to a column and is not a call of CAST, LEFT or RIGHT, which
+    limit the length of their result.
     """
     bare = node.unnest()
     name = bare.name.upper() if isinstance(bare, exp.Anonymous) else ""
@@ -569,9 +577,10 @@ def order_key(value: Typed) -> Node:
 
 
 def json_string(value: Typed) -> Node | None:
-    """Return the plain string of an SQL string, or of a JSON value that is known to be a string or NULL.
+    """Return an expression for the unquoted text of ``value`` if the value is known to be a string.
 
-    The result is None for any other type.
+    ``value`` may be an SQL string, or a JSON value that can only be a string or NULL. Return None for any
+    other type.
     """
     if value.kind is Kind.STRING:
         return value.node
@@ -658,7 +667,7 @@ def _is_all(mode: str, function: str) -> bool:
     """Return True if ``mode`` is "all" and False if it is "one", ignoring case.
 
     Raises:
-        Rejected: If it is neither (3154).
+        UdfError: If it is neither (3154).
     """
     if mode.lower() not in ("one", "all"):
         raise udf_error(3154, function)
@@ -712,7 +721,7 @@ def json_edit(mode: str, document: str, edits: str) -> str | None:
         edits: A JSON array of ``[[path], value]`` pairs, which are applied in order.
 
     Raises:
-        Rejected: If a path has a wildcard or range (3149), if "remove" targets the root (3153), or if a "put"
+        UdfError: If a path has a wildcard or range (3149), if "remove" targets the root (3153), or if a "put"
             path does not end in an array index (3165).
     """
     value = load_canonical(document)
@@ -730,7 +739,10 @@ def json_edit(mode: str, document: str, edits: str) -> str | None:
 
 
 def _without_wrapping(value: JsonValue, legs: JsonPath) -> JsonPath:
-    """Remove from a path the array indexes that apply to non-arrays, where they select the value itself."""
+    """Return the JSON path ``legs`` without the array indexes that are applied to non-array values.
+
+    MySQL treats a non-array as an array with one element, so such an index does not descend into the value.
+    """
     real: list[Leg] = []
     for leg in legs:
         if isinstance(leg, str) or isinstance(value, list):
@@ -792,7 +804,10 @@ class Paths(NamedTuple):
 
     @property
     def names(self) -> tuple[Leg, ...] | None:
-        """The member names of the path, or None unless there is one constant path of only member names."""
+        """The object keys that make up the path, if there is exactly one constant path and it has only keys.
+
+        Otherwise the value is None.
+        """
         return names_of(self.legs)
 
 

@@ -71,14 +71,22 @@ def _text_of(value: Typed) -> Node:
 
 
 def _type_of_extract(document_: SqlType, names: tuple[Leg, ...] | None) -> SqlType:
-    """Return the type of JSON_EXTRACT. A member of a flat document is known to be a string or NULL."""
+    """Return the result type of JSON_EXTRACT on a document of type ``document_`` and the object keys
+    ``names``.
+
+    If the document is known to have only string values, as task metadata does, the type records that a
+    top-level value is a string or NULL.
+    """
     if document_.flat and names == ():
         return document_
     return replace(JSON, string=document_.flat and names is not None and len(names) == 1)
 
 
 def extract(value: Typed, found: Paths) -> Typed:
-    """Build JSON_EXTRACT of the paths ``found`` from ``value``, in native SQL if the document is flat."""
+    """Build the expression for JSON_EXTRACT of the paths ``found`` from the document ``value``.
+
+    Simple paths into task metadata use DuckDB's JSON functions. All other cases call Python.
+    """
     names, type_ = found.names, _type_of_extract(value.type, found.names)
     if value.type.flat and names == ():
         return value
@@ -405,9 +413,10 @@ def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> N
 
 
 def _single_match(found: Typed, requested: Paths, *, column: bool) -> Typed:
-    """Unwrap the single match of a path that has a wildcard or range.
+    """Return the value that JSON_VALUE or a JSON_TABLE ``column`` takes from the path matches ``found``.
 
-    If there are several matches, a JSON_TABLE column gets the whole array and JSON_VALUE gets NULL.
+    A path with a wildcard or range produces an array of matches. If that array has one element, the result is
+    that element. If it has several, JSON_TABLE uses the whole array and JSON_VALUE uses NULL.
     """
     if requested.legs is None or not any(isinstance(leg, tuple) for leg in requested.legs[0]):
         return found
@@ -529,7 +538,10 @@ def _is_level(column: exp.Expression) -> bool:
 
 
 def _paths_of(level: exp.Expression) -> list[object]:
-    """Return ``[path, nested]`` for a COLUMNS clause, where ``nested`` has the same for each NESTED PATH."""
+    """Return the JSON paths of a JSON_TABLE COLUMNS clause and its NESTED PATH clauses as a tree.
+
+    The result is ``[path, children]``, and each child has the same form.
+    """
     path, schema = level.args["path"].name, level.args.get("nested_schema") or level.args["schema"]
     path_legs(path)
     return [path, [_paths_of(column) for column in schema.expressions if _is_level(column)]]

@@ -198,7 +198,11 @@ formula("CONV", TEXT, "my_conv({}, {}, {})", _digits, integer, integer)
 
 @function("RAND", DOUBLE, is_steady=False)
 def _random(lowering: Lowering, arguments: Arguments) -> Node:
-    """Translate RAND. A constant seed starts one sequence for all rows, and a column reseeds for each row."""
+    """Translate RAND() or RAND(seed).
+
+    A constant seed starts one sequence that continues across all rows. If the seed refers to a column, the
+    generator is reseeded for each row.
+    """
     if not arguments:
         return sql("random()")
     lowering.random_series += 1
@@ -224,9 +228,14 @@ def _random_series(seed: int) -> Iterator[float]:
 
 @in_python("my_next_random", warns=True)
 def next_random(place: int, seed: int, _row: float) -> float:
-    """Return the next value of the RAND(seed) call at position ``place`` in the statement.
+    """Return the next random number for a RAND(seed) call.
 
-    If ``place`` is 0, the generator is reseeded and its first value is returned.
+    Args:
+        place: The number that identifies the call within its statement, starting at 1. Each call has a
+            separate generator that continues from row to row. Pass 0 if the seed varies by row, to get the
+            first number of a new generator.
+        seed: The seed of the generator.
+        _row: An unused value that varies by row, so that DuckDB does not treat the call as a constant.
     """
     return next(query_sequence(place, lambda: _random_series(seed)) if place else _random_series(seed))
 

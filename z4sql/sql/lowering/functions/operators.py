@@ -170,9 +170,9 @@ def _multiply(lowering: Lowering, node: exp.Expression) -> Node:
 
 @lowers(exp.Interval, reads="this", result_type=INT)
 def _interval(lowering: Lowering, node: exp.Expression) -> Node:
-    """Translate INTERVAL(N, N1, N2, ...), which counts the ascending bounds that are at most N.
+    """Translate the function INTERVAL(N, N1, N2, ...), which counts how many of N1, N2, ... are at most N.
 
-    MySQL manual: INTERVAL().
+    The values N1, N2, ... must be in ascending order. MySQL manual: INTERVAL().
     """
     if not isinstance(node.this, exp.Tuple) or len(node.this.expressions) < 2:
         raise unsupported("INTERVAL outside of date arithmetic")
@@ -324,7 +324,10 @@ _CONVERTED = NUMBERS | {Kind.BINARY, Kind.STRING}
 
 
 def key(text: Typed, collation: Collation) -> Node:
-    """Return an expression whose values are equal exactly if the strings are equal under ``collation``."""
+    """Return a comparison key for the string ``text``.
+
+    Two strings have equal keys if and only if they are equal under ``collation``.
+    """
     match collation:
         case Collation.BIN:
             return sql("rtrim({}, {})", text, Constant(" "))
@@ -433,7 +436,7 @@ def _to_comparable_timestamp(lowering: Lowering, value: Typed) -> Node:
     """Convert an operand to a timestamp for comparison with a date or datetime.
 
     Raises:
-        BadTemporal: If it is a string constant that is not a valid date (1525).
+        InvalidTemporal: If it is a string constant that is not a valid date (1525).
     """
     known = constant_text(value)
     if known is not None:
@@ -477,7 +480,7 @@ def convert_operands(lowering: Lowering, one: _Side, other: _Side) -> tuple[Type
     translation and its syntax tree. MySQL manual: Type Conversion in Expression Evaluation.
 
     Raises:
-        BadTemporal: If the constant is not a valid date.
+        InvalidTemporal: If the constant is not a valid date.
     """
     return _convert_constant(lowering, one, other), _convert_constant(lowering, other, one)
 
@@ -690,7 +693,10 @@ def compare_rows(
 
 
 def _with_query(lowering: Lowering, operator: str, values: list[Typed], query: exp.Expression) -> Node:
-    """Compare a row with a subquery. The result is NULL for no rows, and DuckDB rejects multiple rows."""
+    """Build a comparison of the row ``values`` with the single row that a subquery returns.
+
+    The result is NULL if the subquery returns no rows. DuckDB raises an error if it returns several.
+    """
     inner, columns = _columns_of(lowering, query, "row_", len(values))
     holds = _compare_columns(lowering, operator, list(zip(values, columns, strict=True)))
     names = ", ".join(f"c{position}" for position in range(len(values)))

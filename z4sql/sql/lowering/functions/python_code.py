@@ -34,7 +34,7 @@ class PythonCode:
     warns: bool
     over_columns: bool
     copies: int = 0
-    """Memory that one call needs, as a multiple of the length of its string arguments."""
+    """The memory that one call needs, as a multiple of the length of its string arguments."""
 
 
 _known: dict[str, PythonCode] = {}

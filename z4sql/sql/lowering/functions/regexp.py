@@ -67,7 +67,7 @@ def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
     applies.
 
     Raises:
-        Rejected: If the mode or the pattern is invalid, or if the pattern is too large.
+        UdfError: If the mode or the pattern is invalid, or if the pattern is too large.
     """
     if set(mode) - set("cimnu"):
         raise udf_error(1210, name)
@@ -116,7 +116,7 @@ def _matches(  # noqa: PLR0917 - as above
     ``position`` may exceed the length of the string by at most ``trailing``.
 
     Raises:
-        Rejected: If the pattern is invalid, the position is out of range (3686), or matching times out
+        UdfError: If the pattern is invalid, the position is out of range (3686), or matching times out
             (3699).
     """
     found = _compile(pattern, mode, name)
@@ -214,12 +214,15 @@ def _replacement(match: regex.Match[str], new: str) -> str:
 
 
 def _operands(lowering: Lowering, nodes: Arguments, name: str) -> tuple[Operand, Operand, str]:
-    """Translate the subject and the pattern, and return them with the case flag, ``c`` or ``i``.
+    """Translate the string and pattern arguments of the REGEXP function ``name``.
 
-    A BLOB subject is matched bytewise, with each byte treated as one character.
+    A BLOB is matched bytewise, with each byte treated as one character.
+
+    Returns:
+        The string, the pattern, and ``c`` if matching is case-sensitive by default or ``i`` if it is not.
 
     Raises:
-        SqlError: If any other binary string is combined with a nonbinary string (3995).
+        SqlError: If a binary string other than a BLOB is combined with a nonbinary string (3995).
     """
     value, pattern = (lowering.expression(node) for node in nodes[:2])
     is_content_alone = name != "regexp_replace" and is_content(nodes[0])

@@ -33,7 +33,11 @@ W = TypeVar("W", bound=Callable[..., "Node | Typed"])
 
 @dataclass(slots=True, frozen=True)
 class Function:
-    """The implementation of a function. ``lower`` is None if it is absent or has a special syntax."""
+    """A registered MySQL function, with its result type and its translation for DuckDB.
+
+    ``lower`` translates a call. It is None if z4 does not implement the function, or if the function has
+    special syntax and is translated elsewhere.
+    """
 
     signature: Signature
     result_type: TypeRule = NULL
@@ -64,9 +68,10 @@ def function(names: str, result_type: TypeRule, *, is_steady: bool = True) -> Ca
 
 
 def over_values(names: str, result_type: TypeRule, *readers: Reader) -> Callable[[W], W]:
-    """Return a decorator like `function`, for a translation that needs only the argument values.
+    """Return a decorator that registers a translation of the space-separated MySQL functions ``names``.
 
-    Each argument is lowered, converted by the matching item of ``readers``, and passed positionally.
+    Unlike with `function`, the decorated function receives its arguments already translated for DuckDB. Each
+    argument is converted by the matching item of ``readers`` and passed positionally.
     """
 
     def register(write: W) -> W:

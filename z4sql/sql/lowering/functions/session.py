@@ -95,7 +95,7 @@ def sleep(seconds: float | None) -> int:
     """Implement SLEEP: wait for ``seconds`` and return 0.
 
     Raises:
-        Rejected: If ``seconds`` is NULL or negative (1210).
+        UdfError: If ``seconds`` is NULL or negative (1210).
         SqlError: If the query is stopped while it waits.
     """
     if seconds is None or seconds < 0:
@@ -109,7 +109,10 @@ def sleep(seconds: float | None) -> int:
 
 @function("BENCHMARK", INT)
 def _benchmark(lowering: Lowering, arguments: Arguments) -> Node:
-    """Translate BENCHMARK without evaluating its expression. A negative count gives NULL, and others 0."""
+    """Translate BENCHMARK without evaluating its expression.
+
+    The result is 0, or NULL if the count is negative or NULL.
+    """
     return sql("(case when {} >= 0 then 0 end)::bigint", integer(lowering.expression(arguments[0])))
 
 

@@ -184,7 +184,10 @@ def _concat(name: str, build: Callable[[Sequence[Typed]], Node]) -> None:
 
 
 def concatenate(texts: Sequence[Typed]) -> Node:
-    """Join strings with ``||``. Long lists are split in halves, because each operator copies its operands."""
+    """Build an expression that concatenates ``texts`` with the ``||`` operator.
+
+    Each operator copies its operands, so a long list is built as a balanced tree to reduce copying.
+    """
     if len(texts) <= 4:
         return join_operands(" || ", texts)
     middle = len(texts) // 2
@@ -397,7 +400,10 @@ def _quote(text: Typed) -> Node:
 
 
 _MAX_CANDIDATES = 1_000
-"""Maximum candidate matches that `find` checks. Each check takes time proportional to its length."""
+"""The maximum number of candidate matches that a case-insensitive substring search (`find`) verifies.
+
+The limit exists because verifying a candidate takes time proportional to its length.
+"""
 _INVALID_BYTES = 6
 """The number of bytes of an invalid string that a warning quotes."""
 _SOUNDS = {
@@ -623,7 +629,7 @@ def uuid_to_bin(text: str, swap: int) -> bytes:
     first.
 
     Raises:
-        Rejected: If the string is not a valid UUID (1411).
+        UdfError: If the string is not a valid UUID (1411).
     """
     try:
         data = uuid.UUID(text).bytes

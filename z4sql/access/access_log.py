@@ -13,9 +13,12 @@ from z4sql.access.users import TOKEN_PATTERN
 
 _FLUSH_S: Final = 1.0
 _MAX_EVENTS: Final = 1_000
-"""Maximum number of distinct events per second. Further events are only counted by action."""
+"""Maximum number of distinct audit events logged per second. Further events are only counted by action."""
 _MAX_ANONYMOUS_EVENTS: Final = 100
-"""The part of `_MAX_EVENTS` available to events without a known user, so that a flood cannot hide others."""
+"""Maximum number of audit events per second that have no known user.
+
+The limit is lower than `_MAX_EVENTS`, so that a flood of anonymous requests cannot displace other events.
+"""
 _MAX_TEXT_CHARS: Final = 64
 
 _log = structlog.get_logger()
@@ -31,13 +34,18 @@ class _Event(NamedTuple):
 
 
 class AccessLog:
-    """Aggregates the access events of one port and writes them once per second.
+    """Collects logins and permission denials, and writes them to the audit log once per second.
 
-    All addresses are hosts without a port, so that a client that reconnects produces a single event.
+    Identical events are merged into one entry with a count. An event records the client's host but not its
+    TCP port, so the events of a client that reconnects are still identical.
     """
 
     def __init__(self, port: str) -> None:
-        """Create a log whose events have `port` (``service`` or ``sql``) in their field of that name."""
+        """Create the audit log for one of the peer's listeners.
+
+        Args:
+            port: The name of the listener, ``service`` or ``sql``. It is included in every logged event.
+        """
         self._port = port
         self._counts: Counter[_Event] = Counter()
 
@@ -58,7 +66,11 @@ class AccessLog:
         self._add(event, _MAX_EVENTS if is_known else _MAX_ANONYMOUS_EVENTS)
 
     def record_denial(self, user: str, host: str, method: str, namespace: str | None = None) -> None:
-        """Record that `user` lacked a permission for `method`, in `namespace` if the denial names one."""
+        """Record that `user` was not permitted to call `method`.
+
+        `namespace` is the namespace to which access was denied, or None if the denial applies to the whole
+        method.
+        """
         event = _Event("permission_denied", user, host, _sanitize(namespace), method=_sanitize(method))
         # A user chooses the namespaces, so only the first events of a second distinguish them.
         if event not in self._counts and len(self._counts) >= _MAX_ANONYMOUS_EVENTS:
@@ -66,7 +78,7 @@ class AccessLog:
         self._add(event, _MAX_EVENTS)
 
     def flush(self) -> None:
-        """Write the pending events."""
+        """Write the events that were collected since the last flush to the audit log."""
         counts, self._counts = self._counts, Counter()
         for event, count in counts.items():
             outcome = "done" if event.action == "login" else "denied"
@@ -85,7 +97,11 @@ class AccessLog:
 
 
 def _sanitize(text: str | None) -> str | None:
-    """Truncate a string from a client, escape its control characters, and remove any token from it."""
+    """Make a client-supplied string safe to log.
+
+    The string is truncated, control characters are escaped, and access tokens are replaced with a
+    placeholder.
+    """
     if text is None:
         return None
     text = re.sub(TOKEN_PATTERN, "<token>", text[: 2 * _MAX_TEXT_CHARS])[:_MAX_TEXT_CHARS]

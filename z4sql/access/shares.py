@@ -1,4 +1,4 @@
-"""Per-user shares of a limit that all users of a peer have in common, such as its number of connections."""
+"""Prevents one user from exhausting a limit that applies to a whole peer, such as its connection limit."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ _HELD_PER_FREE: Final = 3
 
 
 def is_within_share(user: User | None, held: int, free: int) -> bool:
-    """Return True if a user's share allows one more slot.
+    """Return True if `user` may take one more slot of a limited resource, such as a connection.
 
-    A user can hold three quarters of what the other users leave, so even several greedy users leave slots for
-    the next one. Shares do not apply to peers, or if there is no other user to protect.
+    A user may hold at most three quarters of the slots that other users do not hold. This leaves slots free
+    for a new user even if several users take as many as they can. The rule does not apply to other peers, or
+    if the cluster has only one user.
 
     Args:
         user: The user, or None if authentication is disabled.
@@ -25,14 +26,14 @@ def is_within_share(user: User | None, held: int, free: int) -> bool:
 
 
 class Shares:
-    """The slots of one limit, counted by user."""
+    """Counts how many slots of a limited resource each user holds, so that no user can take all of them."""
 
     def __init__(self) -> None:
         self._held: Counter[str] = Counter()
         self._total = 0
 
     def acquire(self, user: User, limit: int) -> bool:
-        """Take one of `limit` slots for `user`. Return False if the user's share is exhausted."""
+        """Take one of `limit` slots for `user`. Return False if the user already holds its fair share."""
         if not is_within_share(user, self._held[user.name], limit - self._total):
             return False
         self._held[user.name] += 1

@@ -14,18 +14,25 @@ from typing import Final, NamedTuple
 
 FIRST_DELAY_S: Final = 0.25
 MAX_WAIT_S: Final = 8.0
-"""Longest time that an attempt waits. It is shorter than the login timeout of the SQL port."""
+"""Maximum time that a login attempt is delayed, in seconds. It is shorter than the SQL login timeout."""
 MAX_WAITING: Final = 512
-"""Attempts that can wait for one name and address. They all wake in the same loop iteration."""
+"""Maximum number of delayed login attempts for one user name and client address.
+
+The number is limited because all of these attempts resume in the same event loop iteration.
+"""
 _MAX_DOUBLINGS: Final = 4
 _EXPIRY_S: Final = 300.0
-"""Time without a failure after which the delay starts again from `FIRST_DELAY_S`."""
+"""Time without a failed login after which the login delay is reset to `FIRST_DELAY_S`, in seconds."""
 _MAX_ENTRIES: Final = 10_000
 _MAX_NAME_CHARS: Final = 128
 
 
 class Throttled(Exception):
-    """The attempt was not checked because it exceeded `MAX_WAIT_S` or `MAX_WAITING`."""
+    """A login attempt was rejected without checking its password.
+
+    Either the attempt would have had to wait longer than `MAX_WAIT_S`, or `MAX_WAITING` attempts were already
+    waiting.
+    """
 
 
 class _Failures(NamedTuple):
@@ -34,14 +41,17 @@ class _Failures(NamedTuple):
 
 
 class LoginThrottle:
-    """Recent authentication failures on one port.
+    """Delays login attempts for a user name and client address that recently failed to authenticate.
 
-    A successful login does not reset the delay. Otherwise a legitimate client behind the same proxy would
-    keep resetting it for an attacker.
+    A successful login does not reset the delay. Otherwise, an attacker who shares a proxy with a legitimate
+    client would have the delay reset by each of that client's logins.
     """
 
     def __init__(self, first_delay_s: float = FIRST_DELAY_S) -> None:
-        """Create a throttle whose delay starts at `first_delay_s` and doubles up to 16 times that value."""
+        """Create a throttle that delays logins by `first_delay_s` seconds after the first failure.
+
+        The delay doubles with each further failure, up to 16 times `first_delay_s`.
+        """
         self._first_delay_s = first_delay_s
         # Separate tables keep a flood of invented names from evicting the failures of a real user.
         self._known: OrderedDict[tuple[str, str], _Failures] = OrderedDict()
@@ -72,7 +82,10 @@ class LoginThrottle:
                     del self._waiting[key]
 
     def record_failure(self, name: str, host: str, *, is_known: bool) -> None:
-        """Delay further attempts for `name` from `host`. `is_known` is True if the user exists."""
+        """Record a failed login, which delays further attempts for the user `name` from `host`.
+
+        `is_known` is True if a user with that name exists.
+        """
         key, table = _key(name, host), self._known if is_known else self._unknown
         table[key] = _Failures(self.count_failures(name, host) + 1, monotonic())
         table.move_to_end(key)

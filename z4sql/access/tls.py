@@ -21,9 +21,10 @@ One more is allowed per MiB of data. Legitimate clients update their keys only a
 """
 _SMALL_BYTES: Final = 64
 _MAX_SMALL_RECORDS: Final = 4_096
-"""Maximum number of records smaller than `_SMALL_BYTES` on all connections within `_WINDOW_S`.
+"""Maximum number of small TLS records that all connections together may send within `_WINDOW_S`.
 
-Processing that many takes about a fifth of the window.
+A record is small if it has fewer than `_SMALL_BYTES` of data. At this limit, the process spends about a fifth
+of its time on small records.
 """
 _SMALL_RECORDS_PER_CHECK: Final = 512
 _WINDOW_S: Final = 0.1
@@ -33,7 +34,11 @@ _log = structlog.get_logger()
 
 @dataclass(slots=True, frozen=True)
 class TlsFiles:
-    """PEM files: this peer's certificate and key, the peers' CA, and optionally a separate CA for clients."""
+    """The paths of the PEM files that a peer needs for TLS.
+
+    These are the peer's certificate and private key, the certificate authority (CA) that signs peer
+    certificates, and optionally a separate CA that signs client certificates.
+    """
 
     certificate: Path
     key: Path
@@ -66,7 +71,10 @@ class TlsFiles:
         )
 
     def has_separate_client_ca(self) -> bool:
-        """Return True if there is a client CA, and it is neither a CA of the peers nor issued by one.
+        """Return True if client certificates come from a CA that is independent of the peers' CA.
+
+        The result is False if no client CA is configured, or if the client CA is a peer CA or was issued by
+        one.
 
         Raises:
             OSError: A file cannot be read.
@@ -81,7 +89,7 @@ class TlsFiles:
         return all(peer_cas.isdisjoint((ca.subject, ca.issuer)) for ca in client_cas)
 
     def check(self) -> None:
-        """Try to load the current files into a server context, and log the result."""
+        """Check that the certificate, key and CA files can be loaded, and log the result."""
         try:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(self.certificate, self.key)
@@ -133,9 +141,10 @@ def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str
 
 
 def client_contexts(files: TlsFiles, *, alpn: Sequence[str]) -> Callable[[], ssl.SSLContext]:
-    """Return a factory of TLS contexts for connections to other peers, with this peer's certificate.
+    """Return a function that provides the TLS context for connecting to another peer.
 
-    Files are reloaded and errors are raised as in `server_context`.
+    The context presents this peer's certificate, and is rebuilt when the files change. Errors are handled as
+    in `server_context`.
     """
 
     def read() -> ssl.SSLContext:
@@ -173,9 +182,10 @@ def _cache_until_changed(files: TlsFiles, read: Callable[[], ssl.SSLContext]) ->
 
 
 class _ServerContext(ssl.SSLContext):
-    """A server context that delegates each new connection to the context that `choose` returns.
+    """A server TLS context that calls `choose` to get the actual context for each new connection.
 
-    With one shared context, a client could resume a session although its CA is no longer trusted.
+    This lets the server replace its context when the certificate files change. If the server kept a single
+    context, a client could resume a TLS session even though the client's CA is no longer trusted.
     """
 
     choose: Callable[[], ssl.SSLContext]
@@ -204,16 +214,18 @@ class _Connection(ssl.SSLObject):
     """
 
     _small: ClassVar[Counter[_Connection]] = Counter()
-    """Number of small records per connection since `_since_s`."""
+    """Number of small TLS records that each connection has received since the time `_since_s`."""
     _since_s: ClassVar[float] = 0.0
 
     incoming: ssl.MemoryBIO
     """The encrypted bytes received from the network."""
     records: ssl.MemoryBIO
-    """The bytes that have been forwarded from `incoming` to OpenSSL."""
+    """The encrypted bytes that OpenSSL reads. They are moved here from `incoming` one TLS record at a
+    time.
+    """
     _head = b""
     _left_bytes = 0
-    """Bytes remaining in the record whose header has already been forwarded."""
+    """Number of bytes of the current TLS record that have not been passed to OpenSSL yet."""
     _idle_records = 0
     _data_bytes = 0
 
@@ -238,9 +250,10 @@ class _Connection(ssl.SSLObject):
         return self._run_per_record(super().unwrap, self._count_idle)
 
     def _run_per_record(self, step: Callable[[], Any], on_idle: Callable[[], None] = lambda: None) -> Any:
-        """Retry the TLS operation `step`, forwarding one record at a time, and return its result.
+        """Call the TLS operation `step` until it succeeds, and return its result.
 
-        `on_idle` is called after each complete record that did not allow `step` to finish.
+        Before each call, at most one more received TLS record is passed to OpenSSL. `on_idle` is called
+        whenever a complete record was not enough for `step` to succeed.
         """
         while True:
             is_complete = not self.pending() and self._feed_record()
@@ -253,7 +266,11 @@ class _Connection(ssl.SSLObject):
                     raise
 
     def _feed_record(self) -> bool:
-        """Forward the received part of the current record to OpenSSL, and return True if it is complete."""
+        """Pass the received bytes of the current TLS record to OpenSSL.
+
+        Returns:
+            True if OpenSSL now has the complete record.
+        """
         if not self._left_bytes:
             self._head += self.incoming.read(_RECORD_HEAD_BYTES - len(self._head))
             if len(self._head) < _RECORD_HEAD_BYTES:

@@ -41,7 +41,7 @@ class UserRole(StrEnum):
     PRODUCE = "produce"
     """Permission to create tasks and to change individual tasks."""
     CONSUME = "consume"
-    """Permission to lease due tasks and settle them."""
+    """Permission to lease due tasks, and to ack, nack or extend those leases."""
     OPERATE = "operate"
     """Permission to read, produce and consume, change tasks in bulk, and pause or configure namespaces."""
     ADMIN = "admin"
@@ -107,7 +107,7 @@ class User:
     max_connections: int = 0
     """Maximum number of concurrent SQL connections, or 0 for no per-user limit."""
     is_only_user: bool = False
-    """True if the access file has no other user, in which case per-user shares do not apply."""
+    """True if the access file defines no other user. The user may then use all of a peer's capacity."""
 
     def has(self, role: UserRole) -> bool:
         """Return True if the user has `role` or a role that includes it, regardless of namespace."""
@@ -141,7 +141,10 @@ class UserDirectory:
 
     users: Mapping[str, User]
     peer_tokens: tuple[str, ...] = field(default=(), repr=False)
-    """Peer tokens. The first is sent and all are accepted, which allows rotation without downtime."""
+    """The tokens with which peers authenticate each other.
+
+    A peer sends the first token and accepts all of them, so tokens can be rotated without downtime.
+    """
 
 
 _TOKEN_BYTES: Final = 32
@@ -149,13 +152,22 @@ TOKEN_PATTERN: Final = r"z4_[A-Za-z0-9_-]{43}"  # noqa: S105
 """Matches the tokens that `new_token` generates."""
 _KEYS: Final = frozenset({"roles", "namespaces", "passwords", "tokens", "max_connections"})
 _OLD_MAX_CONNECTIONS: Final = "connections_max"
-"""The key's name in 0.2.0. It is still accepted, because peers of both releases may share an access file."""
+"""The name that the ``max_connections`` key of the access file had in release 0.2.0.
+
+The old name is still accepted, because peers of both releases may share an access file.
+"""
 _SECRETS: Final = ("passwords", "tokens")
-"""Keys that hold lists of credentials. All entries are valid, which allows rotation without downtime."""
+"""The keys of a user's entry in the access file that hold lists of credentials.
+
+Every credential in a list is valid, so credentials can be rotated without downtime.
+"""
 
 
 class AccessFileError(Exception):
-    """The access file is unreadable or invalid. The message names the file and any faulty user and key."""
+    """The access file is unreadable or invalid.
+
+    The message names the file and, if applicable, the user and key that are invalid.
+    """
 
 
 def password_hashes(password: str) -> PasswordHashes:
@@ -331,14 +343,20 @@ _POLL_S: Final = 1.0
 _SESSION_TTL_S: Final = 86_400.0
 _MAX_SESSIONS: Final = 10_000
 PEER = User("peer", frozenset({UserRole.ADMIN}))
-"""The user that represents another peer of the cluster, which has already authorized its client."""
+"""The user for calls from other peers.
+
+This user has all permissions, because a peer checks the client's permissions before it forwards a call.
+"""
 
 _log = structlog.get_logger()
 
 
 @dataclass(slots=True, frozen=True)
 class _Session:
-    """A session whose token was issued for a password. Removing the password invalidates it."""
+    """A login session, which starts when a user signs in with a password and receives a token.
+
+    The session becomes invalid if that password is removed from the access file.
+    """
 
     name: str
     password: PasswordHashes
@@ -362,18 +380,20 @@ class UserStore:
         self._checked_s = time.monotonic()
         self._version = 0
         self._sessions: dict[bytes, _Session] = {}
-        """Sessions by token hash, oldest first."""
+        """The login sessions, keyed by the hash of their token, oldest first."""
         self._set_directory(read_directory(path))
 
     @property
     def peer_tokens(self) -> tuple[str, ...]:
-        """The accepted peer tokens. This peer sends the first one."""
+        """The tokens that this peer accepts from other peers. The first is the one that this peer sends."""
         self._refresh()
         return self._directory.peer_tokens
 
     @property
     def version(self) -> int:
-        """The number of times that the file has been loaded. If it changes, permissions may have changed."""
+        """A counter that increases whenever the access file is loaded, and so whenever permissions may
+        change.
+        """
         self._refresh()
         return self._version
 
@@ -430,7 +450,9 @@ class UserStore:
             self.reload()
 
     def reload(self) -> None:
-        """Reload the access file and log the result. Keep the current users if it is invalid or empty."""
+        """Reload the access file and log the result. If the file is invalid or empty, keep the current
+        users.
+        """
         self._mark = self._fingerprint_file()
         try:
             directory = read_directory(self._path)

@@ -4,5 +4,5 @@
 `Registration` publishes the peer's addresses, `MemberReports` exchanges disk and health reports,
 `ClockSynchronizer` compares clocks, and `Upgrade` raises the cluster version.
 
-It may import `z4sql.rpc`, `z4sql.runtime` and the packages below them.
+This package may import `z4sql.rpc`, `z4sql.runtime` and the lower layers that they depend on.
 """

@@ -1,8 +1,9 @@
-"""Keeps the cluster's clock accurate while this peer is the leader, even if some wall clocks are wrong.
+"""Keeps the cluster's clock accurate, even if the system clocks of some peers are wrong.
 
-Cluster time is monotonic and cannot be set (see `raftcore.host.cluster_time`). The leader periodically
-compares the wall clocks of all voters. If the median clock has been stepped, the leader commits a command
-that steps the cluster's wall clock to match.
+The cluster's wall clock is the sum of a monotonic time, which cannot be set (see
+`raftcore.host.cluster_time`), and an offset. The leader periodically compares the system clocks of all
+voters. If the median of those clocks has jumped, the leader commits a command that changes the offset to
+match.
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ _POLL_S: Final = 0.5
 COMPARE_US: Final = 10_000_000
 _RESPONSE_TIMEOUT_S: Final = 1.0
 _MAJORITY_US: Final = 10_000_000
-"""How long a leader that has not received the cluster time waits for a majority to report their clocks.
+"""How long a new leader waits for a majority of voters to report their clocks, in microseconds.
 
-The wait costs nothing, because the leader could not commit writes without a majority either.
+This timeout applies if the leader does not know the cluster time yet. Waiting delays no writes, because the
+leader could not commit any without a majority.
 """
 _APPLY_S: Final = 5.0
 
@@ -56,13 +58,17 @@ class ClockSynchronizer:
         self._wake = asyncio.Event()
         self._compare_at_us = 0
         self._compared_voters: frozenset[int] = frozenset()
-        """The voters at the time of the last complete comparison."""
+        """The IDs of the voters when clocks were last compared.
+
+        If the voters change, clocks are compared again.
+        """
 
     def look(self) -> None:
-        """Start accepting writes if possible, after a change of role or state.
+        """Let a newly elected leader start accepting writes, if it does not need to compare clocks first.
 
-        A leader that is sure of the cluster time starts immediately, as does the only voter of a cluster if
-        its clock needs no step. Any other leader waits for `run` to compare clocks.
+        Call this when the peer's Raft role or state changes. No comparison is needed if the leader is certain
+        of the cluster time, or if it is the only voter and the cluster's clock needs no correction.
+        Otherwise, writes wait until `run` has compared the voters' clocks.
         """
         machine = self._state.machine
         if machine is None or self._leadership.is_ready_leader:
@@ -82,9 +88,10 @@ class ClockSynchronizer:
         self._wake.set()
 
     async def run(self) -> None:
-        """Compare clocks periodically until cancelled.
+        """Compare the voters' clocks periodically until cancelled.
 
-        Every error is retried, because the leader accepts no writes until it knows the cluster time.
+        The loop continues after any error, because a new leader accepts no writes until it knows the cluster
+        time.
         """
         while True:
             try:
@@ -151,7 +158,7 @@ class ClockSynchronizer:
         """Advance cluster time to the value that the voters agree on, and record which clocks deviate.
 
         Returns:
-            The step to apply to the cluster's wall clock, in microseconds.
+            The correction to apply to the cluster's wall clock, in microseconds.
         """
         time, offset_us, voters = self._host.time, machine.clock.offset_us, self._voters()
         own = time.own()

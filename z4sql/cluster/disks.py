@@ -1,7 +1,10 @@
-"""Monitors the free space and the reserve of the file systems that a peer writes to.
+"""Monitors free space on the file systems that a peer writes to.
 
-Each file system also holds a preallocated *ballast* file. A store that was not closed cleanly must write
-during recovery. On a full disk, deleting the ballast provides the space for that.
+The *reserve* is the amount of free space below which a disk is considered low on space.
+
+Each file system also holds a *ballast* file, which is a placeholder that only occupies space. A store that
+was not closed cleanly must write during recovery. If the disk is full, deleting the ballast file frees space
+for those writes.
 """
 
 from __future__ import annotations
@@ -17,24 +20,36 @@ from typing import Final
 import structlog
 
 _RESERVE_DIVISOR: Final = 20
-"""The default reserve is the size of the disk divided by this number, within the limits below."""
+"""By default, a peer tries to keep 1/N of each disk free, where N is this number. See `default_reserve`."""
 _MIN_RESERVE_BYTES: Final = 32 << 20
 _MAX_RESERVE_DIVISOR: Final = 4
-"""The default reserve is at most the size of the disk divided by this number, which matters on small
-disks.
+"""Caps the default free space reserve at 1/N of the disk, where N is this number.
+
+The cap only takes effect on small disks.
 """
 _MAX_RESERVE_BYTES: Final = 1 << 30
 _MAX_INODES: Final = 1_000
-"""Upper limit on the inode reserve, which is otherwise the number of inodes divided by `_RESERVE_DIVISOR`."""
+"""Maximum number of inodes that a peer tries to keep free on a disk.
+
+Below this cap, the number is the disk's total number of inodes divided by `_RESERVE_DIVISOR`.
+"""
 _FILLING_S: Final = 1.0
 _ALLOCATION_RETRY_S: Final = 60.0
-"""Delay before retrying a failed ballast allocation (for example, over quota), in seconds."""
+"""Delay before another attempt to create the ballast file, in seconds.
+
+The ballast file is a placeholder that sets disk space aside. Creating it can fail, for example because of a
+disk quota.
+"""
 _NAME: Final = "ballast"
 _BALLAST_DIVISOR: Final = 4
-"""The size of the ballast is the reserve divided by this number."""
+"""Ratio of a disk's free space reserve to the size of its ballast file.
+
+The ballast file is a placeholder that can be deleted to free space when the disk is full.
+"""
 _MAX_BALLAST_BYTES: Final = 32 << 20
-"""Maximum size of the ballast. It equals the most data that a log buffers in memory and writes on
-recovery.
+"""Maximum size of the ballast file, a placeholder that is deleted to free disk space for crash recovery.
+
+The size equals the most data that a log buffers in memory, and may therefore have to write during recovery.
 """
 
 _log = structlog.get_logger()
@@ -42,7 +57,7 @@ _log = structlog.get_logger()
 
 @dataclass(slots=True, frozen=True)
 class DiskSpace:
-    """The free space on the disk of a directory."""
+    """The free space on the disk that contains a directory, and how much of it should stay free."""
 
     directory: Path
     free_bytes: int
@@ -52,19 +67,21 @@ class DiskSpace:
 
     @property
     def is_low(self) -> bool:
-        """True if the free space is below the reserve."""
+        """True if the disk has less free space than `reserve_bytes`, the amount that should stay free."""
         return self.free_bytes < self.reserve_bytes
 
     @property
     def spare_bytes(self) -> int:
-        """Free bytes in excess of the reserve. Negative if the disk is below its reserve."""
+        """The number of bytes that can be written before the disk is low on space. Negative if it already
+        is.
+        """
         return self.free_bytes - self.reserve_bytes
 
 
 def default_reserve(total_bytes: int) -> int:
-    """Return the default reserve for a disk of `total_bytes`, in bytes.
+    """Return how many bytes should stay free by default on a disk of `total_bytes`.
 
-    For example, it is 15 MB for a 60 MB disk, 50 MB for 1 GB, and 1 GiB for 20 GiB or more.
+    For example, the result is 15 MB for a 60 MB disk, 50 MB for 1 GB, and 1 GiB for 20 GiB or more.
     """
     wanted_bytes = max(_MIN_RESERVE_BYTES, total_bytes // _RESERVE_DIVISOR)
     return min(wanted_bytes, total_bytes // _MAX_RESERVE_DIVISOR, _MAX_RESERVE_BYTES)
@@ -78,18 +95,27 @@ def disk_bytes(directory: Path) -> int:
 
 
 class Disks:
-    """The file systems of a peer's ``state`` and ``log`` directories, which are often the same one."""
+    """Monitors free space for a peer's state and log directories, which may be on the same disk."""
 
     def __init__(self, state_dir: Path, log_dir: Path, reserve_bytes: int | None) -> None:
-        """Monitor both directories. If `reserve_bytes` is None, each disk uses `default_reserve`."""
+        """Create a monitor for the disks of `state_dir` and `log_dir`.
+
+        `reserve_bytes` is the amount of space that should stay free on each disk. If it is None,
+        `default_reserve` derives the amount from the size of the disk.
+        """
         self._directories = {"state": state_dir, "log": log_dir}
         self._reserve_bytes = reserve_bytes
         self._full_since_s: dict[str, float] = {}
         self._ballast_at_s = 0.0
-        """The `time.monotonic` time before which no ballast is allocated."""
+        """The earliest `time.monotonic` time for the next attempt to create the placeholder (ballast)
+        files.
+        """
 
     def rooms(self) -> Mapping[str, DiskSpace]:
-        """Return the current free space of the ``state`` and ``log`` directories, under those keys.
+        """Measure the free disk space for the state directory and the log directory.
+
+        Returns:
+            A mapping with the keys ``state`` and ``log``.
 
         Raises:
             OSError: If a directory does not exist.
@@ -97,7 +123,7 @@ class Disks:
         return {name: self._measure(directory) for name, directory in self._directories.items()}
 
     def tightest(self) -> DiskSpace:
-        """Return the free space of the disk that has the least space above its reserve.
+        """Return the free space of the disk that is closest to being low on space.
 
         Raises:
             OSError: If a directory does not exist.
@@ -105,16 +131,23 @@ class Disks:
         return min(self.rooms().values(), key=lambda space: space.spare_bytes)
 
     def release_ballast_if_full(self) -> None:
-        """Delete the ballast on each disk that is nearly full. Call this before opening the stores."""
+        """Free space on each nearly full disk by deleting its ballast file.
+
+        The ballast file is a placeholder that sets space aside for crash recovery. Call this method before
+        opening the stores.
+        """
         for space in self.rooms().values():
             if space.free_bytes < _ballast_bytes(space):
                 _truncate_ballast(space, 0)
 
     def shrink_ballast(self, *, needed: bool) -> None:
-        """Release half of the ballast on each full disk if `needed`, because purging tasks requires space.
+        """Free space on each full disk by shrinking its ballast file, a placeholder, to half its size.
 
-        The disk must have been full for a second first. Otherwise the process that just filled it would
-        consume the released space too.
+        Even purging tasks requires some free space. The file is shrunk only after the disk has been full for
+        a second. Otherwise, the process that just filled the disk would consume the freed space too.
+
+        Args:
+            needed: Whether the peer needs the space. If False, no file is shrunk.
         """
         now_s = time.monotonic()
         for name, space in self.rooms().items():
@@ -125,9 +158,9 @@ class Disks:
                 _truncate_ballast(space, left_bytes)
 
     def allocate_ballast(self) -> None:
-        """Allocate one ballast file per disk, to set space aside for the next startup.
+        """Create a ballast file on each disk. This placeholder sets space aside for the next startup.
 
-        Only half the size is allocated if a full ballast would cut into the reserve.
+        The file gets half of its normal size if the full size would leave the disk low on space.
         """
         now_s, devices = time.monotonic(), set()
         if now_s < self._ballast_at_s:

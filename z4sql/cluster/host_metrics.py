@@ -14,12 +14,15 @@ from z4sql.runtime.metrics import BatchHistogram
 _SYNC_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5)
 _SNAPSHOT_BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 _WINDOW_SAMPLES: Final = 60
-"""Number of readings in the sliding window. A reading is taken about once per second."""
+"""Number of recent samples that are retained for statistics. The host is sampled about once per second."""
 
 
 @dataclass(slots=True, frozen=True)
 class HostSample:
-    """One sample of the Raft host's status. `shares` covers the time since the previous sample."""
+    """One sample of the Raft host's status.
+
+    `shares` describes how busy the host's workers were since the previous sample.
+    """
 
     shares: HostUtilization
     status: ReplicaStatus
@@ -30,7 +33,7 @@ class HostSample:
 
 
 class HostMonitor:
-    """Samples a Raft host and exports the results as metrics, whose names are part of the API."""
+    """Samples the status of the Raft host and exports it as metrics. The metric names are a public API."""
 
     def __init__(self, host: Host) -> None:
         self.latest: HostSample | None = None

@@ -19,11 +19,18 @@ from z4sql.rpc.forwarding import Leadership
 
 _CURRENT_S: Final = 2.0
 _ELECTION_US: Final = 3_000_000
-"""Upper bound on the duration of an election. Until it has passed, other peers know of no leader either."""
+"""Longest expected duration of a leader election, in microseconds.
+
+Calls are not forwarded for this long after contact with the leader is lost, because the other peers are
+unlikely to know a new leader yet.
+"""
 
 
 class KvStores:
-    """The `KvShard` of each key-value shard. All methods must be called on the host's event loop."""
+    """Provides access to the cluster's key-value stores, through a local replica or through other peers.
+
+    All methods must be called on the Raft host's event loop.
+    """
 
     def __init__(
         self,
@@ -34,7 +41,7 @@ class KvStores:
         bus: Bus,
         bytes_max: int,
     ) -> None:
-        """`bytes_max` is the size limit of each store. See `KvShard`."""
+        """Initialize the collection of stores. `bytes_max` is the size limit of each store; see `KvShard`."""
         self._host = host
         self._registry = registry
         self._leadership = leadership
@@ -43,7 +50,11 @@ class KvStores:
         self._stores: dict[ShardId, KvShard] = {}
 
     def open(self, shard: ShardId) -> None:
-        """Start the store of a shard that is getting a local replica, so that its expired data is removed."""
+        """Start the key-value store for `shard` when this peer gets a replica of that shard.
+
+        A store deletes expired data in the background, so it must run even if no client uses it. The task
+        shard and the registry shard are ignored.
+        """
         if shard not in (TASKS, REGISTRY):
             self.of(shard)
 
@@ -57,10 +68,10 @@ class KvStores:
         return store
 
     def identity(self, shard: ShardId) -> int:
-        """Return a 64-bit ID that is unique to this store.
+        """Return a 64-bit ID that uniquely identifies the key-value store in `shard`.
 
-        It differs even from the ID of an earlier store with the same name, or of the same store in a restored
-        cluster.
+        A store gets a different ID if it is deleted and recreated under the same name, or if the cluster is
+        restored from a backup.
         """
         named = f"{self._host.cluster_id} {shard}".encode()
         return int.from_bytes(blake2b(named, digest_size=8).digest())
@@ -103,16 +114,17 @@ class KvStores:
         return shard
 
     def leader(self, shard: ShardId) -> grpc.aio.Channel | None:
-        """Return the channel to the leader of `shard`, or None if it is unknown or is this peer."""
+        """Return the channel to the leader of `shard`, or None if the leader is unknown or is this peer."""
         leader = self._host.leader(shard)
         channels = [] if leader is None else self._channels_to([leader.name])
         return channels[0] if channels else None
 
     def others(self, shard: ShardId) -> list[grpc.aio.Channel]:
-        """Return the channels to the peers that a call for `shard` can be forwarded to.
+        """Return channels to the peers to which a call for `shard` can be forwarded.
 
-        This is the leader if it is known. Otherwise it is the other peers with a replica, which may know the
-        leader. The list is empty while an election is probably in progress.
+        If the shard's leader is known, the list contains only the leader. Otherwise, it contains the other
+        peers that have a replica, because they may know the leader. The list is empty while an election is
+        probably in progress.
         """
         leader, status = self._host.leader(shard), self._host.status(shard)
         if leader is not None:

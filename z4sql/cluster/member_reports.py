@@ -1,14 +1,15 @@
 """Sends each member's status to the leader every second, and handles low disk space.
 
-A peer is *low* if it has less free space than its reserve. A low peer logs a warning, retains as little data
-as possible, and transfers leadership to a member with enough space. Unless a majority has enough space, the
-leader rejects creates. Other writes are small or free up space, so they fit into the reserves.
+A peer is low on disk space if it has less free space than its configured reserve. Such a peer logs a warning,
+retains as little data as possible, and transfers leadership to a member with enough space. Unless a majority
+of voters has enough space, the leader rejects requests to create tasks. Other writes are still accepted,
+because they are small or free up space.
 
-If the other peers form a majority, a low peer stops accepting log entries when only a quarter of its reserve
-is left. It catches up once it has space again.
+If the other peers form a majority, a peer stops accepting log entries when only a quarter of its reserve is
+left. The peer catches up once it has space again.
 
-The leader reports to all members which peers are low. For a key-value store that is replicated to only some
-peers, every peer rejects new values unless a majority of the store's voters has enough space.
+The leader reports to all members which peers are low on space. For a key-value store that is replicated to
+only some peers, every peer rejects new values unless a majority of the store's voters has enough space.
 """
 
 from __future__ import annotations
@@ -38,19 +39,26 @@ from z4sql.rpc.methods import Context, Methods
 
 _POLL_S: Final = 1.0
 _POLL_FAST_S: Final = 0.1
-"""Interval between disk checks while the free space is less than twice the reserve, in seconds."""
+"""Interval between disk checks when a disk is close to running low on space, in seconds.
+
+This interval applies while the free space is less than twice the configured reserve.
+"""
 _TIMEOUT_S: Final = 1.0
 _VALID_S: Final = 5.0
-"""How long a report and the leader's response to it remain valid, in seconds."""
+"""How long a member's status report and the leader's response to that report remain valid, in seconds."""
 _UNREACHABLE_AFTER_MS: Final = 3_000
 """Time without contact after which a follower is considered down, in milliseconds."""
 _TRANSFER_INTERVAL_S: Final = 5.0
 _TRANSFER_TIMEOUT_S: Final = 2.0
 _LOG_REPEAT_INTERVAL_S: Final = 60.0
 _FLOOR_DIVISOR: Final = 4
-"""The reserve divided by this number is the space that is kept for unavoidable writes."""
+"""A peer keeps 1/N of its disk reserve free for writes that it cannot avoid, where N is this number."""
 _HYSTERESIS_DIVISOR: Final = 16
-"""Hysteresis: a low disk recovers once its free space exceeds the reserve by the reserve divided by this."""
+"""Controls how much space must be freed before a disk is no longer considered low on space.
+
+The free space must exceed the reserve by 1/N of the reserve, where N is this number. The margin keeps the
+status from flapping.
+"""
 _MAX_DAMAGE_BYTES: Final = 250
 _MB: Final = 1_000_000
 
@@ -61,7 +69,7 @@ class Certificates(Protocol):
     """This peer's TLS certificates. `z4sql.server.security.Security` implements it."""
 
     def certificate_expiry_us(self) -> int:
-        """Return the expiry time since the epoch, or 0 if TLS is disabled."""
+        """Return when this peer's certificate expires, in microseconds since the epoch, or 0 without TLS."""
 
 
 class InjectedFaults(Protocol):
@@ -79,9 +87,10 @@ class SqlProcess(Protocol):
 
 
 class MemberReports:
-    """Sends this peer's reports to the leader, and handles ReportMember when this peer is the leader.
+    """Exchanges status reports, such as free disk space, between the members and the leader.
 
-    The keyword arguments are the components that a report describes. `sql` is None if SQL is disabled.
+    Every peer sends its report to the leader, which receives it through the ReportMember RPC. The keyword
+    arguments are the components whose status is reported. `sql` is None if SQL is disabled.
     """
 
     def __init__(
@@ -108,21 +117,28 @@ class MemberReports:
         self._sql = sql
         self._name = host.config.name
         self._reports: dict[str, tuple[float, pb.MemberReport]] = {}
-        """The latest report of each member and its `time.monotonic` time. Followers get only the low ones."""
+        """The latest status report of each member, with the `time.monotonic` time at which it arrived.
+
+        A follower only receives the reports of members that are low on disk space.
+        """
         self._is_low = False
         self._disk_error = ""
-        """Why the disk is low, if the number of free bytes does not explain it."""
+        """The reason why the disk is considered low on space, if the cause is not simply too few free
+        bytes.
+        """
         self._low_logged_s = 0.0
         self._transferred_at_s = 0.0
         self._dispensable_at_s = -math.inf
-        """When the leader last reported that a majority has disk space without this peer."""
+        """The time at which the leader last confirmed that the other peers form a majority with enough
+        disk space.
+        """
         self._rejection = ""
 
     def register(self, methods: Methods) -> None:
         methods.unary(Rpc.REPORT_MEMBER, self.report_member)
 
     async def report_member(self, data: bytes, _context: Context) -> bytes:
-        """Handle ReportMember by recording a member's report. Only the leader does so."""
+        """Handle the ReportMember RPC by storing a member's status report. Followers ignore the call."""
         report = parse(pb.MemberReport, data)
         status = self._host.status()
         if status is None or status.role is not Role.LEADER:
@@ -136,13 +152,13 @@ class MemberReports:
         ).SerializeToString()
 
     def of(self, member: str) -> pb.MemberReport | None:
-        """Return the latest report of `member`, or None if this peer has no recent one."""
+        """Return the latest status report of `member`, or None if this peer has not received one recently."""
         received_s, report = self._reports.get(member, (0.0, None))
         return report if time.monotonic() - received_s < _VALID_S else None
 
     @property
     def has_disk_space(self) -> bool:
-        """True if there is enough disk space for `check_disk_space` to allow creating tasks."""
+        """True if enough peers have free disk space for the cluster to accept new tasks."""
         return not self._rejection
 
     def check_disk_space(self, shard: ShardId = TASKS) -> None:
@@ -158,7 +174,10 @@ class MemberReports:
             raise CallError(StatusCode.RESOURCE_EXHAUSTED, rejection, reason="DISK_LOW")
 
     def _describe_store_shortage(self, shard: ShardId) -> str:
-        """Return why writes to `shard` are rejected, or an empty string if most of its voters have space."""
+        """Return the error message for writes to `shard` if too many of its voters are low on disk space.
+
+        The result is an empty string if a majority of the voters has enough space.
+        """
         if not (low := self._low()):
             return ""
         status = self._host.status(shard)
@@ -300,7 +319,9 @@ class MemberReports:
                 yield created.shard, status
 
     def _successors(self, store: ReplicaStatus) -> set[str]:
-        """Return the other voters of `store` that have disk space, or an empty set if they are no
+        """Return the names of the peers that could replace this peer as the leader of `store`.
+
+        These are the other voters that have enough disk space. The set is empty if they do not form a
         majority.
         """
         low = {report.member_id for report in self._low()}
@@ -314,7 +335,11 @@ class MemberReports:
                 await self._transfer_leadership(store, successors, shard)
 
     async def _lead(self, status: ReplicaStatus) -> None:
-        """Decide whether to reject creates, and transfer leadership if this leader is low on disk space."""
+        """Perform the leader's disk space checks.
+
+        New tasks are rejected unless a majority of voters has enough space. If the leader itself is low on
+        space, it transfers leadership.
+        """
         with_space = self._voters_with_space(status)
         low = self._low()
         rejection = ""

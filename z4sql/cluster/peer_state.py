@@ -15,10 +15,11 @@ from z4sql.versions import NEWEST
 
 
 class PeerState:
-    """A stable handle on the state machine of the task shard.
+    """Provides access to this peer's current replica of the task shard.
 
-    The host replaces the machine whenever this peer gets a new replica, so components hold this object
-    instead of the machine. Until the peer has a replica, the accessors describe an empty state.
+    The Raft host replaces the shard's state machine whenever this peer gets a new replica, so components hold
+    this object instead of the state machine. Until the peer has a replica, the accessors describe an empty
+    state.
 
     Args:
         directory: The directory that contains the state of every replica on this peer.
@@ -27,12 +28,14 @@ class PeerState:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self.on_replica: Callable[[ShardId], None] = lambda _: None
-        """Called before the state machine of a new replica is created."""
+        """Callback that receives the shard ID before the state machine of a new replica is created."""
         self.machine: TaskMachine | None = None
         self.replica = NodeId(0)
 
     def machine_for(self, shard: ShardId, node: NodeId) -> StateMachine:
-        """Create the state machine for replica `node` of `shard`. This is the host's machine factory."""
+        """Create the state machine for replica `node` of `shard`. The Raft host calls this for each
+        replica.
+        """
         self.on_replica(shard)
         if shard != TASKS:
             return create_kv_machine(self._directory, shard, node)
@@ -41,12 +44,14 @@ class PeerState:
         return self.machine
 
     def reader(self) -> TaskReader | None:
-        """Return a reader of the state, or None if `store` returns None."""
+        """Return a reader for the local task data, or None if there is no replica or it is being replaced."""
         store = self.store()
         return None if store is None else TaskReader(store)
 
     def store(self) -> Store | None:
-        """Return the open store, or None if there is no replica or a snapshot is replacing it."""
+        """Return the task shard's store, or None if there is no replica or a snapshot is replacing the
+        store.
+        """
         return self.machine.store if self.machine is not None and self.machine.is_open else None
 
     def clock_us(self) -> int:
@@ -54,11 +59,17 @@ class PeerState:
         return 0 if self.machine is None else self.machine.clock_us
 
     def cluster_version(self) -> int:
-        """Return the cluster version, or the newest supported version if there is no replica."""
+        """Return the cluster version.
+
+        If this peer has no replica, return the newest version that it supports.
+        """
         return NEWEST if self.machine is None else self.machine.cluster_version
 
     def stored_version(self) -> int | None:
-        """Return the cluster version in the state: 0 if it is empty, None if there is no replica."""
+        """Return the cluster version that is stored in the local replica.
+
+        The result is 0 if the replica is empty, and None if this peer has no replica.
+        """
         return None if self.machine is None else self.machine.command_version
 
     def clock(self) -> ClockSteps:
@@ -66,19 +77,23 @@ class PeerState:
         return NEVER_SET if self.machine is None else self.machine.clock
 
     def offset_us(self) -> int:
-        """Return how far the cluster's wall clock is ahead of monotonic cluster time."""
+        """Return how far the cluster's wall clock is ahead of monotonic cluster time, in microseconds."""
         return self.clock().offset_us
 
     def applied_index(self) -> int:
         return 0 if self.machine is None else self.machine.applied_index
 
     def revoked(self) -> RevokedLeases:
-        """Return the revoked leases. The replica must exist."""
+        """Return the task leases that have been revoked. This peer must have a replica of the task shard."""
         assert self.machine is not None
         return self.machine.revoked
 
     def take_insertions(self) -> Mapping[bytes, bytes]:
-        """Return and clear the pending lane arrivals. See `z4sql.tasks.lanes.LaneTable.take_insertions`."""
+        """Return and clear the record of which lanes have received new tasks.
+
+        A lane is the queue of the tasks that share a group or a limit key. See
+        `z4sql.tasks.lanes.LaneTable.take_insertions`.
+        """
         return {} if self.machine is None else self.machine.lanes.take_insertions()
 
     def snapshot_at_s(self) -> float:
@@ -100,7 +115,10 @@ class ClusterClock:
         self._state = state
 
     def now_us(self) -> int:
-        """Return the cluster's wall-clock time, or this machine's until the cluster time is known."""
+        """Return the cluster's wall-clock time in microseconds since the epoch.
+
+        Until this peer has learned the cluster time, the local system clock is used instead.
+        """
         time = self._time
         return (
             time.monotonic_us() + self._state.offset_us() if time.is_synchronized else time.clocks.wall_us()

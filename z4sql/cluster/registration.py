@@ -13,9 +13,9 @@ from z4sql.rpc.methods import Context, LocalCall
 from z4sql.tasks.model import MemberAddresses
 
 REGISTER_PAUSE_S: Final = 0.1
-"""The pause between two attempts to register."""
+"""Delay between two attempts to publish this peer's addresses, in seconds."""
 REGISTERED_POLL_S: Final = 1.0
-"""How often a registered peer checks that its addresses are still current."""
+"""Interval at which a peer checks that its published addresses are still correct, in seconds."""
 _TIMEOUT_S: Final = 2.0
 
 _log = structlog.get_logger()
@@ -28,7 +28,10 @@ class Registrar(Protocol):
 
 
 class Registration:
-    """Registers the addresses `own` through `registrar` whenever they are missing from `state`."""
+    """Keeps this peer's addresses published in the replicated state, so that other peers can reach it.
+
+    Whenever `state` does not contain the addresses in `own`, they are submitted through `registrar`.
+    """
 
     def __init__(self, own: MemberAddresses, state: PeerState, registrar: Registrar) -> None:
         self._own = own
@@ -36,10 +39,10 @@ class Registration:
         self._registrar = registrar
 
     async def run(self) -> None:
-        """Check and renew the registration until cancelled.
+        """Periodically check this peer's published addresses and republish them if needed, until cancelled.
 
-        Every error is retried, because the other peers cannot reach an unregistered peer. Errors are expected
-        while there is no leader and while a snapshot replaces the state.
+        The loop continues after any error, because other peers cannot reach this peer without its addresses.
+        Errors are expected while there is no leader and while a snapshot replaces the state.
         """
         while True:
             pause_s = REGISTER_PAUSE_S

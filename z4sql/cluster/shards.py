@@ -23,7 +23,7 @@ REGISTRY: Final = ShardId(2)
 KEYS: Final = ShardId(3)
 """The shard of the default key-value store for user data."""
 BUILT_IN: Final = (REGISTRY, KEYS)
-"""The shards that every cluster creates as soon as all of its members support them."""
+"""The shards that every cluster creates automatically, once all members run a release that supports them."""
 NAMES: Final = {TASKS: "tasks", REGISTRY: "registry", KEYS: "keys"}
 
 
@@ -37,7 +37,7 @@ class KnownShard:
     name: str
     place: ShardPlacement
     applied: int = 0
-    """The last log index applied on this peer, or 0 if it has no replica."""
+    """The last log index of the shard that this peer has applied, or 0 if this peer has no replica."""
     copies: int = 0
     """The desired number of voters, or 0 to use the same voters as the task shard."""
 
@@ -61,7 +61,14 @@ def known_shards(host: Host, registry: Registry) -> Iterator[KnownShard]:
 
 
 def _known(name: str, status: ReplicaStatus | None, place: ShardPlacement, copies: int = 0) -> KnownShard:
-    """Describe a shard from its local replica, or from the registry's `place` if there is no replica."""
+    """Build the `KnownShard` that describes the shard `name`.
+
+    Args:
+        name: The name of the shard.
+        status: The status of the local replica, or None if this peer has no replica.
+        place: The placement that the cluster registry records. It is used only if `status` is None.
+        copies: The desired number of voters, or 0 to use the same voters as the task shard.
+    """
     if status is None:
         return KnownShard(name, place, copies=copies)
     leader = status.leader_member

@@ -1,7 +1,8 @@
-"""Raises the cluster version once every member runs a release that supports a newer one.
+"""Raises the cluster version once every member runs a release that supports a higher version.
 
-Registrations cannot be trusted for this, because a member that was downgraded leaves its registration
-unchanged. The leader therefore queries every member, and an unreachable member blocks the upgrade.
+The leader queries every member directly, so an unreachable member blocks the upgrade. The member records in
+the replicated state cannot be used instead, because a member that is downgraded to an older release does not
+update its record.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from z4sql.versions import NEWEST, RELEASE
 
 _POLL_S: Final = 1.0
 _REPLACED_S: Final = 10.0
-"""How long to delay the upgrade after a member leaves, in seconds.
+"""How long to delay raising the cluster version after a member leaves, in seconds.
 
 A member that lost its disk is removed briefly and then rejoins, possibly with the old release.
 """
@@ -34,7 +35,7 @@ _log = structlog.get_logger()
 
 
 class Upgrade:
-    """Polls the members while this peer is the leader and the cluster version can still be raised."""
+    """The leader's background job that raises the cluster version once all members support a higher one."""
 
     def __init__(
         self, host: Host, leadership: Leadership, forwarding: Forwarding, builder: CommandBuilder
@@ -48,7 +49,9 @@ class Upgrade:
         """The release that each member reported in the latest poll, by peer ID."""
         self._members: frozenset[str] = frozenset()
         self._left_s = -_REPLACED_S
-        """The `time.monotonic` time at which a member last left, or may have left."""
+        """The `time.monotonic` time at which a member last left the cluster, or may have done so
+        unnoticed.
+        """
 
     async def run(self) -> None:
         """Poll the members and raise the cluster version when possible, until cancelled."""

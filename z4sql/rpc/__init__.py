@@ -4,5 +4,6 @@
 sends a call from a follower to the leader, and `CallError` is the error that a handler raises. The package
 also holds the request size limits, the message codecs, health checks and the audit log.
 
-It may import `z4sql.access`, `z4sql.tasks`, `z4sql.delivery` and the packages below them.
+This package may import `z4sql.access`, `z4sql.tasks`, `z4sql.delivery` and the lower layers that they depend
+on.
 """

@@ -22,7 +22,9 @@ from z4sql.urls import strip_credentials
 
 @dataclass(slots=True)
 class AuditEvent:
-    """The description of one change."""
+    """An audit log entry that describes what one RPC changed, such as the tasks or settings of a
+    namespace.
+    """
 
     action: str
     namespace: str | None
@@ -55,7 +57,10 @@ def build_event(declaration: Declaration, request: bytes, response: bytes | None
 
 @singledispatch
 def _refine(_request: Message, _response: bytes | None, _event: AuditEvent) -> None:
-    """Adjust the default event for a request type."""
+    """Fill in the parts of an audit event that depend on the type of the request.
+
+    This default implementation leaves the event unchanged.
+    """
 
 
 @_refine.register

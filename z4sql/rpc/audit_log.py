@@ -25,7 +25,7 @@ from z4sql.rpc.methods import AuthorizedContext, Context
 _GATHER_S: Final = 1.0
 _EVENTS_PER_ITERATION: Final = 200
 _UNKNOWN: Final = frozenset({StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED, StatusCode.INTERNAL})
-"""The status codes of failed calls that may have been applied."""
+"""The status codes with which a call can fail even though its change was applied."""
 
 _log = structlog.get_logger()
 
@@ -37,11 +37,13 @@ class _Caller(NamedTuple):
 
 
 class AuditLog:
-    """Writes the audit events of one peer."""
+    """Writes an audit event to the log for each change that a client requests through this peer."""
 
     def __init__(self) -> None:
         self._gathered: Counter[tuple[_Caller, str, str | None, tuple[tuple[str, object], ...]]] = Counter()
-        """The counts of frequent actions, by caller, action, namespace and details."""
+        """Counts of frequent actions that have not been logged yet, keyed by caller, action, namespace and
+        details.
+        """
 
     def record_call(self, path: str, request: bytes, end: bytes | CallError, context: Context) -> None:
         """Record a finished call if its declaration has an audit rule.
@@ -68,20 +70,30 @@ class AuditLog:
             _write_event(_caller(context), event, outcome="unknown")
 
     def record_batch(self, counts: Mapping[str, int], context: Context) -> None:
-        """Record a batch of more than one task. `counts` holds the number of created tasks by namespace."""
+        """Record the creation of a batch of tasks in the audit log. Batches of one task are not audited.
+
+        `counts` holds the number of created tasks by namespace.
+        """
         if sum(counts.values()) > 1 and not is_forwarded(context):
             for namespace, count in counts.items():
                 self._gather(_caller(context), "create", namespace, count)
 
     def stream(self, context: Context) -> Callable[[str], None]:
-        """Return a function that records one task of a stream. It remains usable after the stream closes."""
+        """Return a callback that records in the audit log that a streaming call created one task.
+
+        The callback takes the task's namespace. It can still be called after the stream has closed.
+        """
         if is_forwarded(context):
             return lambda _namespace: None
         caller = _caller(context)
         return lambda namespace: self._gather(caller, "create", namespace, 1)
 
     def flush(self, max_events: int | None = None) -> None:
-        """Log the gathered events. Those beyond ``max_events`` follow in later iterations of the loop."""
+        """Write the aggregated audit events to the log.
+
+        If `max_events` is given, at most that many are written now, and the rest in later event loop
+        iterations.
+        """
         for key in list(islice(self._gathered, max_events)):
             caller, action, namespace, details = key
             _write_event(caller, AuditEvent(action, namespace, self._gathered.pop(key), dict(details)))

@@ -34,19 +34,19 @@ FORWARDED: Final = "z4-forwarded"
 _BEARER: Final = "bearer "
 _BASIC: Final = "basic "
 _FREE_WRONG_TOKENS: Final = 20
-"""Number of wrong tokens from one address that are rejected without delay."""
+"""Number of invalid tokens that one client address can send before further rejections are delayed."""
 _WRONG_TOKEN_DELAY_S: Final = 0.5
 _MAX_LOGGED_CONNECTIONS: Final = 20_000
 _THROTTLED_RETRY_MS: Final = 4_000
 NAMESPACE_KEYS: Final = ("queue", "namespace")
-"""Metadata keys that can specify a namespace, as later versions of the original Go API do."""
+"""The gRPC metadata keys in which clients of the original Go API can pass a namespace."""
 _RETRY_MS: Final = 50
 _POLL_S: Final = 0.5
 """Interval between checks of the permissions of open streams, in seconds."""
 _ALL: Final = "\0"
-"""Wildcard for all namespaces, which is not a valid name.
+"""A wildcard for permission checks, chosen so that it cannot be a valid name.
 
-After a key prefix, it matches all keys with that prefix.
+By itself, it stands for all namespaces. Appended to a key prefix, it stands for all keys with that prefix.
 """
 
 Metadata = Iterable[tuple[str, str | bytes]]
@@ -70,7 +70,7 @@ _DECLARATIONS: Final = {
     EXPLAIN: Rpc.GET_TASK.declaration,
 }
 _UNDECLARED: Final = Declaration("", Idempotency.UNSAFE, "admin")
-"""The rules for an unknown path, which only an administrator may call."""
+"""The access rules for a path that is not a declared RPC. Only an administrator may call such a path."""
 _PUBLIC: Final = (
     "/grpc.health.v1.Health/",
     "/grpc.reflection.",
@@ -81,7 +81,7 @@ _ROLES: Final[Mapping[str | None, UserRole]] = {role.value: role for role in Use
 
 
 def _compile_scope(declaration: Declaration) -> Callable[[bytes], Sequence[str]]:
-    """Return a function that lists the namespaces or keys that an encoded request names.
+    """Return a function that extracts the namespaces or keys from an encoded request, for permission checks.
 
     The function returns an empty name for an empty field. It raises `CallError` if the request cannot be
     parsed, so that no handler receives an unchecked request.
@@ -104,7 +104,10 @@ def _compile_scope(declaration: Declaration) -> Callable[[bytes], Sequence[str]]
 
 
 def _compile_field(kind: type[Message], field: str) -> Callable[[Message], list[str]]:
-    """Return a function that lists the strings at a dotted path, whose first or last part may be repeated."""
+    """Return a function that extracts the string values of `field` from a message of type `kind`.
+
+    `field` is a dotted path such as ``tasks.namespace``. Its first or last component may be a repeated field.
+    """
     head, _, rest = field.partition(".")
     if rest and kind.DESCRIPTOR.fields_by_name[head].is_repeated:
         get_items, get_name = attrgetter(head), attrgetter(rest)
@@ -131,7 +134,9 @@ class _Call(NamedTuple):
 
 
 class AuthorizedCall:
-    """An authenticated caller of one RPC, whose requests are authorized before the handler sees them."""
+    """The authenticated caller of one RPC. This object checks each request against the caller's
+    permissions.
+    """
 
     __slots__ = ("_call", "_checked_version", "_declaration", "_guard", "_role", "_scopes", "_user")
 
@@ -164,11 +169,11 @@ class AuthorizedCall:
         return self._user.grant if self._user.restricted else EVERYTHING
 
     def check(self, data: bytes) -> None:
-        """Check the namespaces or keys that an encoded request names.
+        """Check that the caller may access the namespaces or keys in the encoded request `data`.
 
         Raises:
-            CallError: PERMISSION_DENIED if one of them is outside the caller's grant, or INVALID_ARGUMENT if
-                the request cannot be parsed.
+            CallError: PERMISSION_DENIED if the caller may not access one of them, or INVALID_ARGUMENT if the
+                request cannot be parsed.
         """
         first_only = self._declaration.first_message_only
         if self._checked_version or self._user is PEER or not (first_only or self._user.restricted):
@@ -225,7 +230,9 @@ class AuthorizedCall:
         return user
 
     def _deny(self, user: User, role: UserRole, where: str, namespace: str | None = None) -> CallError:
-        """Record a denial in the audit log, and return its error."""
+        """Record in the audit log that `user` lacks `role`, and return the PERMISSION_DENIED error to
+        raise.
+        """
         self._guard.log.record_denial(user.name, host_of(self._call.address), self._call.path, namespace)
         return CallError(
             StatusCode.PERMISSION_DENIED,
@@ -252,7 +259,9 @@ class Guard:
         self._passwords = LoginThrottle()
         self._wrong_tokens = LoginThrottle()
         self._logged: OrderedDict[tuple[str, str], None] = OrderedDict()
-        """User and address of recent connections. Only the first call of each is logged as a login."""
+        """The user and client address of recent connections, so that each connection is logged as a login
+        only once.
+        """
 
     @property
     def version(self) -> int:
@@ -282,7 +291,7 @@ class Guard:
         return AuthorizedCall(self, _Call(path, decoded, address))
 
     def admit_request(self, path: str, request: Request) -> AuthorizedCall | None:
-        """Call `admit` for an HTTP request."""
+        """Check the token and role of an HTTP request. See `admit` for the result and the errors."""
         return self.admit(path, request.headers.items(), address_text(request.scope.get("client")))
 
     def authenticate(self, metadata: Metadata, address: str) -> User:
@@ -316,10 +325,11 @@ class Guard:
         return self.identify(headers) is not None
 
     def get_rejection_delay_s(self, metadata: Metadata, address: str) -> float:
-        """Return how long to delay a call with a wrong token from an address that has sent many of them.
+        """Return how long to wait before rejecting a call that has an invalid token, in seconds.
 
-        A valid token is never delayed. A token has no user name, so delaying it would let one client slow
-        down every user behind the same proxy.
+        The delay slows down token guessing, and applies only if `address` has sent many invalid tokens. Calls
+        with a valid token are never delayed, because one client could otherwise slow down every user behind
+        the same proxy.
         """
         token = _bearer_token(metadata)
         if token is None or self._users.by_token(token) is not None:
@@ -331,7 +341,7 @@ class Guard:
         """Authenticate with a bearer token, or with a user name and password (RFC 7617).
 
         Returns:
-            The user and, after a password, a new token for further calls.
+            The user and a new session token for further calls. The token is None unless a password was used.
 
         Raises:
             CallError: UNAUTHENTICATED for wrong credentials, or RESOURCE_EXHAUSTED if the password was not
@@ -427,7 +437,7 @@ class OpenStreams:
 
     @contextmanager
     def watched(self, admitted: AuthorizedCall) -> Iterator[None]:
-        """Interrupt the current task, which serves a stream, if its caller loses permission.
+        """Run a block that serves a stream, and interrupt the block if the caller's permission is revoked.
 
         Raises:
             CallError: The error from `AuthorizedCall.reauthorize`, if the stream was interrupted.

@@ -56,7 +56,7 @@ _RENAMED_REASONS = {
     "SCHEDULE_RUNS": "SCHEDULE_RUNNING",
     "STORAGE": "STORAGE_ERROR",
 }
-"""The current name of each reason that 0.2.0 peers send under another name."""
+"""Maps the error reasons that peers of release 0.2.0 send to their current names."""
 _RETRY_PAUSE_MS = 50
 _MAX_MESSAGE_BYTES = 1 << 10
 """Size above which an error message is truncated, in bytes.
@@ -74,12 +74,15 @@ _LOST = frozenset(
         StatusCode.INTERNAL,
     }
 )
-"""Status codes that gRPC itself produces when a connection fails.
+"""The status codes that the gRPC library itself produces when a connection fails.
 
-Unlike a peer's errors, they have no details.
+Such errors have no status details, which distinguishes them from errors that a peer returned.
 """
 _NEVER_SENT = ("failed to connect to all addresses", "errors resolving")
-"""Prefixes of gRPC's messages for a call that had no connection. Any other failed call may have been sent."""
+"""Prefixes of the gRPC error messages that prove that a call was never sent, because it had no connection.
+
+A call that failed with any other message may have reached the server.
+"""
 
 
 class CallError(Exception):
@@ -166,8 +169,9 @@ class CallError(Exception):
 
 
 def _truncate_middle(message: str) -> str:
-    """Cut the middle out of a long message, preserving the field name at the start and the remedy at the
-    end.
+    """Shorten an overlong error message by removing its middle.
+
+    The start and the end are preserved, because they hold the field name and the remedy.
     """
     if len(encoded := message.encode(errors="replace")) <= _MAX_MESSAGE_BYTES:
         return message
@@ -223,7 +227,7 @@ def unique_key_held(task_id: str, code: StatusCode = StatusCode.ALREADY_EXISTS) 
 
 
 def quota_exceeded(violation: QuotaExceeded, prefix: str = "") -> CallError:
-    """Return the error for a write that does not fit into a quota. ``prefix`` starts its message."""
+    """Return the error for a write that would exceed a quota. `prefix` is prepended to the message."""
     return CallError(
         StatusCode.RESOURCE_EXHAUSTED, f"{prefix}{violation}", reason=QUOTA_EXCEEDED, field=violation.field
     )
@@ -324,7 +328,7 @@ def from_raft(error: RaftError) -> CallError:
 
 
 def buffer_full() -> CallError:
-    """Return the error for a request that finds no free buffer memory. It is safe to retry."""
+    """Return the retryable error for a request that is rejected because the request buffers are full."""
     return CallError(
         StatusCode.RESOURCE_EXHAUSTED,
         "too many large requests are in flight. Nothing was done; retry later",

@@ -85,7 +85,10 @@ class Leadership:
         self._has_started = False
         self._term = 0
         self._outdated: set[grpc.aio.Channel] = set()
-        """Channels whose certificates have been replaced. They stay open so that their calls can finish."""
+        """Channels that were opened with certificates that have since been replaced.
+
+        They stay open for a while, so that calls in flight can finish.
+        """
         host.on_role_change(self._on_role_change)
 
     @property
@@ -97,8 +100,8 @@ class Leadership:
     def is_caught_up(self) -> bool:
         """True if this peer is the leader and has applied all entries that earlier leaders committed.
 
-        Only then does it know the newest timestamp in the log. Its own timestamps must not be earlier than
-        that one.
+        A leader must reach this point before it assigns timestamps to commands, because new timestamps must
+        not be earlier than any that are already in the log.
         """
         return (
             self._leader_since_index is not None and self._state.applied_index() >= self._leader_since_index
@@ -125,7 +128,10 @@ class Leadership:
         return LeaderAddress(member, self._state.service_address_of(member.name), self.is_ready_leader)
 
     async def wait(self, timeout_s: float) -> LeaderAddress | None:
-        """Wait until a leader is known and can be called, and return it. Return None after `timeout_s`."""
+        """Wait until a leader is known and can be called, and return its address.
+
+        Return None if that does not happen within `timeout_s` seconds.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         while True:
@@ -148,10 +154,11 @@ class Leadership:
         return self.channel(address) if address else None
 
     def channel(self, address: str, user_name: str = "") -> grpc.aio.Channel:
-        """Return the channel to `address` for the calls of a user, or the shared channel if none is given.
+        """Return the gRPC channel to `address` that carries the calls of the user `user_name`.
 
-        A peer divides its time among connections. If users shared one, the expensive calls of one user would
-        delay the calls of all others.
+        If `user_name` is empty, a shared channel is returned. Each user gets a separate channel because the
+        receiving peer divides its time fairly among connections. On a shared connection, one user's expensive
+        calls would delay the calls of all others.
         """
         if self._dialer.has_changed():
             for previous in self._channels.values():
@@ -251,7 +258,10 @@ class Forwarding:
 
     @property
     def own_address(self) -> str:
-        """This peer's service address if it is the leader and has registered, or else an empty string."""
+        """This peer's service address while it is the leader.
+
+        The value is an empty string on a follower, and until the leader has published its address.
+        """
         leader = self._leadership.current()
         return leader.service_address if leader is not None and leader.local else ""
 
@@ -331,7 +341,11 @@ class Forwarding:
         return LeaderResponse(response, leader.service_address)
 
     async def stream(self, path: str, context: Context) -> bool:
-        """Forward a stream to the leader until it ends. Return False if this peer is the leader."""
+        """Relay a streaming call between the client and the leader until the stream closes.
+
+        Returns:
+            True if the call was relayed, or False if this peer is the leader and must serve the call itself.
+        """
         if self._must_execute(context):
             return False
         leader = await self._leadership.wait(_WAIT_S)
@@ -369,9 +383,10 @@ class Forwarding:
         return True
 
     async def find(self, read: Callable[[], T], context: CallHeaders) -> T:
-        """Return the result of `read`, catching up with the leader and retrying once on NOT_FOUND.
+        """Call `read` to look up an object in the local replica, and return the result.
 
-        `read` uses the local state, which may lack recently acknowledged writes.
+        The local replica may lack recent writes. If `read` raises NOT_FOUND, this method therefore catches up
+        with the leader and calls `read` once more.
 
         Raises:
             CallError: The error from `read`, or UNAVAILABLE if this peer cannot confirm that it is up to
@@ -457,7 +472,10 @@ class Forwarding:
 
 
 def _find_send_error(sending: asyncio.Task[None]) -> CallError | None:
-    """Return the error with which `sending` rejected a client message, or None if there is none."""
+    """Return the `CallError` that stopped `sending`, the task that relays a client's messages to the leader.
+
+    Return None if the task is still running or stopped for another reason.
+    """
     error = sending.exception() if sending.done() and not sending.cancelled() else None
     return error if isinstance(error, CallError) else None
 
@@ -471,10 +489,10 @@ async def _send(context: Context, call: grpc.aio.StreamStreamCall) -> None:
 
 
 def _metadata(context: Context) -> Metadata:
-    """Return the namespace metadata to forward with a call.
+    """Return the metadata entries that specify a namespace, so that they can be forwarded to the leader.
 
-    HTTP headers can contain values that gRPC cannot carry. They are dropped here, and the handlers that use
-    them reject them.
+    Values that are not printable ASCII are omitted. They can arrive in HTTP headers, but gRPC cannot send
+    them. Handlers that need the namespace reject such values.
     """
     cluster_header = (pair for pair in context.invocation_metadata() or () if pair[0] in NAMESPACE_KEYS)
     return tuple((key, value) for key, value in cluster_header if is_printable_ascii(value))
@@ -497,13 +515,15 @@ class Dialer:
         self._credentials = None if tls is None else channel_credentials(tls)
         self._token = token
         self.authenticator: PeerAuthenticator | None = None
-        """If set, only the certificates of peers that have authenticated on the peer port are trusted.
+        """If set, restricts connections to peers whose certificates were authenticated on the peer port.
 
-        Calls carry the peer token, so they must not reach a client that has a certificate of the same CA."""
+        Calls between peers include the secret peer token. Without this restriction, the token could be sent
+        to a client whose certificate was issued by the same CA.
+        """
         self._pinned: frozenset[bytes] | None = None
 
     def has_changed(self) -> bool:
-        """Return True if the files or the trusted certificates have changed since the last call."""
+        """Return True if the TLS files or the trusted peer certificates have changed since the last call."""
         if self._tls is None:
             return False
         try:
@@ -524,7 +544,11 @@ class Dialer:
         return frozenset(peers.certificates.values())
 
     def dial(self, address: str, cluster_id: str = "") -> grpc.aio.Channel:
-        """Open a channel. If `cluster_id` is given, a peer of another cluster rejects its calls."""
+        """Open a gRPC channel to the peer at `address`.
+
+        If `cluster_id` is given, it is sent with every call, so that a peer of a different cluster rejects
+        the call.
+        """
         interceptors = (_UnaryToken(self._token, cluster_id), _StreamToken(self._token, cluster_id))
         if self._credentials is None:
             return grpc.aio.insecure_channel(address, options=_CHANNEL, interceptors=interceptors)

@@ -31,7 +31,10 @@ SERVICES = tuple(
 _MAX_UNAUTHENTICATED_MESSAGE_BYTES: Final = 4 << 10
 """Request size limit for unauthenticated clients, which only use health checks and reflection."""
 _STANDARD_SERVICES: Final = "/grpc."
-"""Path prefix of health checks and reflection. Their requests have the small limit for every caller."""
+"""Path prefix of the standard gRPC health and reflection services.
+
+Their requests are limited to `_MAX_UNAUTHENTICATED_MESSAGE_BYTES`, even if the caller is authenticated.
+"""
 
 
 class Services:
@@ -99,7 +102,7 @@ def make_admission_check(methods: Methods) -> Callable[[str, Metadata, str], int
 
 
 def direct_calls(methods: Methods) -> dict[bytes, Direct]:
-    """Return the `Listener` handlers of the methods that respond through a callback, by path."""
+    """Return the handlers that `Listener` can call directly, without an asyncio task, keyed by RPC path."""
 
     admit = make_admission_check(methods)
 
@@ -119,7 +122,7 @@ def direct_calls(methods: Methods) -> dict[bytes, Direct]:
 
 
 class UserConnections:
-    """Limits each user to a share of the connections of the service port."""
+    """Prevents any single user from occupying all connections of the service port."""
 
     def __init__(self, guard: Guard) -> None:
         self._guard = guard
@@ -127,7 +130,12 @@ class UserConnections:
         self._owners: dict[object, User] = {}
 
     def acquire(self, connection: object, headers: Iterable[tuple[bytes, bytes]], limit: int) -> bool:
-        """Count `connection` for the user in `headers`. Return False if that exceeds the user's share."""
+        """Count `connection` against the connection limit of the user whose token is in `headers`.
+
+        Returns:
+            False if the token is invalid, or if the user already holds its fair share of the `limit`
+            connections.
+        """
         user = self._guard.identify(headers)
         if user is None or not self._shares.acquire(user, limit):
             return False
@@ -135,7 +143,7 @@ class UserConnections:
         return True
 
     def release(self, connection: object) -> None:
-        """Stop counting `connection`, if it was counted."""
+        """Remove `connection` from its user's connection count. Do nothing if it was never counted."""
         if (user := self._owners.pop(connection, None)) is not None:
             self._shares.release(user)
 
@@ -143,8 +151,8 @@ class UserConnections:
 def malformed_response(*, guarded: bool) -> Headers:
     """Return the response headers that a `Listener` sends if a request's headers are malformed.
 
-    Such headers are not read, so the token is unknown. The status is 401 if authentication is enabled
-    (`guarded`), and 400 otherwise.
+    The status is 400 if authentication is disabled. If it is enabled (`guarded`), the status is 401, because
+    no token can be read from malformed headers.
     """
     error = (
         token_required()

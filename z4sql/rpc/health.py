@@ -20,7 +20,10 @@ from z4sql.rpc.errors import truncate
 
 _NOTIFICATIONS_PER_STEP: Final = 32
 _CATCH_UP_S: Final = 0.5
-"""How long one readiness check waits for the peer to catch up. Kubernetes gives a probe 1 second."""
+"""How long one readiness check waits for the peer to catch up with the leader, in seconds.
+
+The value is below the 1-second timeout of a Kubernetes probe.
+"""
 _POLL_S: Final = 1.0
 
 _log = structlog.get_logger()
@@ -31,13 +34,17 @@ class Readiness(StrEnum):
 
     STARTING = "starting"
     JOINING = "joining"
-    """The peer is not a member yet, or lacks writes that were acknowledged before it found the leader."""
+    """The peer has not joined a cluster yet, or is still catching up after finding the leader."""
     REPAIRING = "repairing"
-    """Its log has lost synced entries, and it does not vote until a leader has sent them again."""
+    """The peer's log has lost entries that were on disk. The peer does not vote until a leader resends
+    them.
+    """
     LEADERLESS = "leaderless"
     READY = "ready"
     DAMAGED = "damaged"
-    """It cannot apply entries until it has restored its state from another peer."""
+    """The peer's state is damaged. The peer cannot apply log entries until it gets a copy from another
+    peer.
+    """
     DRAINING = "draining"
     STOPPING = "stopping"
     REMOVED = "removed"
@@ -46,8 +53,9 @@ class Readiness(StrEnum):
 class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # grpc carries no types
     """Implements ``grpc.health.v1`` with a single status for all `services`.
 
-    grpcio's implementation notifies all watchers in one iteration of the event loop and waits for each to
-    read. That is unsafe here, because there can be thousands of unauthenticated watchers.
+    This class replaces grpcio's implementation, which notifies all watching clients in one event loop
+    iteration and waits for each of them to read. Watching requires no authentication, so thousands of clients
+    could use it to stall the peer.
     """
 
     def __init__(self, services: Collection[str]) -> None:
@@ -116,14 +124,16 @@ class Health:
         self._host = host
         self._registry = registry
         self.state = Readiness.STARTING
-        """The result of the latest check."""
+        """The peer's readiness, as determined by the latest call of `check_ready`."""
         self.on_change: Callable[[Readiness], None] = lambda _state: None
         self._changed = asyncio.Event()
         self._phase: tuple[Readiness, str] | None = (
             Readiness.STARTING,
             "this peer is loading its log and state",
         )
-        """During startup and shutdown, the state and reason that override the state of the cluster."""
+        """The fixed readiness and reason that are reported during startup and shutdown, or None at other
+        times.
+        """
         self._caught_up = False
         self._catching_up: asyncio.Task[None] | None = None
         host.on_role_change(self._on_role_change)
@@ -196,7 +206,10 @@ class Health:
         )
 
     async def _catch_up(self) -> None:
-        """Wait for a read barrier and record its success. Concurrent probes share one barrier."""
+        """Try to apply all writes that the cluster has acknowledged, and record whether that succeeded.
+
+        Concurrent readiness probes share one attempt.
+        """
         try:
             await self._host.barrier(_CATCH_UP_S)
         except RaftError:

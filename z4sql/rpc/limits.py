@@ -34,22 +34,31 @@ from z4sql.tasks.record import (
 from z4sql.tasks.schedules import MAX_CRON_LENGTH
 
 MAX_BATCH_TASKS: Final = 1_000
-"""Tasks in one `CreateTasksRequest`. A batch is one command, which every peer applies without yielding."""
+"""Maximum number of tasks in one `CreateTasksRequest`.
+
+A batch becomes a single log command, which every peer applies without interruption.
+"""
 MAX_BATCH_METADATA_BYTES: Final = 4 << 20
-"""Metadata of all tasks in one `CreateTasksRequest`, together."""
+"""Maximum combined size of the metadata of all tasks in one `CreateTasksRequest`, in bytes."""
 MAX_SETTLEMENTS: Final = 10_000
-"""Acks, nacks and extensions in one message, together."""
+"""Maximum combined number of acks, nacks and lease extensions in one message."""
 
 
 class Limit(NamedTuple):
     """The largest value that a request field accepts."""
 
     max_bytes: int = 0
-    """Size of a string or bytes value, of each element of a list, or of all keys and values of a map."""
+    """Maximum size in bytes.
+
+    For a list, the limit applies to each element. For a map, it applies to all keys and values together.
+    """
     max_items: int = 0
-    """Number of elements of a list or map."""
+    """Maximum number of elements in a list or map."""
     per_item: bool = False
-    """True if the handler enforces the limit, because a violation must not fail the rest of a batch."""
+    """True if the RPC handler enforces this limit instead of `check_limits`.
+
+    The handler can then reject a single item without failing the rest of its batch.
+    """
 
 
 _NAMESPACE: Final = Limit(MAX_NAMESPACE_BYTES)
@@ -57,7 +66,7 @@ _NAMESPACES: Final = Limit(MAX_NAMESPACE_BYTES, MAX_NAMESPACES)
 _REQUEST_ID: Final = Limit(MAX_REQUEST_ID_BYTES)
 _NAME: Final = Limit(MAX_NAME_BYTES)
 _TOKEN: Final = Limit(64)
-"""A task ID, an etag, a session, a date or a keyword."""
+"""The limit for short identifiers: task IDs, etags, session IDs, dates and keywords."""
 _TASK: Final = {"task_id": _TOKEN, "unique_key": _NAME}
 _STATES: Final = Limit(64, 64)
 _ADDRESS: Final = Limit(1_024)
@@ -233,14 +242,20 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "EndLeaseRequest": {**_KEY_WRITE, "name": _KEY},
     "WatchKeysRequest": {"prefix": _KEY, "shard": _NAME},
 }
-"""The limits by message name and field name."""
+"""The size limit of each request field, keyed by message name and then by field name."""
 
 _WRAPPERS: Final = frozenset({"schedule", "archive", "update", "pairs", "set", "delete"})
-"""Fields that errors leave out of a path: handlers report ``cron``, not ``schedule.cron``."""
+"""Names of wrapper fields that are omitted from field paths in error messages.
+
+For example, an error names ``cron`` instead of ``schedule.cron``, as the RPC handlers do.
+"""
 
 
 class _Check(NamedTuple):
-    """The work for one field. ``nested`` holds the checks for the fields of a message value."""
+    """The size limit to enforce on one field of a request.
+
+    If the field holds a message, `nested` contains the checks for the fields of that message.
+    """
 
     name: str
     field: FieldDescriptor
@@ -249,7 +264,9 @@ class _Check(NamedTuple):
 
 
 def check_limits(request: Message) -> None:
-    """Enforce `LIMITS` on a request and the messages in it, except for limits that are `Limit.per_item`.
+    """Enforce the size limits in `LIMITS` on a request and its nested messages.
+
+    Limits that are marked `Limit.per_item` are skipped, because the RPC handler enforces them.
 
     Args:
         request: A decoded request.
@@ -264,7 +281,7 @@ def check_limits(request: Message) -> None:
 
 @cache
 def _compile_checks(kind: Descriptor) -> tuple[_Check, ...]:
-    """Return the checks for a message type. Fields with nothing to check are left out and cost nothing."""
+    """Return the size checks for the fields of message type `kind`, omitting fields that need none."""
     limits = LIMITS.get(kind.full_name.removeprefix("z4."), {})
     checks = []
     for field in kind.fields:
@@ -288,7 +305,11 @@ def _run_checks(message: Message, checks: tuple[_Check, ...], path: str) -> None
 
 
 def _check_collection(values: Any, limit: Limit, nested: tuple[_Check, ...], path: str) -> None:
-    """Check a list or a map. Its length is checked first, which bounds the work for its elements."""
+    """Enforce size limits on a list or map field.
+
+    The number of elements is checked first, so that an oversized collection is rejected without iterating
+    over it.
+    """
     if len(values) > limit.max_items:
         raise invalid(path, f"has {len(values)} items; the limit is {limit.max_items}")
     if nested:

@@ -44,11 +44,14 @@ from z4sql.times import format_rate
 M = TypeVar("M", bound=Message)
 _STATES: Final = tuple(b"\x52" + bytes((len(name),)) + name.encode() for name in STATE_NAMES)
 _MAX_FIELDS: Final = 100_000
-"""Fields of a request on the wire, including nested ones. The largest valid batch has about 80,000."""
+"""Maximum number of encoded protobuf fields in one request, including nested fields.
+
+The largest valid batch has about 80,000.
+"""
 _MAX_UNCOUNTED_BYTES: Final = 1 << 20
-"""Size up to which a request decodes within milliseconds, whatever it contains."""
+"""Requests up to this size skip the `_MAX_FIELDS` check, because they always decode within milliseconds."""
 _MAX_FLAT_BYTES: Final = 8
-"""Size up to which a nested message counts as one field."""
+"""A nested message up to this size is counted as a single field for the `_MAX_FIELDS` check."""
 _FIXED_BYTES: Final = {1: 8, 5: 4}
 """Size of a fixed-width field in bytes, by protobuf wire type."""
 _SMALL: Final = tuple(bytes((number,)) for number in range(128))
@@ -64,7 +67,7 @@ def set_timestamp(stamp: Timestamp, instant_us: int) -> None:
 
 
 def instant_us(at: Timestamp) -> int:
-    """Convert a timestamp to microseconds since the epoch, rounding up so that it is never early.
+    """Convert a protobuf timestamp to microseconds since the epoch, rounding up.
 
     If the nanoseconds are out of range, return `INVALID_NANOS_US`, which timestamp validation later rejects.
     """
@@ -75,7 +78,7 @@ def instant_us(at: Timestamp) -> int:
 
 
 def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
-    """Convert a task to its API message. If `with_events` is False, omit its history, as deliveries do."""
+    """Convert a task to its API message. If `with_events` is False, omit the task's event history."""
     message = pb.Task(
         id=task.id,
         namespace=task.namespace,
@@ -191,9 +194,10 @@ def parse(kind: type[M], data: bytes) -> M:
 
 
 def _count_fields(kind: Any, data: bytes, at: int, end: int, fields: int = 0) -> int:
-    """Add the number of fields in ``data[at:end]`` to ``fields``, stopping once `_MAX_FIELDS` is exceeded.
+    """Count the protobuf fields that are encoded in ``data[at:end]``, and return that count plus `fields`.
 
-    See the Protocol Buffers manual, "Encoding". No request type is recursive, which bounds the depth.
+    Counting stops early once the total exceeds `_MAX_FIELDS`. The recursion depth is bounded because no
+    request type contains itself. See the Protocol Buffers manual, "Encoding".
     """
     nested = _find_nested_types(kind)
     with suppress(IndexError):  # The decoder rejects truncated or damaged data.
@@ -240,11 +244,11 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def parse_subscription(data: bytes) -> tuple[str, bool]:
-    """Parse the first message of GetTaskStream.
+    """Parse the first message of a GetTaskStream call.
 
-    The message is a StreamTasksRequest or a PullRequest, and only the former has a field 2. The same bytes
-    can be invalid as one type and valid as the other, so the handler and the authorization check must both
-    use this function.
+    The message is either a StreamTasksRequest or a PullRequest, which are distinguished by the presence of
+    field 2. The same bytes can be invalid as one type and valid as the other. The handler and the permission
+    check must therefore both use this function, so that they see the same namespace.
 
     Returns:
         The namespace, and whether the client will send acks.
@@ -287,13 +291,16 @@ def encode_deliveries(deliveries: Sequence[Delivery]) -> list[bytes]:
 
 
 def encode_revocations(reasons: Mapping[int, str]) -> bytes:
-    """Encode revocations, given by lease token, as fields of a ConsumeResponse or a LeaseResponse."""
+    """Encode notices of revoked leases as fields of a ConsumeResponse or a LeaseResponse.
+
+    `reasons` maps the token of each revoked lease to the reason for revoking it.
+    """
     revoked = [pb.Revocation(lease_token=token, reason=reason) for token, reason in reasons.items()]
     return pb.ConsumeResponse(revoked=revoked).SerializeToString()
 
 
 def encode_settled(token: int) -> bytes:
-    """Encode the ConsumeResponse field that confirms the settlement of the lease `token`."""
+    """Encode the ConsumeResponse field that confirms an ack, nack or extension of the lease `token`."""
     number = encode_large_varint(token)
     return b"\x12" + _SMALL[1 + len(number)] + b"\x08" + number
 
@@ -358,7 +365,9 @@ def _read_shown_header(delivery: Delivery) -> Header:
 
 
 def _encode_extras(record: bytes) -> list[bytes]:
-    """Return the encoded Task fields for the optional values in ``record``."""
+    """Encode the optional attributes of a stored task `record`, such as its priority, as Task message
+    fields.
+    """
     extras = Record(record).extras
     parts = [b"\xc0\x0c", extras[Extra.PRIORITY]] if Extra.PRIORITY in extras else []
     for kind, tag in _TEXT_EXTRAS:
@@ -379,7 +388,7 @@ _TEXT_EXTRAS: Final = (
     (Extra.RESULT, b"\x82\x0f"),
     (Extra.PROGRESS, b"\xb2\x22"),
 )
-"""The optional string and bytes values of a record, each with its protobuf tag in a Task message."""
+"""The optional string and bytes attributes of a stored task, each with its protobuf tag in a Task message."""
 
 
 def encode_large_varint(number: int) -> bytes:

@@ -59,9 +59,9 @@ DirectHandler = Callable[[bytes, CallHeaders, ResponseCallback], None]
 
 EVERYBODY: Final = "everybody"
 MAX_OPEN_CALLS = 10_000
-"""Concurrent calls and streams that the users of a peer share.
+"""Maximum number of concurrent calls and streams on a peer, for all users together.
 
-A follower forwards the streams of all users over one connection, which has this limit too.
+The same limit applies to the connection over which a follower forwards the streams of all users.
 """
 _SHARE_RETRY_MS: Final = 500
 CLUSTER_ID: Final = "z4-cluster-id"
@@ -119,11 +119,18 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self._open = None if guard is None else OpenStreams(guard)
         self._on_ended = on_ended
         self.find_rejection: Callable[[], CallError | None] = lambda: None
-        """Returns the error for all calls while the peer has no state to serve them from, or else None."""
+        """Callback that returns an error if the peer cannot serve any calls, for example during startup.
+
+        It returns None if calls can be served.
+        """
         self.fault: Callable[[str, CallHeaders], CallError | None] = lambda _path, _headers: None
-        """Returns the error that fault injection forces on a call, or None to run the call normally."""
+        """Callback that returns the error to inject into a call for testing, or None to run the call
+        normally.
+        """
         self.cluster_id: Callable[[], str] = lambda: ""
-        """Returns the ID of this peer's cluster, or an empty string while it has none."""
+        """Callback that returns the ID of this peer's cluster, or an empty string if the peer has not
+        joined one.
+        """
         self._streaming: dict[asyncio.Task[object], tuple[str, CallHeaders]] = {}
         self._handlers: dict[str, grpc.RpcMethodHandler] = {}
         self._unary: dict[str, UnaryHandler] = {}
@@ -313,13 +320,15 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self._handlers[path] = grpc.stream_stream_rpc_method_handler(call)
 
     def end_streams(self) -> None:
-        """Cancel the open streams that `fault` now rejects."""
+        """Cancel the open streams that an injected fault now prohibits. See `fault`."""
         for task, call in self._streaming.items():
             if self.fault(*call) is not None:
                 task.cancel()
 
     def _reject(self, error: CallError, headers: CallHeaders, answer: ResponseCallback) -> None:
-        """End a direct call with `error`, after a delay if the client appears to be guessing tokens."""
+        """Pass `error` to the response callback `answer`, after a delay if the client seems to be guessing
+        tokens.
+        """
         metadata = headers.invocation_metadata() or ()
         if self._guard is not None and (
             delay_s := self._guard.get_rejection_delay_s(metadata, headers.peer())
@@ -330,10 +339,10 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
     @contextmanager
     def _hold_share(self, user: User) -> Iterator[None]:
-        """Count a call or stream against the user's share of `MAX_OPEN_CALLS`.
+        """Count a call or stream against its user's concurrency limit for the duration of a ``with`` block.
 
         Raises:
-            CallError: RESOURCE_EXHAUSTED if the share is exhausted.
+            CallError: RESOURCE_EXHAUSTED if the user already holds its fair share of `MAX_OPEN_CALLS`.
         """
         if user is PEER:  # The peer that forwarded the call has counted it.
             yield
@@ -357,7 +366,9 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
 
 class LocalCall:
-    """The context of a unary call that does not come over gRPC."""
+    """A substitute for the gRPC call context, for unary calls that arrive over HTTP or from within the
+    peer.
+    """
 
     def __init__(
         self, metadata: tuple[tuple[str, str | bytes], ...], timeout_s: float | None, peer: str = ""
@@ -386,7 +397,7 @@ class LocalCall:
 
 
 class AuthorizedContext:
-    """The context of an admitted call: the messages of a stream are checked as they are read."""
+    """The context of an authenticated call. It checks the caller's permissions for each streamed message."""
 
     def __init__(self, context: Context, admitted: AuthorizedCall) -> None:
         self._context = context
@@ -418,7 +429,7 @@ def require_open(reader: TaskReader | None) -> TaskReader:
     """Return `reader` after checking that it is not None.
 
     Raises:
-        CallError: UNAVAILABLE if it is None, which means that this peer has no state yet.
+        CallError: UNAVAILABLE if `reader` is None, which means that this peer has no task data to read yet.
     """
     if reader is None:
         message = "this peer is not a member of a cluster yet, or is restoring its state from another peer"
@@ -427,9 +438,10 @@ def require_open(reader: TaskReader | None) -> TaskReader:
 
 
 def reject_pattern(reader: TaskReader, namespace: str) -> None:
-    """Raise `CallError` if ``namespace`` is a pattern, unless tasks are stored under that exact name.
+    """Raise `CallError` if `namespace` is a wildcard pattern such as ``billing_*``.
 
-    Such tasks can only have been created by release 0.1.0, and they must remain accessible.
+    Release 0.1.0 allowed such names for namespaces. The name is therefore accepted if tasks are stored under
+    it, so that those tasks remain accessible.
     """
     if namespace.endswith("*") and not any(reader.counts(namespace).values()):
         raise invalid("namespace", f"{namespace!r} is a pattern, but this call requires a single namespace")

@@ -12,16 +12,21 @@ from z4sql.rpc.methods import Context
 from z4sql.rpc.request_memory import Reservation
 
 STREAM_SHARE: Final = 4
-"""The number of requests that a stream may have in flight even if the shared window is full."""
+"""Number of requests that each stream may always have in flight, even if the limit for all streams is
+reached.
+"""
 _STREAM_BYTES: Final = 4 << 20
-"""The size limit for the pending requests of one stream, whose responses repeat the payloads.
+"""Maximum total size of the pending requests of one stream, in bytes.
 
-A stream may exceed it within its `STREAM_SHARE`, as long as the shared memory is not scarce.
+Request sizes matter because the responses repeat the payloads. Unless the peer is short of buffer memory, a
+stream may exceed this limit with up to `STREAM_SHARE` requests.
 """
 
 
 class Slot:
-    """The position of one response in its stream."""
+    """A placeholder in a stream's response queue, which holds the response to one request once it is
+    ready.
+    """
 
     __slots__ = ("answer", "size")
 
@@ -44,11 +49,16 @@ class OrderedResponses:
     """The responses of one stream, which are written in request order."""
 
     def __init__(self, window: Window, holder: Reservation) -> None:
-        """Initialize the queue. Streams may share `window`, but `holder` belongs to this stream alone."""
+        """Create an empty response queue.
+
+        Args:
+            window: The limit on requests in flight, which other streams may share.
+            holder: Accounts for the memory that this stream uses. It must not be shared.
+        """
         self._holder = holder
         self._slots: deque[Slot] = deque()
         self._bytes = 0
-        """The total size of the open slots."""
+        """The total size of this stream's pending requests and unsent responses, in bytes."""
         self._window = window
         self._in_flight = 0
         self._capacity_available = asyncio.Event()
@@ -57,7 +67,11 @@ class OrderedResponses:
         self._failure: BaseException | None = None
 
     async def open(self, size: int) -> Slot:
-        """Wait for capacity, and reserve the slot for the response to a request of `size` bytes."""
+        """Wait until the stream may start another request of `size` bytes.
+
+        Returns:
+            A placeholder for the response, which the caller must pass to `fill`.
+        """
         self._holder.hold(size)
         # Check first: there is usually capacity, and awaiting a set event costs as much as parsing a request.
         while not self._has_capacity(size):
@@ -80,7 +94,10 @@ class OrderedResponses:
         return has_little and window.items < window.size and count * window.streams < window.size
 
     def fill(self, slot: Slot, encoded: bytes) -> None:
-        """Store the encoded response `encoded` in `slot`, and release its share of the window."""
+        """Store the response `encoded` in its placeholder `slot`.
+
+        The request then stops counting as in flight.
+        """
         slot.answer = encoded
         more_bytes = len(encoded) - slot.size
         slot.size += more_bytes
@@ -103,7 +120,10 @@ class OrderedResponses:
         self._changed.set()
 
     async def write(self, context: Context, reading: Awaitable[None]) -> None:
-        """Write responses as they become ready, while `reading` runs concurrently and opens their slots."""
+        """Write responses to the stream in request order as they become ready.
+
+        `reading` is run concurrently. It must read the client's requests and call `open` for each one.
+        """
         reader = call_task(reading)
         try:
             while True:

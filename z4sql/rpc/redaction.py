@@ -14,7 +14,9 @@ _SCHEDULE_OUTPUTS = ("created_at", "last_at", "next_times", "tasks", "skipped", 
 
 
 def redact_response(path: str, request: bytes, response: bytes) -> bytes:
-    """Return the reduced response of an RPC that is declared as ``redacted``.
+    """Return `response` without the data that requires read permission.
+
+    This applies to the RPCs that are declared as ``redacted``.
 
     Args:
         path: The path of the RPC.
@@ -40,7 +42,7 @@ def redact_response(path: str, request: bytes, response: bytes) -> bytes:
 
 
 def _redact_changed_task(full: pb.ChangeTaskResponse) -> pb.ChangeTaskResponse:
-    """Reduce the task to its namespace, ID, state and etag."""
+    """Return a copy of the response in which the task has only its namespace, ID, state and etag."""
     task = full.task
     reduced = pb.Task(namespace=task.namespace, id=task.id, state=task.state, etag=task.etag)
     return pb.ChangeTaskResponse(
@@ -49,7 +51,7 @@ def _redact_changed_task(full: pb.ChangeTaskResponse) -> pb.ChangeTaskResponse:
 
 
 def _redact_changed_schedule(full: pb.ChangeScheduleResponse) -> pb.ChangeScheduleResponse:
-    """Reduce the schedule to its namespace, name and state."""
+    """Return a copy of the response in which the schedule has only its namespace, name and paused flag."""
     schedule = pb.Schedule(
         namespace=full.schedule.namespace, name=full.schedule.name, paused=full.schedule.paused
     )
@@ -57,7 +59,11 @@ def _redact_changed_schedule(full: pb.ChangeScheduleResponse) -> pb.ChangeSchedu
 
 
 def _redact_set_schedule(sent: pb.Schedule, stored: pb.Schedule) -> pb.Schedule:
-    """Return the schedule that the caller sent, with the name and state of the stored one."""
+    """Build the SetSchedule response for a caller that may not read schedules.
+
+    The response repeats the schedule that the caller sent. Only the name and the paused flag come from
+    `stored`.
+    """
     for name in _SCHEDULE_OUTPUTS:
         sent.ClearField(name)
     sent.name, sent.paused = stored.name, stored.paused
@@ -65,7 +71,9 @@ def _redact_set_schedule(sent: pb.Schedule, stored: pb.Schedule) -> pb.Schedule:
 
 
 def _redact_cluster_info(info: pb.ClusterInfo) -> pb.ClusterInfo:
-    """Remove the load and disk figures, which are also metrics."""
+    """Remove load and disk statistics from `info`, because they require the same permission as the
+    metrics.
+    """
     info.ClearField("host")
     for member in info.members:
         if member.HasField("report"):
@@ -74,6 +82,9 @@ def _redact_cluster_info(info: pb.ClusterInfo) -> pb.ClusterInfo:
 
 
 def clear_disk_figures(report: pb.MemberReport) -> None:
-    """Clear the disk figures of a healthy member. Those of a low disk explain why writes are rejected."""
+    """Remove the disk space statistics from `report`, unless the member is low on disk space.
+
+    In that case the statistics are kept, because they explain to the caller why writes are rejected.
+    """
     if not report.disk_low:
         report.disk_free_bytes = report.disk_reserve_bytes = 0

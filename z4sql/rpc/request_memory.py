@@ -11,7 +11,7 @@ from z4sql.rpc.errors import CallError
 
 
 class RequestMemory:
-    """A memory budget of `bytes_max` that requests, streams and their unsent responses share."""
+    """A memory budget that is shared by requests, streams and their unsent responses."""
 
     def __init__(self, bytes_max: int) -> None:
         self._max_bytes = bytes_max
@@ -20,12 +20,17 @@ class RequestMemory:
 
     @property
     def is_crowded(self) -> bool:
-        """True if more than half of the budget is in use, so large holders should not take more."""
+        """True if more than half of the memory budget is in use.
+
+        Requests that already use a lot of memory should then wait before they use more.
+        """
         return self._held_bytes > self._max_bytes // 2
 
     @contextmanager
     def holder(self) -> Iterator[Reservation]:
-        """Create a `Reservation` whose memory is released when the context exits."""
+        """Create a `Reservation` to track the memory of one request, and release that memory when the
+        block exits.
+        """
         reservation = Reservation(self)
         try:
             yield reservation
@@ -33,15 +38,22 @@ class RequestMemory:
             reservation.leave()
 
     def count(self, more_bytes: int) -> None:
-        """Add `more_bytes` (possibly negative) to the total, and evict holders if it grows past the limit."""
+        """Add `more_bytes` to the memory in use, or subtract it if it is negative.
+
+        If an increase exceeds the budget, stalled requests are aborted to free memory.
+        """
         self._held_bytes += more_bytes
         while more_bytes > 0 and self._held_bytes > self._max_bytes and self._evict_one():
             continue
 
     def _evict_one(self) -> bool:
-        """Evict the holder that has been stalled longest, and return False if none can be evicted.
+        """Abort the request that has gone longest without progress, to free its memory.
 
-        Holders with less than half the average size are skipped, because evicting them frees too little.
+        Requests that use less than half of the average amount are skipped, because aborting them would free
+        too little.
+
+        Returns:
+            False if no request can be aborted.
         """
         reservations = [candidate for candidate in self._evictable if candidate.held_bytes]
         if not reservations:
@@ -52,7 +64,9 @@ class RequestMemory:
         return True
 
     def set_evictable(self, reservation: Reservation, *, is_evictable: bool) -> None:
-        """Set whether `reservation` can be evicted when the budget is exceeded."""
+        """Set whether the request that owns `reservation` may be aborted when the memory budget is
+        exceeded.
+        """
         (self._evictable.add if is_evictable else self._evictable.discard)(reservation)
 
 
@@ -80,19 +94,20 @@ class Reservation:
             self.memory.count(more_bytes)
 
     def record_progress(self) -> None:
-        """Record that the request made progress, which makes its eviction less likely."""
+        """Record that the request made progress. The requests that have stalled longest are aborted first."""
         self.progress_s = time.monotonic()
 
     @asynccontextmanager
     async def evictable(self, error: CallError, patience_s: float | None = None) -> AsyncIterator[None]:
-        """Run a block that is interrupted if other requests need this holder's memory.
+        """Run a block that may be aborted if the memory budget is exceeded and other requests need the
+        memory.
 
         Args:
-            error: The error to raise if this holder is evicted.
+            error: The error to raise if the block is aborted to free memory.
             patience_s: The timeout for the block, in seconds, or None for no limit.
 
         Raises:
-            CallError: `error`, if this holder was evicted.
+            CallError: `error`, if the block was aborted to free memory.
             TimeoutError: If the block took longer than `patience_s`.
         """
         self._timeout = asyncio.timeout(patience_s)
@@ -109,7 +124,9 @@ class Reservation:
             raise error
 
     def evict(self) -> None:
-        """Evict this holder: release its memory and interrupt its `evictable` block."""
+        """Abort the request that owns this reservation: release its memory and interrupt its `evictable`
+        block.
+        """
         self.is_evicted = True
         self.leave()
         self.memory.set_evictable(self, is_evictable=False)
@@ -117,7 +134,7 @@ class Reservation:
             self._timeout.reschedule(0.0)
 
     def leave(self) -> None:
-        """Release all of this holder's memory and stop accounting for it."""
+        """Return all of this reservation's memory to the budget. Later calls of `hold` have no effect."""
         self._is_released = True
         self.memory.count(-self.held_bytes)
         self.held_bytes = 0

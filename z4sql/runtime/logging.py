@@ -61,7 +61,11 @@ def set_log_level(*, debug: bool) -> None:
 
 
 def _filter_debug_events(_logger: object, method: str, event: EventDict) -> EventDict:
-    """Apply the current level to each event, because cached loggers do not see a change of level."""
+    """Drop debug events unless debug logging is enabled.
+
+    The level is checked for each event, because structlog's cached loggers would not notice a change at run
+    time.
+    """
     if method == "debug" and not logging.getLogger(_LEVEL_LOGGER).isEnabledFor(logging.DEBUG):
         raise structlog.DropEvent
     return event

@@ -26,7 +26,10 @@ _ACK_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 30, 60, 3
 
 
 class FastCounter(Collector):
-    """A labeled counter that is updated once and exported under each of `names`, including legacy ones."""
+    """A low-overhead Prometheus counter with labels.
+
+    The same value is exported under each of `names`, so that a metric can also keep a legacy name.
+    """
 
     def __init__(self, names: Sequence[str], documentation: str, labels: Sequence[str]) -> None:
         self._names = tuple(names)
@@ -221,7 +224,12 @@ class Metrics:
         self._pulled.add(count, method, namespace)
 
     def record_delivered(self, lateness_s: Sequence[float], redelivered: int) -> None:
-        """Record the lateness of delivered tasks, of which `redelivered` were redeliveries."""
+        """Record a batch of task deliveries.
+
+        Args:
+            lateness_s: How long after their due time the tasks were delivered, in seconds.
+            redelivered: The number of tasks in the batch that had been delivered before.
+        """
         self._lateness.add(lateness_s)
         self._redelivered.add(redelivered)
 
@@ -232,7 +240,10 @@ class Metrics:
             self._removed.add(count, kind, self._labels.assign(namespace))
 
     def record_removed(self, reason: str, namespace: str, count: int) -> None:
-        """Count tasks that were removed for the reason `reason` instead of being acknowledged."""
+        """Count tasks that were removed without being acknowledged.
+
+        `reason` is the cause, such as ``retention``.
+        """
         if reason == "retention":
             for gauge in self._collected:
                 gauge.set_to_current_time()
@@ -241,11 +252,18 @@ class Metrics:
     def record_task_counts(
         self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float, due_tasks: int
     ) -> None:
-        """Record a namespace's task counts by state, the age of its oldest due task and its due count."""
+        """Record the task statistics of one namespace. They are exported once `on_survey_complete` is called.
+
+        Args:
+            namespace: The name of the namespace.
+            counts: The number of tasks in each state.
+            oldest_due_age_s: How long the oldest due task has been waiting, in seconds.
+            due_tasks: The number of tasks that are due.
+        """
         self._survey.add(namespace, counts, oldest_due_age_s, due_tasks)
 
     def record_longest_attempt(self, namespace: str, age_s: float) -> None:
-        """Record how long the oldest running attempt of a namespace has run."""
+        """Record how long the longest-running task attempt in `namespace` has been running, in seconds."""
         self._survey.add_attempt(namespace, age_s)
 
     def on_survey_complete(self) -> None:
@@ -253,7 +271,11 @@ class Metrics:
         self._survey.publish()
 
     def release_deleted_namespaces(self, reader: TaskReader) -> None:
-        """Free the labels of the namespaces that no longer exist, and delete their counters."""
+        """Delete the counters of namespaces that no longer exist.
+
+        Only a limited number of namespaces are reported under their own name, so this also lets other
+        namespaces take their place.
+        """
         missing = set()
         for namespace in self._labels.assigned:
             with suppress(InvalidTask):
@@ -266,11 +288,14 @@ class Metrics:
             self._skipped.remove(freed)
 
     def record_schedule_lateness(self, lateness_s: float) -> None:
-        """Record how late the latest schedule is. Only the leader does this."""
+        """Record how far the most overdue schedule is behind, in seconds.
+
+        Only the leader reports this metric.
+        """
         self._schedule_lateness.set(lateness_s)
 
     def record_skipped(self, namespace: str, cause: str, count: int) -> None:
-        """Count occurrences that the schedules of a namespace skipped."""
+        """Count scheduled runs that the recurring schedules of `namespace` skipped because of `cause`."""
         self._skipped.add(count, cause, self._labels.assign(namespace))
 
     def record_call(self, method: str, code: str) -> None:
@@ -286,7 +311,10 @@ class Metrics:
         self._call_durations.add((seconds,), method)
 
     def record_consumers(self, consumers: int, leases: int, credits: int) -> None:
-        """Record the current number of consumers, active leases and unused consumer credits."""
+        """Record the current number of consumers, active leases and unused credits.
+
+        A credit is a consumer's request for one more task.
+        """
         self._consumers.set(consumers)
         self._leases.set(leases)
         self._credits.set(credits)
@@ -308,7 +336,10 @@ class Metrics:
         self._state_bytes.set(state_bytes)
 
     def record_disk_space(self, directory: str, free_bytes: int, reserve_bytes: int) -> None:
-        """Record the free space for a directory. `directory` is its purpose, not its path."""
+        """Record the free disk space and the configured reserve for one of the peer's data directories.
+
+        `directory` is a label such as ``state`` or ``log``, not a path.
+        """
         self._free_bytes.labels(directory).set(free_bytes)
         self._reserve_bytes.labels(directory).set(reserve_bytes)
 
@@ -333,7 +364,7 @@ class Metrics:
         self._term.set(status.term)
 
     def record_log_indexes(self, status: ReplicaStatus) -> None:
-        """Record the Raft log indexes and the number of queued commands."""
+        """Record the last, committed and applied Raft log indexes, and the number of queued commands."""
         self._commit.set(status.commit)
         self._applied.set(status.applied)
         self._waiting.set(status.queued_commands)

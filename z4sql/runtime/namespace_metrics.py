@@ -1,4 +1,7 @@
-"""Limits the number of namespace labels in the metrics, because clients choose the names."""
+"""Per-namespace metrics with bounded cardinality.
+
+Clients can create any number of namespaces, so only a limited number of them get their own label value.
+"""
 
 from __future__ import annotations
 
@@ -13,21 +16,31 @@ from prometheus_client.registry import Collector
 
 MAX_LABELS: Final = 200
 OTHER: Final = "other"
-"""The label shared by all namespaces that have no dedicated label."""
+"""The metric label value for all namespaces that exceed the limit of `MAX_LABELS` individual values."""
 MAX_OVERDUE_LABELS: Final = 200
-"""Number of additional namespaces whose oldest due age is reported by name."""
+"""Maximum number of overdue namespaces that are reported by name in addition to the usual `MAX_LABELS`.
+
+This applies only to the metric for how long the oldest due task has waited.
+"""
 _OVERDUE_S: Final = 60.0
 
 
 class NamespaceLabels:
-    """The namespaces that have a dedicated label."""
+    """Chooses the metric label value for each namespace, to limit the number of time series.
+
+    Up to `MAX_LABELS` namespaces are reported under their own name. All further ones are reported as `OTHER`.
+    """
 
     def __init__(self) -> None:
         self.assigned: set[str] = set()
         self._missing: Set[str] = frozenset()
 
     def assign(self, namespace: str) -> str:
-        """Return the label of `namespace`, which is `OTHER` if all dedicated labels are in use."""
+        """Return the metric label value for `namespace`.
+
+        The value is the namespace's own name, or `OTHER` if `MAX_LABELS` other namespaces are already
+        reported by name.
+        """
         if namespace in self.assigned:
             return namespace
         if len(self.assigned) >= MAX_LABELS or namespace == OTHER:
@@ -36,12 +49,17 @@ class NamespaceLabels:
         return namespace
 
     def release(self, missing: Set[str]) -> Set[str]:
-        """Free the labels of the namespaces that were `missing` in this call and in the previous one.
+        """Stop reporting deleted namespaces by name, so that other namespaces can take their place.
 
-        One call is not enough because a follower can count a create before it has applied the entry.
+        A namespace is treated as deleted only if it is missing in two consecutive calls. A new namespace can
+        appear to be missing once, because a follower may count its first task before the local replica
+        contains the namespace.
+
+        Args:
+            missing: The namespaces that are reported by name but do not exist in the local replica.
 
         Returns:
-            The labels that were freed.
+            The namespaces that are no longer reported by name.
         """
         freed = missing & self._missing
         self._missing = missing - freed
@@ -52,17 +70,24 @@ class NamespaceLabels:
 @dataclass(slots=True)
 class _Round:
     tasks: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """Task counts by label and state."""
+    """The number of tasks, keyed by namespace label and task state."""
     due_tasks: Counter[str] = field(default_factory=Counter)
     ages_s: dict[str, float] = field(default_factory=dict)
     attempts_s: dict[str, float] = field(default_factory=dict)
-    """The age of the oldest running attempt by label."""
+    """How long the longest-running task attempt has been running, in seconds, keyed by namespace label."""
     overdue: list[tuple[float, str]] = field(default_factory=list)
-    """Min-heap of the age and name of the most overdue namespaces that have no dedicated label."""
+    """The most overdue of the namespaces that would otherwise be reported as `OTHER`.
+
+    This is a min-heap of pairs: the waiting time of the oldest due task in seconds, and the namespace.
+    """
 
 
 class NamespaceSurvey(Collector):
-    """The gauges from the leader's most recent complete pass over all namespaces."""
+    """A Prometheus collector for per-namespace gauges, such as task counts.
+
+    The leader periodically scans all namespaces and passes their statistics to `add`. The new values become
+    visible together when it calls `publish`.
+    """
 
     def __init__(self, labels: NamespaceLabels) -> None:
         self._labels = labels
@@ -72,7 +97,14 @@ class NamespaceSurvey(Collector):
     def add(
         self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float, due_tasks: int = 0
     ) -> None:
-        """Add a namespace's counts by state, oldest due age and number of due tasks to the current pass."""
+        """Record the statistics of one namespace. They are exported after the next call of `publish`.
+
+        Args:
+            namespace: The name of the namespace.
+            counts: The number of tasks in each state.
+            oldest_due_age_s: How long the oldest due task has been waiting, in seconds.
+            due_tasks: The number of tasks that are due.
+        """
         pending, label, age_s = self._pending, self._labels.assign(namespace), oldest_due_age_s
         pending.due_tasks[label] += due_tasks
         for state, count in counts.items():
@@ -86,20 +118,30 @@ class NamespaceSurvey(Collector):
         pending.ages_s[label] = max(pending.ages_s.get(label, 0.0), age_s)
 
     def add_attempt(self, namespace: str, age_s: float) -> None:
-        """Add the age of a namespace's oldest running attempt to the current pass."""
+        """Record that a task attempt in `namespace` has been running for `age_s` seconds.
+
+        The highest value is exported after the next call of `publish`.
+        """
         label, ages_s = self._labels.assign(namespace), self._pending.attempts_s
         ages_s[label] = max(ages_s.get(label, 0.0), age_s)
 
     def publish(self) -> None:
-        """Replace the gauges with the current pass, which drops the series of deleted namespaces."""
+        """Export the statistics that were added since the previous call.
+
+        They replace all earlier values, so the time series of deleted namespaces disappear.
+        """
         self._published, self._pending = self._pending, _Round()
 
     def clear(self) -> None:
-        """Remove all series."""
+        """Discard all statistics, so that no per-namespace gauge values are exported."""
         self._published, self._pending = _Round(), _Round()
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        """Yield the gauges. This runs in another thread, which is safe because a published pass is final."""
+        """Yield the gauges for a Prometheus scrape.
+
+        This method runs in another thread. It needs no lock, because `publish` replaces the exported values
+        as a whole and never modifies them.
+        """
         published = self._published
         tasks = GaugeMetricFamily(
             "z4_tasks", "tasks by state, as counted by the leader", labels=["task_namespace", "state"]

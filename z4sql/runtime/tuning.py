@@ -41,7 +41,10 @@ class ImportBlocker:
 
 @contextmanager
 def pause_garbage_collection() -> Iterator[None]:
-    """Disable the garbage collector during large imports, which create no garbage and run 10% faster."""
+    """Disable the garbage collector for the duration of a ``with`` block that imports large libraries.
+
+    Imports create no garbage, and run 10% faster without the collector.
+    """
     gc.disable()
     try:
         yield

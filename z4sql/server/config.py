@@ -48,7 +48,10 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def _find_own_address(join: Sequence[str], peer_id: str, peer_port: int) -> str:
-    """Return this peer's address in `join`, identified by its port and its peer ID, host name or IP address.
+    """Return the address in the list `join` that refers to this peer.
+
+    An address matches if its port is `peer_port` and its host is `peer_id`, or a name or IP address of this
+    machine.
 
     Raises:
         ValueError: If no address or more than one address matches.
@@ -124,7 +127,7 @@ def _parse_address(text: object) -> str:
 
 
 def _parse_addresses(value: object) -> tuple[str, ...]:
-    """Return the addresses in their original order, without duplicates."""
+    """Parse a list of addresses, removing duplicates and preserving the order."""
     return tuple(dict.fromkeys(map(_parse_address, _parse_list(value))))
 
 
@@ -149,7 +152,7 @@ def _parse_list(value: object) -> list[str]:
 
 
 def _parse_origins(value: object) -> tuple[str, ...]:
-    """Return the origins in lowercase and without a trailing slash, as browsers send them."""
+    """Parse a list of web origins into the form that browsers send: lowercase, with no trailing slash."""
     origins = tuple(item.lower().removesuffix("/") for item in _parse_list(value))
     for origin in origins:
         if not _ORIGIN.fullmatch(origin):
@@ -163,7 +166,7 @@ _TAG: Final = re.compile(r"[a-z0-9._-]+(=[A-Za-z0-9._:/-]+)?")
 
 
 def _parse_tags(value: object) -> tuple[str, ...]:
-    """Return the sorted tags. Each name may occur only once."""
+    """Parse a list of peer tags, such as ``reader`` or ``zone=a``, and sort it. Tag names must be unique."""
     tags = sorted(set(_parse_list(value)))
     for tag in tags:
         if not _TAG.fullmatch(tag):
@@ -427,13 +430,20 @@ class Settings:
 
     @property
     def bind_host(self) -> str:
-        """The listen address. It is loopback unless there are both users and TLS, or `insecure` is set."""
+        """The address on which the peer listens.
+
+        The peer listens on all interfaces if both an access file and TLS are configured, or if `insecure` is
+        set. Otherwise, it listens only on loopback.
+        """
         is_secured = self.access_file is not None and self.tls is not None
         return "0.0.0.0" if self.insecure or is_secured else _LOOPBACK  # noqa: S104 - see above
 
     @property
     def metrics_bind_host(self) -> str:
-        """The listen address of the metrics port. It has no TLS or users, so the default is loopback."""
+        """The address on which the metrics port listens.
+
+        The default is loopback unless `insecure` is set, because the port has neither TLS nor authentication.
+        """
         return self.metrics_host or ("0.0.0.0" if self.insecure else _LOOPBACK)  # noqa: S104 - see above
 
     @property
@@ -464,9 +474,10 @@ RENAMED_SETTINGS: Final = {
     "keys_max": "kv_max_bytes",
     "tls_clients": "tls_client_auth",
 }
-"""The current name of each setting that had another name in 0.2.0.
+"""Maps the names that settings had in release 0.2.0 to their current names.
 
-An old name is an error. Ignoring it could silently turn off the verification of client certificates.
+Using an old name is an error. If old names were ignored, an upgrade could silently turn off the verification
+of client certificates.
 """
 
 
@@ -510,7 +521,12 @@ def _is_link(variable: str, environment: Mapping[str, str]) -> bool:
 
 
 def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the ``Z4_*`` variables that are not settings, each with the closest valid name or ""."""
+    """Find the ``Z4_*`` environment variables that do not correspond to any setting.
+
+    Returns:
+        A mapping from each unknown variable to the most similar valid name, or to an empty string if none is
+        similar.
+    """
     known = [PREFIX + name.upper() for name in (*_FIELDS, *_OTHER_VARIABLES)]
     return {
         variable: next(iter(get_close_matches(variable, known, n=1)), "")
@@ -520,7 +536,7 @@ def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def check_setting(name: str, value: object) -> None:
-    """Validate the value `value` for the setting `name`.
+    """Check that `value` is valid for the setting `name`.
 
     Raises:
         ValueError: If the setting is unknown or the value is invalid.
@@ -534,7 +550,7 @@ def check_setting(name: str, value: object) -> None:
 
 
 def _redact(message: str, value: object) -> str:
-    """Return ``message`` without the credentials of any URL in the value of a setting."""
+    """Remove from an error `message` the credentials of any URL that the setting's `value` contains."""
     return Redactor([str(value), *_parse_list(value)]).redact(message)
 
 
@@ -631,7 +647,7 @@ def _collect_values(
 
 
 def _default_advertise_address(values: dict[str, object]) -> None:
-    """Default the advertised address in `values` to this peer's entry in the ``join`` list."""
+    """Set this peer's advertised address in `values` from the ``join`` list, unless it is already set."""
     join = values.get("join")
     if not isinstance(join, tuple) or not join:
         return

@@ -1,4 +1,4 @@
-"""Adapts a peer to the change feed that its SQL process follows."""
+"""Supplies the peer's data to the change feed, which keeps the SQL process up to date."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ class FeedSource:
         return await self._host.barrier(timeout_s)
 
     def silence_ms(self) -> int:
-        """Return the time since this peer last had contact with the cluster.
+        """Return the time since this peer last had contact with the cluster, in milliseconds.
 
-        If it has had none since startup, return the age of its newest write.
+        If there has been no contact since startup, return the age of the newest write in the local replica.
         """
         now_s, contact_gap_us = time.monotonic(), self._host.contact_gap_us()
         if contact_gap_us is not None:

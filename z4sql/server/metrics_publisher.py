@@ -22,7 +22,7 @@ _log = structlog.get_logger()
 
 
 class MetricsPublisher:
-    """Samples the host, delivery, the disks and the certificates, and measures the size of `state_dir`."""
+    """Periodically updates the metrics for Raft, task delivery, disk usage and certificate expiry."""
 
     def __init__(self, cluster: ClusterComponents, security: Security, state_dir: Path) -> None:
         self._cluster = cluster
@@ -34,7 +34,8 @@ class MetricsPublisher:
     async def run(self) -> None:
         """Update the metrics once a second until cancelled.
 
-        An invalid certificate is also logged once a minute, because clients reject it without a reason.
+        If this peer's certificate is invalid, the problem is also logged once a minute. Clients that reject
+        the certificate do not report why.
         """
         had_state = False
         for second in count():

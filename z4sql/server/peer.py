@@ -31,7 +31,7 @@ from z4sql.versions import RELEASE
 from z4sql.web.app import metrics_app
 
 _GRACE_S: Final = 2.0
-"""How long calls in flight may continue during shutdown."""
+"""How long calls that are in flight may continue during shutdown, in seconds."""
 
 _log = structlog.get_logger()
 
@@ -201,7 +201,7 @@ class Peer:
         self._cluster.dispatcher.role_changed()
 
     def _start_background_tasks(self) -> None:
-        """Start the periodic jobs that need the open state. Each one runs until `stop` cancels it."""
+        """Start the periodic background jobs, which run until `stop` is called. The stores must be open."""
         settings, cluster = self._settings, self._cluster
         own = MemberAddresses(
             name=settings.peer_id,
@@ -233,7 +233,10 @@ class Peer:
 
 
 def _log_start(settings: Settings) -> None:
-    """Log the data directories and whether they are new, which reveals a peer started in the wrong place."""
+    """Log the startup event, including the data directories and whether they are empty.
+
+    This helps an operator to notice that a peer was started with the wrong directories.
+    """
     log_dir = settings.peer_data_dir
     _log.info(
         "peer_starting",
@@ -247,7 +250,9 @@ def _log_start(settings: Settings) -> None:
 
 
 def _check_directories(settings: Settings) -> None:
-    """Reject data directories from which the peer would start as a new peer and delete its state.
+    """Check that the data directories are consistent, so that starting the peer cannot destroy data.
+
+    Without its Raft log, a peer would consider itself new and delete its existing state.
 
     Raises:
         UnusableSettingError: A restore was interrupted, or the state exists without its log.

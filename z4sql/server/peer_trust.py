@@ -1,9 +1,11 @@
-"""Decides which other peers this peer trusts, during and after a rolling upgrade from 0.2.0.
+"""Decides which other peers this peer trusts, during and after a rolling upgrade from release 0.2.0.
 
-Peers of 0.2.0 cannot authenticate on the peer port. A peer that is upgraded with its data therefore accepts
-unauthenticated peers until it sees cluster version 4. A marker file next to the log makes that permanent,
-because the state alone cannot: after a crash, and on a peer that joins, it passes through version 3 again
-while the log is replayed.
+Peers that run 0.2.0 cannot authenticate on the peer port. A peer that is upgraded with its data therefore
+accepts unauthenticated peers until the cluster reaches version 4.
+
+From then on, a marker file next to the log records that authentication is required. The cluster version in
+the replicated state is not sufficient for this purpose, because it is temporarily 3 again while a peer
+replays the log after a crash or after joining.
 """
 
 from __future__ import annotations
@@ -19,9 +21,11 @@ from z4sql.server.config import Settings
 
 _AUTHENTICATED_VERSION: Final = 4
 _REQUIRED_MARKER: Final = "peer-authentication-required"
-"""The peer has seen cluster version 4."""
+"""Name of the marker file that requires peers to authenticate. It is created at cluster version 4."""
 _NEW_PEER_MARKER: Final = "peer-authentication-default"
-"""The peer started without data, so it was not upgraded from 0.2.0."""
+"""Name of the marker file that records that this peer started without data and was not upgraded from
+0.2.0.
+"""
 _POLL_S: Final = 0.5
 _HELLO_TIMEOUT_S: Final = 2.0
 
@@ -29,7 +33,11 @@ _log = structlog.get_logger()
 
 
 class PeerTrust:
-    """Maintains the allowance for 0.2.0 peers and the known certificates of the members."""
+    """Controls which other peers this peer trusts.
+
+    During a rolling upgrade, this class permits unauthenticated connections from peers that still run release
+    0.2.0. It also keeps the list of the other members' TLS certificates up to date.
+    """
 
     def __init__(self, host: Host, settings: Settings) -> None:
         self._host = host
@@ -37,7 +45,10 @@ class PeerTrust:
         self._is_waiting_for_version = False
 
     def start(self, stored_version: int | None) -> None:
-        """Decide whether to accept unauthenticated peers. The host must have locked its directory.
+        """Decide at startup whether to accept unauthenticated peers.
+
+        The Raft host must already have locked its data directory, because this method may write a marker file
+        there.
 
         Args:
             stored_version: The cluster version in this peer's state, 0 if the state is empty, or None if the
@@ -59,7 +70,10 @@ class PeerTrust:
             _log.warning("unauthenticated_peers_allowed", until_cluster_version=_AUTHENTICATED_VERSION)
 
     def on_version(self, version: int) -> None:
-        """Require authentication permanently, also of open streams, once ``version`` is 4 or later."""
+        """Start requiring other peers to authenticate if the cluster `version` is 4 or later.
+
+        The change is permanent, and open streams of unauthenticated peers are closed.
+        """
         if not self._is_waiting_for_version or version < _AUTHENTICATED_VERSION:
             return
         self._is_waiting_for_version = False

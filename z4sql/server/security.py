@@ -42,20 +42,21 @@ class Security:
         self.dialer = Dialer(tls, lambda: self.peer_tokens()[0])
 
     def peer_tokens(self) -> Sequence[str]:
-        """Return the peer tokens, or one empty string if there are none.
+        """Return the tokens with which peers authenticate each other, or one empty string if none are set.
 
-        An access file that loses its ``peer_token`` must not open the peer port, so the last tokens remain in
-        force until the peer is restarted.
+        If ``peer_token`` is removed from the access file, the previous tokens remain in force until the peer
+        restarts. Otherwise, an editing mistake would disable authentication on the peer port.
         """
         if self._users is not None:
             self._peer_tokens = self._users.peer_tokens or self._peer_tokens
         return self._peer_tokens or ("",)
 
     def check_peer_authentication(self) -> None:
-        """Warn about settings with which a client could pass as a peer.
+        """Log a warning if the settings would allow a client to impersonate a peer.
 
         Raises:
-            AccessFileError: The certificates that users must present would bypass their permissions.
+            AccessFileError: Users are required to present certificates with which they could impersonate a
+                peer, and so bypass their permissions.
             OSError: A CA file cannot be read.
         """
         settings, tls = self._settings, self._service_files()
@@ -81,7 +82,10 @@ class Security:
             _log.warning("peer_port_unprotected", risk=risk, remedy=remedy)
 
     def _service_files(self) -> TlsFiles | None:
-        """Return the files for the service port, which is the only port that trusts the client CA."""
+        """Return the certificate, key and CA files for the service port, or None if TLS is disabled.
+
+        The result includes the CA for client certificates, which no other port trusts.
+        """
         tls = self._settings.tls
         return tls and replace(tls, client_authority=self._settings.tls_client_ca_file)
 
@@ -105,7 +109,9 @@ class Security:
         return 0
 
     def certificate_problem(self) -> str:
-        """Return why clients would reject this peer's certificate, or an empty string."""
+        """Return why clients would reject this peer's certificate, or an empty string if no problem is
+        found.
+        """
         tls = self._settings.tls
         if tls is None:
             return ""

@@ -65,7 +65,10 @@ from z4sql.web.sql import SqlQueries
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class ClusterComponents(ServiceContext):
-    """The components below the services: those of `ServiceContext` and those that few services need."""
+    """The components on which the RPC services are built.
+
+    This class extends `ServiceContext` with components that only a few services need.
+    """
 
     bus: Bus
     disks: Disks
@@ -81,7 +84,7 @@ class ClusterComponents(ServiceContext):
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class ServiceComponents:
-    """The table of RPC handlers, and the services that the peer or the web layer also uses directly."""
+    """The table of RPC handlers, and the service objects that are also called directly rather than by RPC."""
 
     methods: Methods
     audit_log: AuditLog
@@ -94,7 +97,7 @@ class ServiceComponents:
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class WebComponents:
-    """The application of the service port, and those of its parts that the peer starts or stops."""
+    """The ASGI application of the service port, and the web components that `Peer` must start or stop."""
 
     app: ServiceApp
     grpc_services: Services
@@ -104,7 +107,7 @@ class WebComponents:
 def build_cluster(
     settings: Settings, security: Security, clocks: HostClocks, formation_wait_s: float
 ) -> ClusterComponents:
-    """Create the Raft host, delivery, and the components that maintain the cluster.
+    """Create the Raft host, the task dispatcher, and the components that maintain the cluster.
 
     See `z4sql.server.peer.Peer` for `clocks` and `formation_wait_s`.
     """

@@ -38,9 +38,7 @@ class SqlError(Exception):
 
     @property
     def is_permission_denial(self) -> bool:
-        """Whether this error reports a missing permission, and should therefore be written to the audit
-        log.
-        """
+        """Whether this error reports a missing permission, which the audit log must record."""
         return self.code in (1044, 1045, 1095, 1142, 1227)
 
 
@@ -193,9 +191,7 @@ def udf_error(code: int, *arguments: object) -> UdfError:
 
 
 def decode_udf_error(text: str) -> SqlError | None:
-    """Return the `UdfError` that is embedded in a DuckDB error message as a `SqlError`, or None if there
-    is none.
-    """
+    """Return the SQL error that is encoded in a DuckDB error message, or None if there is none."""
     _, mark, arguments = text.partition(_MARK)
     if not mark:
         return None

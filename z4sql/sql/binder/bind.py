@@ -723,9 +723,7 @@ class _Binder:
         return definition
 
     def _joined(self, left: FromItem, owner: exp.Expression, names: _NameScope) -> FromItem:
-        """Resolve the JOIN clauses of the node ``owner``, and return the join tree that starts with
-        ``left``.
-        """
+        """Resolve the JOIN clauses of the node ``owner``, and return their tables joined to ``left``."""
         for node in owner.args.get("joins") or ():
             left = self._join(node, left, self._from_item(node.this, names.beside(left)), names)
         return left

@@ -37,9 +37,7 @@ from z4sql.sql.values.types import TableDefinition
 from z4sql.tasks.model import MAX_NAMESPACE_BYTES
 
 _SHORT: Final = 2 << 10
-"""The maximum length, in characters, of a statement that is translated for the engine in a few
-milliseconds.
-"""
+"""The maximum length, in characters, of a statement that compiles in a few milliseconds."""
 _MIN_TIME_DIGITS: Final = 8
 """The minimum number of digits for a numeric literal to become a parameter of a cached query.
 

@@ -196,9 +196,7 @@ class Lowering:
     depth: int = 0
     long_values: LongValues = field(default_factory=LongValues)
     operands: list[Sized] = field(default_factory=list)
-    """The operands of the current expression that have been translated so far, with their estimated
-    lengths.
-    """
+    """The current expression's operands that are already translated, with their estimated lengths."""
     steady: bool = True
     """Whether every expression translated so far is deterministic. RAND(), for example, is not."""
     random_series: int = 0

@@ -78,9 +78,7 @@ class Sized(NamedTuple):
 
 @dataclass(slots=True)
 class LongValues:
-    """An estimator of the string lengths in one statement, which adds memory checks to potentially long
-    values.
-    """
+    """An estimator of one statement's string lengths, which adds memory checks for long values."""
 
     longest_bytes: int = _SHORT_BYTES
     """The largest estimated value length in the statement so far, in bytes.

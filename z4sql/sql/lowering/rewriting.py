@@ -113,8 +113,7 @@ def rewrite_for_counted_rows(
 
 
 def _by_units(deliver_at: Column, zone: tzinfo) -> Callable[[Node], Node]:
-    """Return a rewrite rule that replaces ``deliver_at`` with a column that has minute or 15-minute
-    precision.
+    """Return a rewrite rule that reads ``deliver_at`` with a precision of 1 or 15 minutes.
 
     The rule applies only to expressions that do not need a finer resolution. Many rows then have equal
     values, so the scan can return counts instead of individual rows.

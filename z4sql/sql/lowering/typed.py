@@ -470,8 +470,7 @@ def unrounded(value: Typed) -> Typed:
 
 
 def divisor(left: Typed, right: Typed, node: Node, *, warns: bool) -> Node:
-    """Return the expression to use as a divisor, which is NULL instead of zero, as division in MySQL
-    requires.
+    """Return a divisor expression that turns zero into NULL, so that division by zero gives NULL.
 
     Args:
         left: The dividend.

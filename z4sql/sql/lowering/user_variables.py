@@ -47,9 +47,7 @@ class RunningTotal:
     step: Typed
 
     def total(self, column: str) -> Typed:
-        """Return the window expression that computes the running total from the per-row increments in
-        ``column``.
-        """
+        """Return the window expression that sums the per-row increments in ``column``."""
         type_ = self.step.type
         added = Typed(clause("(sum({}) {})::{}", column, _RUNNING_FRAME, engine_type(type_)), type_)
         total = build_arithmetic(self.start, added, self.operator)

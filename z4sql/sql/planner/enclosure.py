@@ -348,8 +348,7 @@ class Enclosures:
         return orders <= _TIMES or orders <= _COUNTED
 
     def constant(self, enclosure: Enclosure) -> object:
-        """Return the string or number that ``enclosure`` represents if both of its bounds are the same
-        constant.
+        """Return the value of ``enclosure`` if both of its bounds are the same string or number.
 
         Otherwise return None.
         """

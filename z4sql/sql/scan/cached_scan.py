@@ -200,9 +200,7 @@ class ScanState:
         units = [name for name in request.columns if name in _UNITS]
         counts = ROWS in request.columns and "deliver_at" not in request.columns and len(units) < 2
         self.grouping = Grouping(tuple(self.cacheable), *units) if counts and not self.is_selective else None
-        """The GROUP BY key for which the scan returns row counts, or None if the query needs individual
-        rows.
-        """
+        """The GROUP BY key by which the scan counts rows, or None if it returns individual rows."""
         self.tally: GroupCounts = {}
         """The row counts per group that have been collected for the current range."""
         self.keys_only = not self.is_selective and not self.cacheable
@@ -417,9 +415,7 @@ _UNCACHED: Final = frozenset({"payload", "events"})
 _MAX_SPECULATIVE_MEMBERS: Final = 4
 """The maximum number of metadata keys to cache as columns before any query has requested them."""
 _MIN_ROWS_PER_VALUE: Final = 2
-"""The minimum average number of rows per distinct value for caching a metadata key that no query
-requested.
-"""
+"""The average number of rows per distinct value needed to cache an unrequested metadata key."""
 _PLAIN_KEY: Final = re.compile(r"\w+")
 _NAME_TYPE: Final = pa.dictionary(pa.int8(), pa.string())
 _BY_STATE: Final = Grouping((_STATE,))

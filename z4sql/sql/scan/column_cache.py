@@ -181,9 +181,7 @@ class Segment:
         return len(self.places) // SUFFIX_BYTES
 
     def place(self, row: int) -> bytes:
-        """Return the last 16 bytes of the key (`deliver_at` and sequence number) of the task at index
-        `row`.
-        """
+        """Return the encoded `deliver_at` and sequence number of the task at index `row`."""
         return self.places[row * SUFFIX_BYTES : (row + 1) * SUFFIX_BYTES]
 
     def position(self, bound: bytes) -> int:

@@ -81,9 +81,7 @@ class TopNSelector:
         self._best: list[Any] = []
         """The top non-NULL values in sort order, at most as many as the requested number of rows."""
         self._ties = self._nulls = 0
-        """How many more rows `select` may return that tie with the last of the top values, and that are
-        NULL.
-        """
+        """How many more rows `select` may return that tie for last place, and how many NULL rows."""
 
     def search(self, parts: Sequence[Part]) -> None:
         """Find the N values that sort first across all column slices in `parts`.

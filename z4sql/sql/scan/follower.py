@@ -327,9 +327,7 @@ class FollowerCopy:
             self._writer.write(frame(FrameType.RESUME, self._hello().encode()))
 
     def _pause_if_unused(self, writer: asyncio.StreamWriter) -> None:
-        """Request that the peer pause the change feed if no query has read the copy for the configured
-        time.
-        """
+        """Pause replication from the peer if no query has read the copy for the configured time."""
         generation = self._generation
         unused_s = min(self.activity.idle_s, time.monotonic() - self._started_s)
         if generation is None or not generation.is_ready or unused_s < self._idle_after_s:
@@ -580,9 +578,7 @@ class FollowerCopy:
         self._replace(generation)
 
     def _open_previous_copy(self, handover_file: Path) -> _Generation:
-        """Open the store copy that the previous SQL process recorded in `handover_file`, and delete the
-        file.
-        """
+        """Open the store copy that the previous SQL process named in `handover_file`. Delete the file."""
         response = decode_object(handover_file.read_bytes())
         # Delete the file first, so that if the copy crashes this process, the next one starts with a new
         # copy.
@@ -609,8 +605,7 @@ class FollowerCopy:
         self._write_handover_file(generation)
 
     def _write_handover_file(self, generation: _Generation) -> None:
-        """Write the location of the store copy `generation` to a file, so that the next SQL process can reuse
-        it.
+        """Record a store copy's location in a file, so that the next SQL process can reuse the copy.
 
         Nothing is written if the copy is damaged or has not caught up yet.
         """
@@ -662,9 +657,7 @@ class FollowerCopy:
             self._dispose_later(self._release(generation))
 
     def _dispose_later(self, unused: _Generation | None) -> None:
-        """Close an unused store copy in a worker thread, so that flushing it to disk does not block
-        queries.
-        """
+        """Close an unused store copy in a worker thread, so that its flush does not block queries."""
         if unused is not None:
             disposal = asyncio.get_running_loop().run_in_executor(None, self._dispose, unused)
             self._disposals.add(disposal)

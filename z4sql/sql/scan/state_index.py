@@ -87,15 +87,12 @@ class StateIndex:
         The previous query estimates this value from its own result.
         """
         self._reach_us = 0
-        """The most by which clock adjustments can move a first attempt away from `deliver_at`, in
-        microseconds.
-        """
+        """How far clock adjustments can move a task's first attempt from `deliver_at`, in microseconds."""
         self.is_truncated = False
         """Whether the index is incomplete because older tasks were evicted to limit its size."""
 
     def changing(self, places: Collection[bytes]) -> None:
-        """Discard each time range that is recorded as having no waiting tasks if a task in it is being
-        written.
+        """Invalidate each cached empty time range that contains a task about to be written.
 
         Args:
             places: The keys of the tasks about to be created or modified, without their first byte.

@@ -71,9 +71,7 @@ from z4sql.sql.values.types import ResultColumn, Scalar
 
 _TIME_HINT = re.compile(r"MAX_EXECUTION_TIME\s*\(\s*(\d{1,10})\s*\)", re.IGNORECASE)
 _NOT_PREPARABLE = frozenset({1064, 1146, 1054, 1049, 1046, 1290, 1235, 1295, 1305, 1116, 1117, 1436, 3170})
-"""The error codes that are reported when a statement is prepared, because no parameter values can fix
-them.
-"""
+"""The error codes that are reported at prepare time, because no parameter values can fix them."""
 
 
 class Front:
@@ -421,8 +419,7 @@ class Front:
         window: tuple[int, int] | None = None,
         last_of: Callable[[pa.RecordBatch], None] | None = None,
     ) -> ObservedBatches:
-        """Wrap the batches of `result`, so that the session's row count and warnings are updated after the
-        last one.
+        """Wrap the batches of `result` to update the session's row count and warnings at the end.
 
         Args:
             window: For SQL_CALC_FOUND_ROWS, the half-open range of rows to return. All rows are still

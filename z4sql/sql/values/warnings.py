@@ -43,9 +43,7 @@ class Warnings:
         self.count = 0
         self._once: set[str] = set()
         self.kept: dict[int, Iterator[float]] = {}
-        """The random number generator of each seeded RAND() call, keyed by the call's position in the
-        statement.
-        """
+        """The generator of each seeded RAND() call, keyed by the call's position in the statement."""
 
     def add(self, code: int, messages: Iterable[str], count: int) -> None:
         """Record ``count`` warnings, consuming only as many ``messages`` as can still be stored."""

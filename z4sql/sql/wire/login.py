@@ -334,8 +334,7 @@ def _text(data: bytes, codec: str) -> str:
 
 @dataclass(slots=True, frozen=True)
 class OpenedStream:
-    """A client connection that has received the greeting, started TLS if requested, and sent its login
-    packet.
+    """A client connection whose greeting and optional TLS handshake are done, with its login packet.
 
     `login_packet` has not been parsed yet. `nonce` is the password challenge that the server sent.
     """

@@ -88,9 +88,7 @@ def bad_constant(kinds: pa.Array, texts: pa.Array) -> pa.Array:
 
 @over_columns("my_reserve", "BIGINT", "BOOLEAN")
 def reserve_rows(sizes: pa.Array) -> pa.Array:
-    """Check that the query may allocate values of the given ``sizes``, in bytes, and return TRUE for each
-    row.
-    """
+    """Check that the query may allocate the byte counts in ``sizes``, and return TRUE for each row."""
     reserve(pc.sum(sizes).as_py() or 0)
     return pa.array(np.ones(len(sizes), np.bool_))
 

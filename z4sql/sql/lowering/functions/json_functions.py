@@ -71,8 +71,7 @@ def _text_of(value: Typed) -> Node:
 
 
 def _type_of_extract(document_: SqlType, names: tuple[Leg, ...] | None) -> SqlType:
-    """Return the result type of JSON_EXTRACT on a document of type ``document_`` and the object keys
-    ``names``.
+    """Return the type of JSON_EXTRACT, given the document's type and the keys in the path.
 
     If the document is known to have only string values, as task metadata does, the type records that a
     top-level value is a string or NULL.

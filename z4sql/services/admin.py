@@ -40,8 +40,9 @@ from z4sql.versions import NEWEST, RELEASE
 CHANGE_TIMEOUT_S: Final = 60.0
 """Maximum duration of a membership change, in seconds. It also applies if the caller sets no deadline."""
 _TRANSFER_TIMEOUT_S: Final = 5.0
-"""Timeout for a leadership transfer, in seconds. The target catches up within an election timeout or
-fails.
+"""Timeout for a leadership transfer, in seconds.
+
+A transfer fails anyway if the new leader does not catch up within one election timeout.
 """
 _MAX_NAME_BYTES: Final = 255
 
@@ -95,8 +96,9 @@ class Admin:
         ).SerializeToString()
 
     async def get_cluster_info(self, data: bytes, context: Context) -> bytes:
-        """Describe the members and shards as this peer sees them, or as the leader does if ``from_leader``
-        is set.
+        """Handle GetClusterInfo by describing the cluster's members and shards.
+
+        The response reflects this peer's view, or the leader's view if the request sets ``from_leader``.
         """
         if parse(pb.GetClusterInfoRequest, data).from_leader:
             forwarded = await self._forward(Rpc.GET_CLUSTER_INFO, data, context)
@@ -238,7 +240,9 @@ class Admin:
         return b""
 
     async def _forward(self, rpc: Rpc, data: bytes, context: Context) -> bytes | None:
-        """Forward the call and return the leader's response, or None if this peer must execute it itself."""
+        """Forward the call to the leader and return the response, or return None if this peer is the
+        leader.
+        """
         # Set no default timeout, because a new member can take long to catch up. The leader fails the call if
         # it makes no progress.
         forwarded_response = await self._forwarding.unary(rpc, data, context, timeout_s=None)

@@ -22,16 +22,17 @@ from z4sql.urls import strip_credentials
 PAGE_SIZE: Final = 500
 MAX_PAGE_SIZE: Final = 1_000
 PAGE_BYTES: Final = 2 << 20
-"""Target size of a page, in bytes. The task that reaches it is the last one in the page."""
+"""Target size of one page of finished tasks, in bytes. A page can exceed this size by at most one task."""
 _DAY_US: Final = 86_400_000_000
 _SET: Final = ("location", "after", "file", "cluster_id")
-"""The fields of an archive that the archiver sets."""
+"""The fields of the Archive message that the archiver can change through SetArchive."""
 
 
 class Archives:
-    """The handlers of the Archives service.
+    """The handlers of the Archives service, which the archiver uses to export finished tasks.
 
-    Calls run on the leader, because only the leader knows which tasks can still finish before others.
+    Tasks are returned in the order in which they finished. Calls run on the leader, because a follower cannot
+    know whether a pending write will still add a task earlier in that order.
     """
 
     def __init__(self, context: ServiceContext) -> None:
@@ -50,8 +51,11 @@ class Archives:
         return self._message(request.namespace) if forwarded_response is None else forwarded_response.data
 
     async def set(self, data: bytes, context: Context) -> bytes:
-        """Update a namespace's archive record if its revision matches. An empty location removes the
-        record.
+        """Handle SetArchive, which records where a namespace is archived and how far archiving has
+        progressed.
+
+        The update succeeds only if the revision in the request matches the stored revision. An empty location
+        deletes the record.
         """
         update = parse(pb.SetArchiveRequest, data).archive
         if update.file and not is_partial_file(update.namespace, update.file):

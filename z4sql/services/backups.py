@@ -30,23 +30,29 @@ from z4sql.services.context import ServiceContext
 from z4sql.versions import RELEASE
 
 _CHUNK_BYTES: Final = 3 << 20
-"""Bytes of file content per message, which stays below the 4 MiB that gRPC clients accept by default."""
+"""Bytes of file content per backup message. The value is below gRPC's default message limit of 4 MiB."""
 _BYTES_PER_S: Final = 256 << 20
 _READ_TIMEOUT_S: Final = 300.0
 """Time after which a backup is aborted if its client reads nothing, in seconds.
 
-The checkpoint keeps purged data on disk for as long as it exists.
+Without this timeout, a stalled backup would keep its checkpoint files on disk indefinitely, including data
+that has since been purged.
 """
 _CURRENT_S: Final = 2.0
-"""Timeout for catching up with a shard that has no known leader, in seconds. A leader would respond by
-then.
+"""How long a backup waits for a shard to become up to date if no leader is known, in seconds.
+
+If the shard does have a leader, that leader responds within this time.
 """
 _LEADER_WAIT_S: Final = 5.0
-"""Timeout for catching up with a shard whose leader is known, in seconds."""
+"""How long a backup waits for a shard to become up to date if its leader is known, in seconds."""
 
 
 class Backups:
-    """The handler of Backup. `directory` holds checkpoints and must be on the file system of the state."""
+    """The handler of the Backup RPC.
+
+    Temporary checkpoints are created in `directory`. They consist of hard links, so the directory must be on
+    the same file system as the peer's state.
+    """
 
     def __init__(self, context: ServiceContext, stores: KvStores, directory: Path) -> None:
         self._name = context.name
@@ -125,15 +131,23 @@ class Backups:
                 await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
     def _require_intact(self, only: ShardId) -> None:
-        """Raise `StateDamaged` if a requested shard is damaged, because a halted one would look empty."""
+        """Raise `StateDamaged` if the local replica of a shard to back up is damaged.
+
+        A damaged replica could otherwise be backed up as if it were empty. `only` is the shard to check, or 0
+        to check all shards.
+        """
         for shard, damage in self._host.damage().items():
             if only in (0, shard):
                 raise StateDamaged(f"this peer's replica of shard {shard} is damaged: {damage.error}")
 
     async def _catch_up(self) -> set[ShardId]:
-        """Try to apply all acknowledged writes, and return the non-task shards that are now up to date.
+        """Try to bring the local replica of every shard up to date before a backup.
 
-        A missing leader is not an error here. ``z4t`` reports it to the user.
+        A shard without a leader cannot be brought up to date, but does not cause an error. The backup
+        continues, and ``z4t`` warns the user.
+
+        Returns:
+            The IDs of the key-value shards that are now up to date.
 
         Raises:
             NotLeader: If this peer is not a member of a cluster.
@@ -193,7 +207,7 @@ class Backups:
 
 
 def used_shards(host: Host) -> list[ShardId]:
-    """Return the shards other than the task shard that have a non-empty replica on this peer.
+    """Return the IDs of the key-value shards for which this peer has a non-empty replica.
 
     Raises:
         NotLeader: If this peer is not a member of a cluster.
@@ -208,8 +222,9 @@ def _is_blank(machine: StateMachine) -> bool:
 
 
 def _parts(replicas: Mapping[ShardId, Path]) -> Iterator[bytes]:
-    """Yield the files of all checkpoints as encoded BackupPart messages, each file's name before its
-    content.
+    """Yield the files in the checkpoint directories `replicas` as encoded BackupPart messages.
+
+    For each file, a message with its name and size is followed by messages with its content.
     """
     for shard, directory in replicas.items():
         for path in sorted(directory.iterdir()):
@@ -221,9 +236,11 @@ def _parts(replicas: Mapping[ShardId, Path]) -> Iterator[bytes]:
 
 
 async def _send(parts: Iterator[bytes], context: Context) -> None:
-    """Write `parts` to the stream, throttled so that the event loop has over half its time for other work.
+    """Write the backup messages `parts` to the client's stream.
 
-    A thread reads the next part during each write, because waiting for the thread is slow on a busy loop.
+    Sending is throttled so that it takes less than half of the event loop's time. A thread reads the next
+    message while the current one is written, because waiting for a thread is slow when the event loop is
+    busy.
 
     Raises:
         CallError: DEADLINE_EXCEEDED if the client reads nothing for `_READ_TIMEOUT_S` seconds.

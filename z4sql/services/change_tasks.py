@@ -53,27 +53,39 @@ from z4sql.tasks.record import STATE_NAMES, State
 
 _IDS_PER_STEP: Final = 250
 _NO_TASK_ID: Final = format_id(0, 0)
-"""A valid ID that no task has. The state machine resolves a unique key, so that a retry is idempotent."""
+"""A well-formed task ID that no task has, used as a placeholder when a task is selected by unique key.
+
+The state machine looks up the key when it applies the command, which makes retries idempotent.
+"""
 _PART_S: Final = 1.0
-"""The time after which a bulk change responds if the caller accepts a partial result."""
+"""How long a bulk change runs before it returns a partial result, if the caller allows one, in seconds."""
 _FROM_START: Final = "start"
-"""The page token of a deletion, which continues with the first remaining task."""
+"""The page token that a partial namespace deletion returns.
+
+The token holds no position, because the next call simply starts with the first remaining task.
+"""
 RANGE_TIMEOUT_S: Final = 600.0
-"""The timeout of a bulk change if the caller sets no deadline."""
+"""Timeout for a bulk change of tasks if the caller sets no deadline, in seconds."""
 _RANGE_KINDS: Final = {kind.name.lower(): kind for kind in RangeKind}
 _KINDS: Final = {kind.name.lower(): kind for kind in ChangeKind}
 
 
 class _Step(NamedTuple):
-    """The result of one step of a bulk change."""
+    """The result of one step of a bulk change, which processes tasks a limited number at a time."""
 
     changed: int
     page_token: str
-    """The position from which another call can continue. It is empty if the call must not stop here."""
+    """The token with which a later call can resume after this step, or empty if resuming here is not
+    possible.
+    """
 
 
 class _BulkRun:
-    """Runs the steps of a bulk change, and stops in time to report the number of tasks in `count`."""
+    """Executes a bulk change of tasks step by step, and counts the affected tasks in `count`.
+
+    Execution stops shortly before the caller's deadline, so that the caller still learns how many tasks were
+    changed.
+    """
 
     def __init__(self, context: Context, *, allow_partial: bool, dry_run: bool = False) -> None:
         self.count = 0
@@ -82,7 +94,10 @@ class _BulkRun:
         self._verb = "counted" if dry_run else "changed"
 
     async def take_steps(self, steps: AsyncIterator[_Step]) -> str:
-        """Run `steps`, and return the token from which to continue, or an empty string at the end.
+        """Execute the steps of a bulk change until all are done or time runs out.
+
+        Returns:
+            A page token with which the client can resume, or an empty string if the change is complete.
 
         Raises:
             CallError: If a step fails, or if time runs out and the caller accepts no partial result.
@@ -257,7 +272,10 @@ class TaskChanges:
     async def _change_range(
         self, lo: bytes, hi: bytes, kind: RangeKind, states: frozenset[State], context: Context
     ) -> AsyncIterator[_Step]:
-        """Change the tasks in a key range, with one bounded command per step."""
+        """Change the tasks whose keys are between `lo` and `hi`, and yield the result of each log command.
+
+        Each command processes a limited number of tasks.
+        """
         task_key: bytes | None = lo
         while task_key is not None:
             step = RangeChange(task_key, hi, kind, states, MAX_RANGE_LIMIT)
@@ -304,7 +322,9 @@ class TaskChanges:
     async def _count(
         self, request: pb.ChangeTasksRequest, from_us: int, to_us: int, states: frozenset[State]
     ) -> AsyncIterator[_Step]:
-        """Count the tasks in the range that are in one of `states`, with one page per step."""
+        """Count the tasks that a bulk change would affect, for a dry run. Yield one count per page of
+        tasks.
+        """
         after = request.page_token or None
         while True:
             page = self._open_reader().page(

@@ -44,11 +44,17 @@ from z4sql.tasks.record import (
 MAX_DELIVERIES_PER_MESSAGE: Final = 128
 MAX_OUTCOMES_PER_MESSAGE: Final = 500
 MESSAGE_BYTES: Final = 1 << 20
-"""The target size of a response. The task that reaches it is the last one in the message."""
+"""Target size of one ConsumeResponse, in bytes. A response can exceed this size by at most one task."""
 MAX_PENDING_SETTLEMENTS: Final = 20_000
-"""The number of pending or unsent settlements at which the server stops reading from the consumer."""
+"""Maximum number of unconfirmed acks, nacks and lease extensions per consumer.
+
+At this limit, the server stops reading from the consumer's stream.
+"""
 MAX_PENDING_RESULT_BYTES: Final = 8 << 20
-"""The size of pending results at which the server stops reading from the consumer."""
+"""Maximum total size of the task results in a consumer's unconfirmed acks, in bytes.
+
+At this limit, the server stops reading from the consumer's stream.
+"""
 MIN_SESSION_BYTES: Final = 16
 MAX_SESSION_BYTES: Final = 64
 _STARTS_PER_STEP: Final = 500
@@ -58,7 +64,9 @@ _NACKS: Final = {"dead": SettleKind.DEAD, "release": SettleKind.RELEASE, "snooze
 
 
 class ConsumeService:
-    """The handler of Consume, which runs a `ConsumeStream` on the leader and relays it on a follower."""
+    """The handler of the Consume RPC. The leader serves the stream, and a follower relays it to the
+    leader.
+    """
 
     def __init__(self, context: ServiceContext, dispatcher: Dispatcher) -> None:
         self._forwarding = context.forwarding
@@ -79,7 +87,9 @@ class ConsumeService:
 
 
 class ConsumeStream:
-    """One Consume call on the leader, which connects the gRPC stream to a consumer of the dispatcher."""
+    """Serves one Consume stream on the leader, by registering the client as a consumer with the
+    dispatcher.
+    """
 
     def __init__(
         self,
@@ -107,16 +117,19 @@ class ConsumeStream:
         self._has_capacity = asyncio.Event()
         self._has_capacity.set()
         self._settled: deque[bytes] = deque()
-        """The unsent settlement results, each encoded as a field of a ConsumeResponse."""
+        """The outcomes of acks, nacks and extensions that have not been sent to the client yet.
+
+        Each is already encoded as a field of a ConsumeResponse.
+        """
         self._pending = 0
         self._pending_result_bytes = 0
 
     async def run(self) -> None:
-        """Serve the stream until the client closes its side and all of its settlements are confirmed.
+        """Serve the stream until the client has stopped sending and all of its acks and nacks are confirmed.
 
         Raises:
-            CallError: If a message is invalid, the session is taken over, or this peer stops being the
-                leader.
+            CallError: If a message is invalid, a newer stream takes over the session, or this peer stops
+                being the leader.
         """
         data = await self._context.read()
         if not isinstance(data, bytes):
@@ -151,7 +164,7 @@ class ConsumeStream:
             await self._has_capacity.wait()
 
     async def _process_message(self, consumer: Consumer, request: pb.ConsumeRequest) -> None:
-        """Process one message of the consumer, yielding to the event loop whenever `SLICE_S` has passed."""
+        """Process one message from the consumer, yielding to the event loop every `SLICE_S` seconds."""
         if len(request.acks) + len(request.nacks) + len(request.extensions) > MAX_SETTLEMENTS:
             raise invalid(
                 "acks",
@@ -178,9 +191,11 @@ class ConsumeStream:
     def _settle_others(
         self, consumer: Consumer, request: pb.ConsumeRequest, *, has_acks: bool
     ) -> Iterator[None]:
-        """Process all but the plain acks of the consumer's own leases, and yield before each item.
+        """Process the items in `request` that the fast path for simple acks does not handle.
 
-        An item can take milliseconds, because a token that the leader does not know is looked up in the log.
+        These are nacks, lease extensions, acks that carry a result, and acks of leases that `consumer` does
+        not hold. The generator yields before each item so that the caller can pause. An item can take
+        milliseconds, because an unknown lease token has to be looked up in the log.
         """
         held = consumer.held
         for ack in (
@@ -310,7 +325,10 @@ class ConsumeStream:
         self._end.wake.set()
 
     async def _write(self, consumer: Consumer) -> None:
-        """Send deliveries and settlement results until the client has finished and no result is pending."""
+        """Send tasks and the outcomes of acks, nacks and extensions to the client.
+
+        Return once the client has stopped sending and every outcome has been sent.
+        """
         while True:
             self._end.wake.clear()
             while consumer.has_ready or self._settled or consumer.has_new_revocation:
@@ -374,17 +392,21 @@ def register_consumer(
 
 
 def check_session(session: bytes, field: str) -> None:
-    """Validate the length of a session ID, which must be long enough to be unique.
+    """Check that a session ID is either empty or of a valid length.
 
     Raises:
-        CallError: INVALID_ARGUMENT for `field` if the ID is too short or too long. An empty ID is valid.
+        CallError: INVALID_ARGUMENT for the request field `field` if the ID is too short or too long.
     """
     if session and not MIN_SESSION_BYTES <= len(session) <= MAX_SESSION_BYTES:
         raise invalid(field, f"must be {MIN_SESSION_BYTES} to {MAX_SESSION_BYTES} bytes long")
 
 
 def _claim(start: pb.ConsumeStart) -> SessionClaim:
-    """Return the session and leases that a consumer resumes, or raise `CallError` if they are invalid."""
+    """Extract from `start` the session and leases that a reconnecting consumer wants to resume.
+
+    Raises:
+        CallError: If the session or the leases are invalid.
+    """
     check_session(start.session, "start.session")
     if start.session and not start.session_stream:
         raise invalid(
@@ -409,7 +431,11 @@ def _session_taken_over() -> CallError:
 
 
 class StreamEnd:
-    """Wakes the writer of a stream when it has work, and tracks whether the stream must close."""
+    """Receives the dispatcher's notifications for one consumer stream.
+
+    This object wakes the stream's writer when there is something to send, and tracks whether the stream must
+    close.
+    """
 
     def __init__(self) -> None:
         self.wake = asyncio.Event()
@@ -420,14 +446,19 @@ class StreamEnd:
         self.wake.set()
 
     def on_lost(self, lease: TaskLease) -> None:
-        """Do nothing. The task counts against the client's credit until the client settles it."""
+        """Ignore the loss of a lease.
+
+        The task continues to count against the client's prefetch limit until the client acks or nacks it.
+        """
 
     def on_closed(self, reason: CloseReason) -> None:
         self._closing = reason
         self.wake.set()
 
     def track_reader(self, reading: asyncio.Task[None]) -> None:
-        """Treat the completion of `reading` as the end of the client's input."""
+        """Watch `reading`, the task that reads the client's messages, to detect when the client stops
+        sending.
+        """
         self._reading = reading
         reading.add_done_callback(self._on_read)
 

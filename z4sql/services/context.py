@@ -15,23 +15,27 @@ from z4sql.tasks.commands import CommandBuilder
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class ServiceContext:
-    """The first constructor argument of a service. Rarely used components are passed separately."""
+    """The components of a peer that most RPC services need, such as the Raft host and the local state.
+
+    Each service receives this object as its first constructor argument. Components that few services need are
+    passed separately.
+    """
 
     name: str
     """The ID of this peer."""
     host: Host
-    """Runs this peer's Raft replicas."""
+    """The Raft host, which runs this peer's replicas of all shards."""
     state: PeerState
-    """Reads the local replica of the task shard."""
+    """The accessor for this peer's replica of the task shard."""
     clock: ClusterClock
     builder: CommandBuilder
-    """Encodes commands for the task shard. Only the leader may build commands."""
+    """The encoder of log commands for the task shard. Only the leader may use it."""
     leadership: Leadership
-    """Tracks the leader and owns the channels to the other peers."""
+    """The component that tracks the current leader and owns the gRPC channels to the other peers."""
     forwarding: Forwarding
-    """Forwards a call to the leader, or commits a command if this peer is the leader."""
+    """The component that forwards calls to the leader, or commits commands if this peer is the leader."""
     registry: Registry
-    """Holds the tags of the peers and the placement of the shards."""
+    """The cluster registry, which records the tags of each peer and the placement of each shard."""
     reports: MemberReports
-    """Holds the members' latest reports and decides whether there is disk space for a write."""
+    """The members' latest status reports, which determine whether there is enough disk space for a write."""
     metrics: Metrics

@@ -36,25 +36,29 @@ from z4sql.tasks.model import (
 T = TypeVar("T")
 
 STREAMS_WINDOW: Final = 768
-"""The maximum number of streamed creates in flight on all streams, beyond which backpressure applies.
+"""Maximum number of task creation requests in flight on all streams together.
 
-It also bounds the number of creates that a unary create waits for while streams saturate the peer.
+At this limit, the peer applies backpressure to the streams. The limit also bounds how many requests can be
+queued ahead of a unary CreateTask call.
 """
 MAX_CREATE_BUFFER_BYTES = 256 << 20
-"""The memory limit for batches and streamed creates in flight, including their unread responses."""
+"""Maximum memory for batched and streamed task creation requests and their unread responses, in bytes."""
 _STREAM_BATCHES: Final = 8
 _CLOSE_TIMEOUT_S: Final = 0.1
 _UNREAD: Final = pb.CreateTaskRequest()
 
 
 class StreamItems(NamedTuple):
-    """The item format of a create stream. `method` is the label under which its tasks are counted."""
+    """Describes the message format of a streaming RPC that creates tasks.
+
+    `method` is the name under which the created tasks are counted in the metrics.
+    """
 
     method: str
     request_of: Callable[[bytes], bytes] = lambda data: data
-    """Converts an encoded item to an encoded CreateTaskRequest."""
+    """A function that converts one encoded message of the stream to an encoded CreateTaskRequest."""
     error_of: Callable[[CallError], CallError] = lambda error: error
-    """Converts an error so that it uses the field names of the item."""
+    """A function that rewrites an error so that it uses the field names of the stream's request type."""
 
 
 class TaskCreates:
@@ -69,7 +73,7 @@ class TaskCreates:
         on_stream: Callable[[Context], Callable[[str], None]],
         clock_us: Callable[[], int],
     ) -> None:
-        """Initialize the handlers. They take callbacks because they are on the hot path.
+        """Initialize the handlers.
 
         Args:
             creator: Commits the tasks, locally or through the leader.
@@ -146,7 +150,10 @@ class TaskCreates:
         await self.create_stream(context, StreamItems("CreateTaskStream"))
 
     async def create_stream(self, context: Context, items: StreamItems) -> None:
-        """Serve a stream of creates, responding in request order. An invalid item does not close it."""
+        """Create a task for each message of a stream, and send the responses in request order.
+
+        An invalid message gets an error response and does not close the stream.
+        """
         on_result = self._on_stream(context)
 
         def created(namespace: str) -> None:
@@ -158,10 +165,11 @@ class TaskCreates:
 
     @asynccontextmanager
     async def _open_responses(self, window: Window) -> AsyncIterator[OrderedResponses]:
-        """Provide the response queue of one stream.
+        """Create the response queue for one stream, and release its memory when the block exits.
 
         Raises:
-            CallError: If memory is exhausted and this stream has left its responses unread the longest.
+            CallError: If the peer runs out of buffer memory and aborts this stream because its client is the
+                slowest to read responses.
         """
         with self._memory.holder() as holder:
             async with holder.evictable(_evicted_error()):
@@ -245,7 +253,10 @@ class TaskCreates:
     async def _read_batches(
         self, context: Context, responses: OrderedResponses, batches: set[asyncio.Task[None]]
     ) -> None:
-        """Start each received batch and track it in `batches`. Started batches outlive this method."""
+        """Read batches from the stream, and start an asyncio task to execute each one.
+
+        Running tasks are tracked in `batches`, and continue after this method returns.
+        """
 
         def ended(batch: asyncio.Task[None]) -> None:
             batches.discard(batch)
@@ -296,9 +307,10 @@ def _evicted_error() -> CallError:
 
 
 async def _wait_until_deadline(work: Awaitable[T], context: Context) -> T:
-    """Wait for `work` until shortly after the deadline of the call.
+    """Await `work`, and raise an "outcome unknown" error if it runs too far past the call's deadline.
 
-    The grace period lets the operation report its own timeout, which can state that nothing was written.
+    The short grace period gives `work` time to raise its own timeout error. That error is more useful,
+    because it may guarantee that nothing was written.
     """
     try:
         async with asyncio.timeout(time_left_s(context) + _CLOSE_TIMEOUT_S):

@@ -26,7 +26,7 @@ from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import CallHeaders, Context, Methods
 
 _ADMIN: Final = "/z4.Admin/"
-"""Path prefix of the calls that are never rejected, so that faults can still be inspected and cleared."""
+"""Path prefix of the Admin RPCs. Injected faults never reject them, so that faults can always be cleared."""
 _REMIND_S: Final = 60.0
 _MAX_DELAY_MS: Final = 60_000
 _OTHERS: Final = "all other peers"
@@ -35,7 +35,10 @@ _log = structlog.get_logger()
 
 
 class FaultSwitches:
-    """The handler of SetFaults and the faults that are active on this peer. `is_enabled` enables it."""
+    """Handles the SetFaults RPC, and tracks the faults that have been injected into this peer for testing.
+
+    Faults can be injected into this peer only if `is_enabled` is True.
+    """
 
     def __init__(self, host: Host, state: PeerState, leadership: Leadership, *, is_enabled: bool) -> None:
         self._host = host
@@ -44,7 +47,9 @@ class FaultSwitches:
         self._name = host.config.name
         self._is_enabled = is_enabled
         self._links: dict[str, str] = {}
-        """The description of each faulty link, by the ID of the other peer."""
+        """A description of the network fault injected between this peer and each other peer, keyed by peer
+        ID.
+        """
         self._rejects_clients = False
         self._reminder: asyncio.TimerHandle | None = None
         self._methods: Methods
@@ -156,7 +161,9 @@ class FaultSwitches:
             _log.warning("faults_cleared", peer=self._name)
 
     def _log_periodically(self) -> None:
-        """Log the active faults now and every minute, so that operators do not search for another cause."""
+        """Log the active faults now and every minute, so that operators do not mistake them for real
+        failures.
+        """
         _log.warning(
             "faults_injected", peer=self._name, faults=list(self.describe()), remedy="z4t fault clear"
         )

@@ -46,14 +46,17 @@ KEY_CHANGED: Final = "KEY_CHANGED"
 _LIMIT: Final = 100
 _PAUSE_S: Final = 0.03
 _FORWARD_PAUSE_S: Final = 0.2
-"""Delay before a retry after querying a peer that knows of no leader either, in seconds."""
+"""Delay before retrying a forwarded call if the other peer does not know the leader either, in seconds."""
 _FOR_HERE: Final = "1"
 _FOR_LEADER: Final = "leader"
-"""Value of the forwarding header that lets the receiver forward the call once more, to the leader it
-knows.
+"""Value of the `FORWARDED` header for a call that is sent to a peer that may not be the leader.
+
+This value permits the receiving peer to forward the call once more, to the leader.
 """
 _ATTEMPT_TIMEOUT_S: Final = 2.0
-"""Timeout for one forwarded attempt, in seconds. It leaves time to try another peer."""
+"""Timeout for one attempt to forward a call, in seconds. The value is short to leave time for another
+peer.
+"""
 
 Answer = Callable[[KvShard, float], Awaitable[Message]]
 """An operation on a store. It takes the store and a timeout in seconds, and returns the response."""
@@ -295,7 +298,10 @@ def _is_forwarded_to_leader(context: Context) -> bool:
 
 
 async def _forward(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: float, target: str) -> bytes:
-    """Forward a call to another peer. `target` is `_FOR_HERE` or `_FOR_LEADER`.
+    """Forward a unary call over the channel `other`, and return the encoded response.
+
+    `target` is `_FOR_HERE` if the receiving peer must execute the call itself, or `_FOR_LEADER` if that peer
+    may forward the call to the leader.
 
     Raises:
         CallError: The error that the other peer returned.
@@ -369,7 +375,10 @@ def _assign_request_id(
     request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest | pb.EndLeaseRequest,
     command: kv.Command,
 ) -> None:
-    """Give `request` and `command` the same request ID, so that a retry is recognized on any peer."""
+    """Generate a request ID if `request` has none, and copy the ID to `command`.
+
+    The ID ensures that the write is applied only once, even if it is retried through another peer.
+    """
     request.request_id = request.request_id or secrets.token_hex(8)
     command.request_id = request.request_id.encode()
 

@@ -29,7 +29,9 @@ from z4sql.services.read_tasks import MAX_WAIT_MS, RESPONSE_MARGIN_S
 
 MAX_TASKS: Final = 1_000
 _POLL_S: Final = 0.1
-"""Minimum wait of a Lease call, in seconds. The dispatcher needs a moment to find due tasks."""
+"""Minimum time that a Lease call waits for tasks, in seconds, so that the dispatcher has time to find
+some.
+"""
 
 
 class Leasing:
@@ -98,9 +100,10 @@ class Leasing:
     async def _wait_for_deliveries(
         self, consumer: Consumer, end: StreamEnd, wait_s: float
     ) -> Sequence[Delivery]:
-        """Wait up to `wait_s` for tasks to be leased to `consumer`, and return them.
+        """Wait up to `wait_s` seconds for tasks to be leased to `consumer`, and return those tasks.
 
-        A revocation ends the wait early. A lease that is being committed at that time is still awaited.
+        The wait stops early if one of the consumer's leases is revoked. If a new lease is being committed
+        when the wait would stop, this method waits for that commit.
 
         Raises:
             CallError: If the dispatcher closes the consumer.
@@ -148,7 +151,10 @@ class Leasing:
 
 
 class _OneMessage:
-    """A stream context that supplies one request and collects the settlement results in `answer`."""
+    """A stand-in for a gRPC stream, which lets the unary Settle RPC reuse the code of the Consume stream.
+
+    It supplies a single request, and collects the responses in `answer`.
+    """
 
     def __init__(self, message: pb.ConsumeRequest, context: Context) -> None:
         self.answer = pb.SettleResponse()

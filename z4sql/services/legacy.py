@@ -1,8 +1,11 @@
 """The RPCs of the original Go API: GetTaskStream, Pull, Push, PushStream, Get and Delete.
 
-Their delivery streams carry bare tasks, so the server manages the credit and acks refer to task IDs. In the
-form without acks, the server acks each task after writing it, and tasks in flight are lost if the client
-disconnects. In the form with acks, a task is redelivered if its lease expires before the ack.
+The delivery streams of this API carry tasks without lease tokens. The server therefore handles flow control,
+and acks refer to task IDs.
+
+A client chooses whether to send acks. If it does, a task is redelivered when its lease expires before the
+ack. If it does not, the server acks each task after sending it, and tasks in flight are lost if the client
+disconnects.
 """
 
 from __future__ import annotations
@@ -43,7 +46,10 @@ MAX_OPEN_TASKS: Final = 256
 """The maximum number of unacknowledged tasks on one stream."""
 _PUSH_FIELDS: Final = {"namespace": "queue", "deliver_at": "schedule_time"}
 NextAck = Callable[[], Awaitable[tuple[str, str] | None]]
-"""Waits for the next ack and returns its namespace and task ID, or None at the end of the stream."""
+"""A function that waits for the client's next ack.
+
+The function returns the namespace and ID of the acknowledged task, or None at the end of the stream.
+"""
 
 _log = structlog.get_logger()
 
@@ -182,11 +188,11 @@ class LegacyQueue:
 
 
 def get_queue(context: CallHeaders) -> str | None:
-    """Return the namespace in the metadata of a call, or None if there is none.
+    """Return the namespace that the gRPC metadata of a call specifies, or None if it specifies none.
 
     Raises:
-        CallError: INVALID_ARGUMENT if there are several, or if the name is not printable ASCII and so cannot
-            be forwarded to the leader.
+        CallError: INVALID_ARGUMENT if the metadata has several namespaces, or if the name is not printable
+            ASCII and so cannot be forwarded to the leader.
     """
     found = [value for key, value in context.invocation_metadata() or () if key in NAMESPACE_KEYS]
     if not found:
@@ -203,7 +209,11 @@ def get_queue(context: CallHeaders) -> str | None:
 
 
 def to_create_request(request: pb.PushTaskRequest, namespace: str | None) -> pb.CreateTaskRequest:
-    """Convert a push to a create. `namespace` comes from the metadata and applies if ``queue`` is empty."""
+    """Convert a legacy PushTaskRequest to the equivalent CreateTaskRequest.
+
+    `namespace` is the namespace from the call's metadata. It is used if the request's ``queue`` field is
+    empty.
+    """
     created = pb.CreateTaskRequest(
         request_id=request.request_id,
         namespace=request.queue or namespace or "",
@@ -217,7 +227,9 @@ def to_create_request(request: pb.PushTaskRequest, namespace: str | None) -> pb.
 
 
 def _push_error(error: CallError) -> CallError:
-    """Rename the field in the error of a create to its counterpart in PushTaskRequest."""
+    """Rewrite an error about a CreateTaskRequest field so that it names the matching PushTaskRequest
+    field.
+    """
     field = _PUSH_FIELDS.get(error.field)
     return error if field is None else invalid(field, error.message.removeprefix(f"{error.field}: "))
 
@@ -316,7 +328,10 @@ class TaskStream:
         self._end.on_closed(reason)
 
     def on_lost(self, lease: TaskLease) -> None:
-        """Restore the credit of an expired lease. The task is redelivered to this or another consumer."""
+        """Free the stream's capacity for one more task when `lease` expires without an ack.
+
+        The expired task is redelivered to this or another consumer.
+        """
         if self._open.get(lease.task_id) == lease.token:
             del self._open[lease.task_id]
         self._consumer.add_credit(1)

@@ -34,14 +34,15 @@ from z4sql.tasks.record import State
 Row = dict[str, object]
 _TIMEOUT_S: Final = 2.0
 _APPLIED_TIMEOUT_S: Final = 0.5
-"""Timeout for querying a member's applied index, in seconds. A member that is down must not delay the
-table.
+"""Timeout for querying a member's applied log index, in seconds.
+
+The timeout is short so that an unreachable member does not delay queries of the ``members`` table.
 """
 _TABLES: Final = ("members", "consumers", "leases")
 _MAX_CONSUMER_ROWS: Final = 20_000
 _NAMES_PER_STEP: Final = 25
 _MAX_RESPONSE_BYTES: Final = 4_000_000
-"""The size of rows that fits into the 4 MiB that gRPC clients accept by default."""
+"""Maximum size of the rows in one response, in bytes. It is below gRPC's default message limit of 4 MiB."""
 _MAX_LEASES: Final = 5_000
 _LEASES_PER_STEP: Final = 250
 """Number of leases read before yielding to the event loop, so that the leader keeps delivering tasks."""
@@ -116,7 +117,9 @@ class LiveTables:
         return rows
 
     async def _with_applied(self, row: Row) -> Row:
-        """Return `row` with the member's applied index added, which only that member knows."""
+        """Add a member's applied log index to its `row` of the ``members`` table, querying the member if
+        needed.
+        """
         address = row["service_address"]
         applied: int | None = None
         if row["id"] == self._name:

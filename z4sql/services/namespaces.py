@@ -41,9 +41,15 @@ from z4sql.times import format_rate, parse_rate
 PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 1_000
 _MEASURING_S: Final = 1.0
-"""How long SetQuota measures existing tasks before it leaves the rest to the leader's background job."""
+"""How long SetQuota spends computing the current usage of a new quota, in seconds.
+
+If the computation takes longer, a background job on the leader completes it.
+"""
 MAX_ATOMIC_MATCHES: Final = 1_000
-"""The number of namespaces that one command changes. A pattern with more matches is applied in steps."""
+"""Maximum number of namespaces whose settings one log command changes.
+
+If a namespace pattern has more matches, the change is split into several commands and is not atomic.
+"""
 _NAMES_PER_STEP: Final = 2_000
 _MESSAGES_PER_STEP: Final = 50
 _SETTINGS: Final = tuple(name for name in SettingsChange.__slots__ if name != "paused_until_us")
@@ -121,7 +127,10 @@ class Namespaces:
         return self._message(name, settings).SerializeToString()
 
     def _normalize_rate_limits(self, request: _LimitRequest, *suffixes: str) -> None:
-        """Rewrite the rate limits with these field suffixes so that every leader understands them.
+        """Convert the rate limit fields of `request` to a form that a leader on the previous release accepts.
+
+        Each of `suffixes` selects the fields ``rate_limit<suffix>`` and ``burst<suffix>``. The request is
+        modified in place.
 
         Raises:
             CallError: If a rate is invalid, or if a burst is set before cluster version 4.
@@ -164,7 +173,7 @@ class Namespaces:
         return [name async for names in self._scan_names() for name in names if name.startswith(prefix)]
 
     async def _scan_names(self) -> AsyncIterator[list[str]]:
-        """Yield the names of all namespaces, one batch per loop iteration."""
+        """Yield the names of all namespaces in batches, letting the event loop run between batches."""
         after = ""
         while names := require_open(self._state.reader()).namespace_names(after, _NAMES_PER_STEP):
             yield names
@@ -242,7 +251,11 @@ class Namespaces:
         return pb.Quota(namespace=name).SerializeToString()
 
     async def list_quotas(self, data: bytes, context: Context) -> bytes:
-        """Return the quotas that apply to one namespace, or a page of all that the caller may read."""
+        """Handle ListQuotas.
+
+        If the request names a namespace, return the quotas that apply to that namespace. Otherwise, return
+        one page of the quotas that the caller may read.
+        """
         request = parse(pb.ListQuotasRequest, data)
         if request.page_size > MAX_PAGE_SIZE:
             raise invalid("page_size", f"must not exceed {MAX_PAGE_SIZE}")
@@ -337,10 +350,12 @@ def _quota_message(quota: Quota) -> pb.Quota:
 
 
 def _convert_rate_text(request: _LimitRequest, field: str) -> None:
-    """Replace the text form of the rate `field` with the number, if `request` has one. Empty text means 0.
+    """Parse the request's ``<field>_text`` string, if present, and store it as a number in `field`.
+
+    The string is a rate limit. An empty string is converted to 0.
 
     Raises:
-        CallError: INVALID_ARGUMENT if the text is not a rate, or if the request has both forms.
+        CallError: INVALID_ARGUMENT if the string is not a valid rate, or if the request sets both fields.
     """
     text_field = f"{field}_text"
     if not request.HasField(text_field):

@@ -1,4 +1,4 @@
-"""The Admin RPCs that control which peers vote and lead, and that report the planned placement steps."""
+"""The Admin RPCs that control which peers are voters and leaders, and that report planned replica changes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,9 @@ class PlacementCalls:
         methods.unary(Rpc.SET_PLACEMENT, self.set_placement)
 
     async def get_plan(self, data: bytes, context: Context) -> bytes:
-        """Return the placement steps that the leader plans to take, and any obstacles to them."""
+        """Return the replica and leadership changes that the leader plans, and any problems that block
+        them.
+        """
         parse(pb.GetPlanRequest, data)
         forwarded_response = await self._forwarding.unary(Rpc.GET_PLAN, data, context)
         if forwarded_response is not None:
@@ -85,7 +87,10 @@ class PlacementCalls:
         ).SerializeToString()
 
     async def drain_member(self, data: bytes, context: Context) -> bytes:
-        """Mark a peer as draining so that its roles move to other peers, or undo that."""
+        """Mark a peer as draining, or remove that mark.
+
+        A draining peer hands its Raft roles over to other peers.
+        """
         request = parse(pb.DrainMemberRequest, data)
         forwarded_response = await self._forwarding.unary(Rpc.DRAIN_MEMBER, data, context)
         if forwarded_response is not None:

@@ -35,9 +35,9 @@ PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 1_000
 MAX_PAYLOADS_PER_PAGE: Final = 64
 MAX_WAIT_MS: Final = 60_000
-"""The maximum duration of a long poll. Proxies tend to close calls that take longer."""
+"""Maximum duration of a long poll, in milliseconds. Proxies tend to close calls that take longer."""
 RESPONSE_MARGIN_S: Final = 0.25
-"""How long before the caller's deadline a long poll responds."""
+"""How long before the caller's deadline a long poll returns, in seconds, so that the response is in time."""
 _MIN_POLL_S: Final = 0.01
 _MAX_POLL_S: Final = 1.0
 _WAIT_SHARE: Final = 0.1
@@ -135,7 +135,11 @@ class TaskReads:
 
 
 def poll_interval_s(waited_s: float, waiting: int) -> float:
-    """Return the next polling interval of a WaitTask call, given that `waiting` such calls are open."""
+    """Return how many seconds a WaitTask call sleeps before it checks its task again.
+
+    The interval grows with `waited_s`, the time that the call has already waited, and with `waiting`, the
+    number of open WaitTask calls.
+    """
     return max(min(max(waited_s * _WAIT_SHARE, _MIN_POLL_S), _MAX_POLL_S), waiting / _POLLS_PER_SECOND)
 
 
@@ -189,9 +193,10 @@ def task_not_found(request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> CallErr
 
 
 def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
-    """Describe the limit that prevents a due task from starting, or return an empty string.
+    """Describe the limit that prevents a due task from starting, or return an empty string if none does.
 
-    `now_us` is monotonic cluster time. A rate limit blocks the task only until the next permitted start.
+    `now_us` is the current monotonic cluster time, which determines whether a rate limit still blocks the
+    task.
     """
     settings = reader.settings(task.namespace) or NamespaceSettings()
     if (lane := reader.lane_of(task)) is not None:

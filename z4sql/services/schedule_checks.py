@@ -1,7 +1,7 @@
-"""Rejects schedules that are well-formed but cannot do what they appear to say.
+"""Rejects schedules that are syntactically valid but almost certainly do not do what the user intended.
 
-Only the settings that a request changes are checked. A stored schedule therefore keeps running, and its
-application can still set it at every startup.
+Only the settings that a request changes are checked. An existing schedule therefore keeps running, and an
+application can still resubmit it unchanged at every startup.
 """
 
 from __future__ import annotations
@@ -26,17 +26,21 @@ _FIELDS: Final = (
     (Field.MONTH, "month", 12, ""),
     (Field.DOW, "weekday", 7, "d"),
 )
-"""For each cron field: its parser, its name, its number of values and its unit as a duration, if any."""
+"""The fields of a cron expression.
+
+Each entry holds the field's parser, its name, its number of possible values, and its duration unit (such as
+``m``) if it has one.
+"""
 _LEAP_YEAR: Final = 2000
 _SAMPLED_OCCURRENCES: Final = 25
 
 
 def check_intent(plan: pb.Schedule, previous: pb.Schedule | None, now_us: int) -> None:
-    """Check the settings in which a valid plan differs from the stored one.
+    """Reject new or changed schedule settings that are valid but almost certainly a mistake.
 
     Args:
-        plan: The result of `validate_plan`.
-        previous: The stored plan, or None if the schedule is new.
+        plan: The requested schedule definition, as returned by `validate_plan`.
+        previous: The stored definition, or None if the schedule is new. Unchanged settings are not checked.
         now_us: The current wall-clock time.
 
     Raises:
@@ -55,7 +59,7 @@ def check_intent(plan: pb.Schedule, previous: pb.Schedule | None, now_us: int) -
 
 
 def _check_steps(fields: list[str]) -> None:
-    """Reject a step that does not produce the interval that it names."""
+    """Reject a cron step value (``*/N``) that would not actually run the schedule every N units."""
     for text, (parser, name, size, unit) in zip(fields, _FIELDS, strict=True):
         for term in text.split(","):
             values, _, step_text = term.partition("/")
@@ -80,7 +84,11 @@ def _check_steps(fields: list[str]) -> None:
 
 
 def _check_days(day: str, month: str, weekday: str) -> None:
-    """Reject days and months that are named but never match, and days that appear to restrict a weekday."""
+    """Reject misleading day and month fields in a cron expression.
+
+    One example is a date that never occurs, such as February 30. Another is a day of the month that looks as
+    if it restricted the day of the week.
+    """
     named_days = [int(term) for term in day.split(",") if term.isdecimal()]
     named_months = [Field.MONTH.int(term) for term in month.split(",") if term.isalnum()]
     lengths = {n: monthrange(_LEAP_YEAR, n)[1] for n in Field.MONTH.parse(month) if isinstance(n, int)}
@@ -101,7 +109,7 @@ def _check_days(day: str, month: str, weekday: str) -> None:
 
 
 def _check_jitter(plan: pb.Schedule, now_us: int) -> None:
-    """Reject a jitter that could delay a task past the next occurrence."""
+    """Reject a schedule whose random delay (jitter) is longer than the interval between two of its runs."""
     # UTC, because a day that daylight saving time shortens should not affect the result.
     calendar, times = Calendar(pb.Schedule(cron=plan.cron, every_ms=plan.every_ms)), [now_us]
     while len(times) <= _SAMPLED_OCCURRENCES and (next_us := calendar.after(times[-1])) is not None:

@@ -40,11 +40,11 @@ from z4sql.tasks.schedules import (
 PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 1_000
 _PAGE_BYTES: Final = 2 << 20
-"""A page ends with the schedule that reaches this size."""
+"""Target size of one page of schedules, in bytes. A page can exceed this size by at most one schedule."""
 _SLICE_S: Final = 0.004
-"""The time that listing may take in one iteration of the event loop."""
+"""How long ListSchedules may run before it yields to the event loop, in seconds."""
 _MAX_CATCH_UP_COMMANDS: Final = 3
-"""The number of commands that a change spends on due tasks before it goes ahead."""
+"""Maximum number of log commands used to create a schedule's overdue tasks before the schedule is changed."""
 _NEXT_TIMES: Final = 5
 _PLANNED: Final = (
     *("cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up"),
@@ -63,7 +63,10 @@ class Schedules:
         self._reports = context.reports
         self._commands = ScheduleCommands(context.builder)
         self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
-        """One lock per schedule, because each change starts from the result of the previous one."""
+        """One lock per schedule.
+
+        Changes are serialized because each one reads the result of the previous one.
+        """
 
     def register(self, methods: Methods) -> None:
         methods.unary(Rpc.SET_SCHEDULE, self.set)
@@ -164,7 +167,11 @@ class Schedules:
     async def _store(
         self, namespace: str, name: str, plan: command_pb2.Schedule, now_us: int, context: Context
     ) -> None:
-        """Store a plan. A backlog is kept if the times stay the same, and dropped otherwise."""
+        """Commit the schedule definition `plan` under `namespace` and `name`.
+
+        If the existing schedule has overdue runs, they are kept if `plan` has the same run times, and dropped
+        otherwise.
+        """
         previous = self._read(namespace, name)
         keep_next = previous is not None and previous.is_due(now_us) and has_same_times(plan, previous.plan)
         if previous is not None and keep_next and self._builder.cluster_version() < 4:
@@ -200,11 +207,13 @@ class Schedules:
         return created.ids[0]
 
     async def _create_overdue_tasks(self, namespace: str, name: str, context: Context) -> int:
-        """Create the due tasks of a schedule before it changes, unless it is failing or has a large backlog.
+        """Create the tasks for a schedule's overdue runs, in preparation for changing the schedule.
+
+        Some runs may remain overdue if the schedule is failing or is very far behind.
 
         Returns:
-            The cluster time from which the change continues. The caller must propose the change without
-            yielding to the event loop, so that no occurrence is repeated or skipped.
+            The cluster time at which the change takes effect. The caller must propose the change without
+            yielding to the event loop, so that no run is repeated or skipped.
         """
         for _ in range(_MAX_CATCH_UP_COMMANDS):
             now_us, schedule = self._commands.clock_us(), self._read(namespace, name)

@@ -103,10 +103,12 @@ class ShardCalls:
         return Empty().SerializeToString()
 
     async def _find_hosts(self, desired: DesiredShard) -> None:
-        """Wait until some peer can host a replica. A new leader may not have contacted its peers yet.
+        """Wait until at least one peer is eligible to host a replica of the shard `desired`.
+
+        Waiting is necessary because a newly elected leader may not have contacted the other peers yet.
 
         Raises:
-            CallError: FAILED_PRECONDITION if no peer is suitable.
+            CallError: FAILED_PRECONDITION if no peer becomes eligible.
         """
         for _ in range(_MAX_POLLS):
             if self._reconciler.count_eligible_hosts(desired):
@@ -254,10 +256,11 @@ def _no_eligible_peer(desired: DesiredShard) -> CallError:
 def _add_replica(
     desired: DesiredShard, name: str, host: DesiredHost, placement: ShardPlacement, *, is_reader: bool
 ) -> DesiredShard:
-    """Return `desired` with an additional replica on the peer `name`.
+    """Return a copy of the shard configuration `desired` that has an additional replica on the peer `name`.
 
     Raises:
-        CallError: If the peer already has a conflicting replica or is not allowed to have this one.
+        CallError: If the peer already has a replica with another role, or is not allowed to host this
+            replica.
     """
     if name in desired.readers | desired.voters:
         if (name in desired.readers) == is_reader:
@@ -284,10 +287,10 @@ def _add_replica(
 
 
 def _remove_replica(desired: DesiredShard, name: str, placement: ShardPlacement) -> DesiredShard:
-    """Return `desired` without the replica that `_add_replica` added on the peer `name`.
+    """Return a copy of the shard configuration `desired` without the replica on the peer `name`.
 
     Raises:
-        CallError: If the replica was placed automatically rather than by name.
+        CallError: If the replica was placed automatically. Only explicitly added replicas can be removed.
     """
     if name in desired.readers:
         return replace(desired, readers=desired.readers - {name})
@@ -310,9 +313,9 @@ def _remove_replica(desired: DesiredShard, name: str, placement: ShardPlacement)
 
 
 def _validate_sets(data: bytes) -> list[kv.Set]:
-    """Return the set operations in an encoded command, after checking its key and lease names.
+    """Validate an encoded key-value command, and return the operations in it that set a key.
 
-    The names must be UTF-8, because the other APIs return them as strings.
+    Key and lease names must be UTF-8, because the other APIs return them as strings.
 
     Raises:
         CallError: INVALID_ARGUMENT if the command is malformed or a name is not UTF-8.
@@ -329,7 +332,7 @@ def _validate_sets(data: bytes) -> list[kv.Set]:
 
 
 def _convert_bus_error(error: RaftError) -> CallError:
-    """Convert an error from the shard bus into the error for the client."""
+    """Convert the Raft error of a raw shard command or query into the error for the client."""
     if isinstance(error, CommandRejected) and not isinstance(error, NotLeader):
         return invalid("data", str(error))
     return from_raft(error)

@@ -26,9 +26,10 @@ _APPLIED_POLL_S: Final = 0.02
 
 
 class StateCheck:
-    """The handler of CheckState, which hashes the state in a thread, one call at a time.
+    """The handler of the CheckState RPC, which hashes this peer's data for comparison with other peers.
 
-    `directory` holds checkpoints and must be on the file system of the state.
+    Calls run one at a time, in a thread. Temporary checkpoints are created in `directory`, which must be on
+    the same file system as the peer's state.
     """
 
     def __init__(self, context: ServiceContext, directory: Path) -> None:

@@ -1,4 +1,7 @@
-"""Sends changes of keys to many watchers, with one encoding and a bound on the memory of unsent responses."""
+"""Sends key-value changes to watching clients.
+
+Each change is encoded only once for all clients, and the memory of unsent responses is limited.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +19,21 @@ from z4sql.rpc.methods import Context
 from z4sql.rpc.request_memory import RequestMemory
 
 MAX_UNSENT_BYTES: Final = 128 << 20
-"""The total size of large responses that wait for their clients."""
+"""Maximum total size of the large watch responses that clients have not read yet, in bytes."""
 MAX_CONCURRENT_WRITES: Final = 8
-"""The number of large responses that are written to one connection concurrently."""
+"""Maximum number of large watch responses that are written to one connection concurrently."""
 _LARGE_BYTES: Final = 64 << 10
 _SLOT_TIMEOUT_S: Final = 0.25
-"""The time after which an unread response stops delaying the other watches of its connection."""
+"""How long an unread response may delay the other watches on the same connection, in seconds."""
 _MESSAGE_BYTES: Final = 1 << 20
-"""With one more change, a message stays below the 4 MiB that gRPC clients accept by default."""
+"""Target size of one watch response, in bytes.
+
+A response can exceed this size by one change and still fit into gRPC's default message limit of 4 MiB.
+"""
 
 
 class WatchResponses:
-    """The responses of all watches of a peer."""
+    """Encodes and sends the responses of all key-value watches on a peer, within a shared memory limit."""
 
     def __init__(self, max_unsent_bytes: int = MAX_UNSENT_BYTES) -> None:
         self._memory = RequestMemory(max_unsent_bytes)
@@ -35,11 +41,13 @@ class WatchResponses:
         self._latest: tuple[kv.Changes | None, list[bytes]] = None, []
 
     def encode(self, changes: kv.Changes, store: int) -> list[bytes]:
-        """Return ``changes`` as encoded responses. Consecutive watchers of one message share the result.
+        """Encode a set of key changes as one or more WatchKeysResponse messages.
+
+        The latest result is cached, so changes that go to many watchers are encoded only once.
 
         Args:
-            changes: A message of a watch.
-            store: The identity of its store.
+            changes: The changes to send.
+            store: The ID of the key-value store in which the changes occurred.
         """
         if self._latest[0] is not changes:
             head = pb.WatchKeysResponse(store=store).SerializeToString()
@@ -47,12 +55,14 @@ class WatchResponses:
         return self._latest[1]
 
     async def write(self, response: bytes, context: Context) -> None:
-        """Write a response to a watch.
+        """Send an encoded response to a watching client.
 
-        Large responses of one connection take turns, so that they are buffered only as fast as they are read.
+        Only a few large responses are written to a connection at a time, so that the peer does not buffer
+        them faster than the client reads them.
 
         Raises:
-            CallError: UNAVAILABLE if the unsent responses exceed their limit and this one is the oldest.
+            CallError: UNAVAILABLE if unsent responses exceed their memory limit and this response is the
+                oldest.
         """
         if len(response) < _LARGE_BYTES:
             await context.write(response)
@@ -83,7 +93,10 @@ def _slow_watcher() -> CallError:
 
 
 def _split(changes: kv.Changes) -> Iterator[kv.Changes]:
-    """Yield ``changes`` in messages that every client accepts. Only the last one carries the index."""
+    """Split `changes` into messages that fit into gRPC's default size limit.
+
+    Only the last message includes the log index from which a client can resume.
+    """
     if changes.ByteSize() <= 2 * _MESSAGE_BYTES:
         yield changes
         return

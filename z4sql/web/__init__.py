@@ -3,5 +3,5 @@
 `ServiceApp` routes each request to gRPC, the JSON gateway, a REST endpoint or the console. The console's
 static files are in ``console/``.
 
-It may import `z4sql.services` and the packages below it.
+This package may import `z4sql.services` and the lower layers that `z4sql.services` depends on.
 """

@@ -161,7 +161,11 @@ async def _on_unexpected_error(_request: Request, _error: Exception) -> Response
 
 
 def _require_available(methods: Methods, handler: Handler) -> Handler:
-    """Wrap `handler` so that it fails if the peer rejects all calls or the request is for another cluster."""
+    """Wrap `handler` so that it returns an error if this peer cannot serve the request.
+
+    That is the case if the peer is unavailable, for example during startup, or if the request is addressed to
+    another cluster.
+    """
 
     async def respond(request: Request) -> Response:
         try:
@@ -175,9 +179,10 @@ def _require_available(methods: Methods, handler: Handler) -> Handler:
 
 
 def _is_grpc(scope: Scope) -> bool:
-    """Return True if the request is a gRPC call.
+    """Return True if the request is a gRPC call: an HTTP/2 POST with a gRPC content type.
 
-    HTTP/1.1 requests never are: they get no trailers, and only a browser would attempt gRPC that way.
+    HTTP/1.1 requests are excluded, because gRPC needs response trailers and the server sends those only over
+    HTTP/2.
     """
     if scope["type"] != "http" or scope["http_version"].startswith("1") or scope["method"] != "POST":
         return False
@@ -206,9 +211,9 @@ def _probe_routes(health: Health) -> list[Route]:
 
 
 def _metrics_page() -> Handler:
-    """Create the handler that renders the Prometheus metrics.
+    """Create the HTTP handler that renders the Prometheus metrics.
 
-    The page can have thousands of lines, so it is rendered in a thread. Only one is rendered at a time,
+    The page can have thousands of lines, so it is rendered in a thread. Requests are served one at a time,
     because each busy thread slows down the event loop.
     """
     render_lock = asyncio.Lock()

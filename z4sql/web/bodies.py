@@ -1,4 +1,4 @@
-"""Reads HTTP request bodies within a shared memory limit, rejecting the slowest upload when it is full."""
+"""Reads HTTP request bodies within a shared memory limit. At the limit, the slowest upload is aborted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _LENGTH_DIGITS: Final = 20
 
 
 class BodyReader:
-    """Reads the request bodies of one listener, which together may use `max_total_bytes` of memory."""
+    """Reads HTTP request bodies, and limits their combined memory use to `max_total_bytes`."""
 
     def __init__(self, max_total_bytes: int = MAX_TOTAL_BYTES) -> None:
         self._memory = RequestMemory(max_total_bytes)

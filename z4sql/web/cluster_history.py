@@ -58,8 +58,9 @@ class _Peer:
     """True if the peer has responded at least once since this process started."""
     version: str = ""
     lag_entries: int | None = None
-    """The number of log entries that the peer is behind. This, `version` and `report` come from the
-    leader.
+    """The number of log entries by which the peer lags behind, as reported by the leader.
+
+    The `version` and `report` attributes also come from the leader.
     """
     report: pb.MemberReport | None = None
 
@@ -82,7 +83,9 @@ class ClusterHistory:
         """For each minute, the 99th percentile of each peer's log fsync time, in microseconds."""
         self._events: deque[tuple[datetime, str]] = deque(maxlen=_MAX_EVENTS)
         self._response_cache: dict[tuple[bool, bool], bytes] = {}
-        """The encoded responses by (brief, restricted), cached until the next poll."""
+        """The encoded responses, cached until the next poll. The key is the arguments of
+        `_encode_response`.
+        """
 
     async def run(self) -> None:
         """Poll the members periodically until cancelled."""
@@ -120,7 +123,13 @@ class ClusterHistory:
         return Response(response, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
 
     def _encode_response(self, *, brief: bool, restricted: bool) -> bytes:
-        """Encode the response. `brief` omits the history, and `restricted` the load and disk figures."""
+        """Encode the JSON response of the cluster history endpoint.
+
+        Args:
+            brief: Omit the per-minute history.
+            restricted: Omit the history and the load and disk statistics, because the caller may not read
+                them.
+        """
         points = () if brief or restricted else tuple(self._points)
         content = {
             "leader": self._leader,

@@ -38,7 +38,9 @@ _HEADERS: Final = {
 }
 _INDEX: Final = "index.html"
 _LAZY_MODULES: Final = ("codemirror.js", "editor.js")
-"""Modules that are not preloaded, because they are large and only one view needs them."""
+"""The JavaScript modules that the console loads on demand, because they are large and only one view uses
+them.
+"""
 _YEAR_S: Final = 365 * 86_400
 
 

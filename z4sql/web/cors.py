@@ -27,9 +27,15 @@ SETTING: Final = "Z4_HTTP_ORIGINS"
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([^\[\]:/@\s]+))(?::\d*)?", re.IGNORECASE)
 _PORTS: Final = {"http": ":80", "https": ":443"}
 _SAFE_METHODS: Final = ("GET", "HEAD")
-"""Methods that are safe across sites: they change nothing, and the other site cannot read the response."""
+"""The HTTP methods that are harmless in a cross-site request.
+
+They change nothing, and the browser does not let the other site read the response.
+"""
 _CLIENT_HEADER: Final = "sec-z4-client"
-"""Marks a request from a client library. A page cannot set a ``Sec-`` header (Fetch, "forbidden header")."""
+"""The header that identifies a request as coming from a z4 client library rather than from a web page.
+
+Browsers do not let pages set headers that start with ``Sec-`` (Fetch Standard, "forbidden header").
+"""
 _HEADERS: Final = (
     *("authorization", "connect-protocol-version", "connect-timeout-ms", "queue", "namespace"),
     *("if-match", "if-none-match", "last-event-id", "content-encoding"),
@@ -45,9 +51,9 @@ class OriginCheck:
         Args:
             app: The application to protect.
             origins: The other origins that are allowed, such as ``https://tools.example``.
-            hosts: The host names of this peer, in addition to localhost and any IP address. Pass None to skip
-                the ``Host`` check if calls require credentials, which a page under another name does not
-                have.
+            hosts: The host names of this peer, in addition to localhost and any IP address. None disables the
+                ``Host`` check. That is safe if calls require credentials, because a page that was loaded from
+                another host name does not have the user's credentials.
         """
         self._origins = frozenset(origins)
         self._hosts: frozenset[str] | None = None
@@ -119,7 +125,10 @@ def _is_same_origin(origin: str, host: str) -> bool:
 
 
 def _rejection(status: HTTPStatus, header: str, problem: str) -> Response:
-    """Return the error response for a rejected origin or host. It is not 401, because no token would help."""
+    """Return the error response for a request with a forbidden ``Origin`` or ``Host`` header.
+
+    The status is never 401, because authenticating would not make the request acceptable.
+    """
     code = StatusCode.INVALID_ARGUMENT if status == HTTPStatus.BAD_REQUEST else StatusCode.PERMISSION_DENIED
     return error_response(
         CallError(code, f"{header}: {problem}", reason="FOREIGN_PAGE", field=header), status

@@ -36,8 +36,8 @@ class ExplainEndpoint:
     async def respond(self, request: Request) -> Response:
         """Explain the task that the query parameters ``namespace`` and ``task_id`` identify.
 
-        The JSON response contains the explanation in ``lines``. ``error`` holds the task's last error, with
-        which one of the lines ends.
+        The JSON response contains the explanation in ``lines``. The task's last error message appears at the
+        end of one of those lines, and also separately in ``error``.
         """
         namespace, task_id = (request.query_params.get(name, "") for name in ("namespace", "task_id"))
         get_request = pb.GetTaskRequest(namespace=namespace, task_id=task_id)

@@ -53,13 +53,20 @@ CONTENT_TYPE: Final = "application/json"
 _PROTOBUF: Final = "application/proto"
 _MAX_INLINE_BYTES: Final = 32 << 10
 _MAX_SMALL_BYTES: Final = 256 << 10
-"""Largest message that converts within about 0.1 s. Larger ones take seconds and use a separate queue."""
+"""Maximum size of a message that counts as small for JSON conversion, in bytes.
+
+A small message converts within about 0.1 seconds. Larger messages can take seconds, so they wait in a
+separate queue.
+"""
 _MAX_CALLERS: Final = 1_024
-"""Number of callers whose recent conversion time is tracked for fair scheduling."""
+"""Maximum number of callers whose recent JSON conversion time is tracked for fair scheduling."""
 _DEADLINE_GRACE_S: Final = 0.25
-"""Grace period after a deadline, so that a handler can return its own, more specific error."""
+"""Extra time after a call's deadline in which the handler can return a more specific error, in seconds."""
 _WATCH_DELAY_S: Final = 0.02
-"""How long a call runs before its connection is watched. Most calls finish sooner, and save that work."""
+"""How long a call runs before the gateway starts to watch for a client disconnect, in seconds.
+
+Most calls finish sooner, and so avoid the cost of watching.
+"""
 _GZIP: Final = 16 + zlib.MAX_WBITS
 _TIMEOUT_DIGITS: Final = 10
 _CLIENT_CLOSED: Final = 499
@@ -82,7 +89,10 @@ _HTTP_STATUS: Final[Mapping[StatusCode, int]] = {
 
 
 class _FairLock:
-    """A fair lock for JSON conversions. The caller that recently used the least time acquires it next."""
+    """A lock that shares JSON conversion time fairly among callers.
+
+    When the lock is released, it goes to the waiting caller that has recently held it for the shortest time.
+    """
 
     def __init__(self) -> None:
         self._share_of = lru_cache(_MAX_CALLERS)(lambda _caller: Share())
@@ -91,7 +101,7 @@ class _FairLock:
 
     @asynccontextmanager
     async def acquire(self, caller: str) -> AsyncIterator[None]:
-        """Hold the lock for one conversion, and charge the time to `caller`."""
+        """Hold the lock for one JSON conversion, and add the elapsed time to the recent usage of `caller`."""
         share = self._share_of(caller)
         if self._is_locked:
             await self._wait(share)
@@ -136,9 +146,9 @@ class JsonGateway:
         self._max_bytes = max_bytes
         self._bodies = bodies
         self._small_lock, self._large_lock = _FairLock(), _FairLock()
-        """Queues for small and large conversions.
+        """The locks that serialize the JSON conversions of small messages and of large messages.
 
-        Each runs one at a time, as it can need 20 times the JSON's size.
+        Conversions are serialized because each can need 20 times as much memory as the size of its JSON.
         """
         self._descriptors: dict[str, MethodDescriptor] = {
             f"/{service.full_name}/{method.name}": method
@@ -236,14 +246,16 @@ class JsonGateway:
     ) -> bytes:
         """Run a conversion between JSON and protobuf, in a thread if the message is large.
 
-        A large batch can take a second, during which the event loop must keep sending heartbeats.
+        Converting a large batch can take a second, which would delay Raft heartbeats if it ran on the event
+        loop.
 
         Args:
             request: The HTTP request, which is watched for a disconnect.
-            caller_key: The caller that the conversion time is charged to.
+            caller_key: Identifies the caller, so that conversion time is shared fairly among callers.
             size: The size of the input, in bytes.
-            convert: Performs the conversion. Before each value it must call its argument, unless that is
-                None. The call raises an error if the client has disconnected.
+            convert: The function that performs the conversion. It receives a callback or None, and must
+                invoke the callback before each JSON value. The callback aborts the conversion with an
+                exception if the client has disconnected.
         """
         if size <= _MAX_INLINE_BYTES:
             return convert(None)
@@ -305,8 +317,9 @@ def _decompress(body: bytes, max_bytes: int) -> bytes:
 
 
 def _decompressed_size(body: bytes) -> int:
-    """Return the decompressed size of `body`, capped just above `_MAX_SMALL_BYTES`, or 0 if it is not
-    gzip.
+    """Return the decompressed size of the gzip data `body`, or 0 if `body` is not valid gzip.
+
+    Decompression stops early, so the result is at most `_MAX_SMALL_BYTES` + 1.
     """
     try:
         return len(zlib.decompressobj(wbits=_GZIP).decompress(body, _MAX_SMALL_BYTES + 1))

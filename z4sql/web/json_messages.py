@@ -29,7 +29,7 @@ TEXT: Final = "_text"
 MAX_MEMBERS: Final = 10_000
 """Maximum number of values in one JSON array or object. No valid request needs more."""
 MAX_VALUES: Final = 1_000_000
-"""Maximum number of JSON values in a request. The largest batch, with all its metadata, has fewer."""
+"""Maximum number of JSON values in a request. The largest valid batch of tasks stays below this limit."""
 _MAX_DIGITS: Final = 1_000
 """Maximum number of digits in a JSON integer, which is far more than any field accepts."""
 _MAX_DISPLAY_CHARS: Final = 80
@@ -139,7 +139,11 @@ def _parse_int(digits: str) -> int:
 
 
 def _decoder(on_value: Callable[[], None]) -> json.JSONDecoder:
-    """Create a pure-Python JSON decoder. The C decoder would hold the GIL until it has finished."""
+    """Create a JSON decoder that calls `on_value` before each value and limits the number of values.
+
+    The decoder is pure Python, because the C decoder would hold the GIL and block the event loop until it has
+    finished.
+    """
     decoder = json.JSONDecoder(object_pairs_hook=_build_object, parse_int=_parse_int)
     left = MAX_VALUES
 
@@ -214,9 +218,10 @@ def _fill(message: Message, source: object, prefix: str) -> None:
 
 
 def _repeats_value(message: Message, ref: _FieldRef, value: object) -> bool:
-    """Return True if `value` equals the bytes that its field already holds.
+    """Return True if the JSON `value` equals the content that the bytes field `ref` already has in `message`.
 
-    A response contains each bytes field both as base64 and as text, and a client may send both back.
+    Such a duplicate is allowed, because responses contain each bytes field both as base64 and as text, and a
+    client may send both forms back.
     """
     if ref.field.type != FieldDescriptor.TYPE_BYTES or not isinstance(value, str):
         return False

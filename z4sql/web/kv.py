@@ -32,15 +32,16 @@ from z4sql.web.json_messages import did_you_mean, read_json
 
 RAW: Final = "application/octet-stream"
 _MAX_BODY_BYTES: Final = 7 << 20
-"""Maximum request body size. It fits the largest value with every character escaped, plus the other
-fields.
+"""Maximum size of a request body, in bytes.
+
+The limit is large enough for the largest value with every character escaped, plus the other fields.
 """
 _FIELDS: Final = ("value", "value_base64", "ttl_ms", "lease")
 _MAX_UINT32: Final = (1 << 32) - 1
 _MAX_UINT64: Final = (1 << 64) - 1
 _MAX_DIGITS: Final = 20
 _EVENT_ID_PARTS: Final = 3
-"""Number of dash-separated parts in an event ID."""
+"""Number of dash-separated parts in the ID of a server-sent event: log index, key version and store ID."""
 _HEADERS: Final = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
 
 
@@ -204,10 +205,11 @@ def _parse_watch(request: Request) -> tuple[pb.WatchKeysRequest, int]:
 
 
 class _EventStream(LocalCall):
-    """A call context that sends the responses of a watch as server-sent events, named by kind of change.
+    """A call context that sends the responses of a key-value watch as server-sent events.
 
-    An event ID consists of the log index to resume from, the last version sent, and the store's ID. Events of
-    the initial snapshot have no ID, so a browser that is disconnected during the snapshot starts over.
+    The name of each event is the kind of change. Its ID consists of the log index to resume from, the last
+    version sent, and the store's ID. Events of the initial snapshot have no ID, so a browser that is
+    disconnected during the snapshot starts over.
     """
 
     def __init__(self, request: Request, send: Send, rpc_request: pb.WatchKeysRequest, version: int) -> None:
@@ -290,7 +292,9 @@ def _parse_query_int(request: Request, name: str) -> int:
 
 
 def _check_query(request: Request, *known: str) -> None:
-    """Reject unknown query parameters. Ignoring a misspelled TTL would create a key that never expires.
+    """Check that `request` has only the query parameters in `known`.
+
+    Unknown parameters are not ignored, because a misspelled TTL would then create a key that never expires.
 
     Raises:
         CallError: If a parameter is not in `known`.
@@ -372,7 +376,9 @@ def _check_string(name: str, value: object) -> None:
 
 
 def _encode_value(value: bytes) -> dict[str, object]:
-    """Return `value` under the key ``value`` if it is valid UTF-8, or else under ``value_base64``."""
+    """Return a JSON object for a stored value: ``value`` if it is valid UTF-8, or ``value_base64``
+    otherwise.
+    """
     try:
         return {"value": value.decode()}
     except UnicodeDecodeError:

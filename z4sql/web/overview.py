@@ -54,14 +54,20 @@ from z4sql.web.sql import ANONYMOUS_USER, SqlQueries
 _MAX_CACHE_AGE_S: Final = 4.5
 """Maximum age of a cached response, in seconds. The console polls every 5 seconds."""
 _REFRESH_FACTOR: Final = 20
-"""Charts are recomputed after this multiple of their computation time, or after `_MAX_REFRESH_S` at most."""
+"""Controls how often the overview charts are recomputed, so that expensive charts are recomputed less often.
+
+The interval is this factor times the duration of the last computation, but at most `_MAX_REFRESH_S`.
+"""
 _MAX_REFRESH_S: Final = 60.0
 _EARLY_REFRESH_FACTOR: Final = 4
-"""Replaces `_REFRESH_FACTOR` if the number of tasks or of finished tasks has more than doubled since the last
-charts.
+"""A smaller `_REFRESH_FACTOR`, which makes the charts refresh sooner when the data grows quickly.
+
+It applies if the total or finished task count has more than doubled since the charts were computed.
 """
 _CHARTS_WAIT_S: Final = 0.7
-"""How long a response waits for new charts before it is sent without them, in seconds."""
+"""How long an overview request waits for the charts to be recomputed before it responds anyway, in
+seconds.
+"""
 _MAX_CACHED_VIEWS: Final = 64
 """Maximum number of cached responses. There is one for each distinct set of permitted namespaces."""
 _MAX_CHARTED: Final = 20
@@ -77,18 +83,30 @@ _HOUR: Final = timedelta(hours=1)
 _RECENT: Final = timedelta(minutes=10)
 _LATE_US: Final = 1_000_000
 _DUE_TTL_US: Final = 300_000_000
-"""Average time for which a namespace's first due time is cached while its task counts are unchanged."""
+"""Average lifetime of a cache entry for a namespace's earliest due time, in microseconds.
+
+An entry is discarded sooner if the namespace's task counts change.
+"""
 _MAX_SINGLE_READS: Final = 500
-"""Number of outdated namespaces above which it is faster to read the first due times of all namespaces."""
+"""Maximum number of namespaces whose earliest due times are read one by one.
+
+If more cache entries are outdated, a single scan of all namespaces is faster.
+"""
 _LATE: Final = timedelta(microseconds=_LATE_US)
-"""How long a task must have been due to count as overdue. Until then it is about to be delivered."""
+"""How long a task must have been due before the overview reports it as overdue."""
 _MAX_OVERDUE: Final = 100_000
 """Maximum number of overdue tasks that are counted, across all namespaces."""
 _RECENT_SKIP_US: Final = 86_400_000_000
-"""A skipped occurrence is reported for this long, or until two later occurrences have created tasks."""
+"""How long the overview shows an alert after a schedule skips a run, in microseconds.
+
+The alert disappears sooner if two later runs create their tasks.
+"""
 _MAX_CHECKED_SCHEDULES: Final = 10_000
 _LATE_SCHEDULE_US: Final = 10_000_000
-"""A schedule is reported once it is this late, which is longer than an election takes."""
+"""How late a schedule must be before the overview shows an alert, in microseconds.
+
+The value is longer than a leader election, so that elections cause no alerts.
+"""
 
 _CHART: Final = (
     "SELECT namespace, UNIX_TIMESTAMP(deliver_at) DIV 600 AS slot, state, attempts > 0 AS tried,"
@@ -98,7 +116,10 @@ _LATENESS: Final = (
     "SELECT UNIX_TIMESTAMP(deliver_at) DIV 600 AS slot, FLOOR(2 * LOG2(lateness_ms + 1)) AS size,"
     " COUNT(*) AS n FROM tasks WHERE {where} AND attempts = 1 AND lateness_ms IS NOT NULL GROUP BY slot, size"
 )
-"""Histogram query for lateness. Buckets of half a power of two suit a log scale and produce few rows."""
+"""The SQL query for a histogram of delivery lateness in each time slot.
+
+The buckets grow by a factor of the square root of 2, which suits a logarithmic chart and produces few rows.
+"""
 _LAST_HOUR: Final = (
     "SELECT namespace, SUM(state = 'done') AS done, SUM(last_attempt_at >= ?) AS tried"
     " FROM tasks WHERE {where} GROUP BY namespace"
@@ -138,11 +159,14 @@ class _Namespace:
 
 @dataclass(slots=True, frozen=True)
 class _Charts:
-    """Statistics from SQL for the hours around `at`. Each bar counts done, due, failing and dead tasks."""
+    """The data for the overview's charts, which covers the hours around the time `at` and comes from SQL."""
 
     at: datetime
     bars: Mapping[str, Mapping[int, Sequence[int]]] = field(default_factory=dict)
-    """The bars by namespace and time slot. A slot is `_STEP_S` seconds wide."""
+    """The bar chart data, keyed by namespace and then by time slot. A slot is `_STEP_S` seconds wide.
+
+    Each bar holds the numbers of done, due, failing and dead tasks.
+    """
     lateness: Sequence[Row] = ()
     errors: Sequence[ErrorGroup] = ()
     done: int = 0
@@ -151,17 +175,21 @@ class _Charts:
     """The number of recently attempted tasks, by namespace."""
     held_up: Sequence[BlockedLane] = ()
     counted: tuple[int, int] = (0, 0)
-    """The numbers of all tasks and of finished tasks when these charts were computed."""
+    """The total number of tasks and the number of finished tasks at the time these charts were computed."""
 
     def is_outdated(self, counted: tuple[int, int]) -> bool:
-        """Return True if either number in `counted` has more than doubled since these charts were
-        computed.
+        """Return True if the number of tasks has grown so much that these charts should be recomputed early.
+
+        `counted` holds the current total and finished task counts. The charts are outdated if either count
+        has more than doubled.
         """
         return any(now > 2 * then for now, then in zip(counted, self.counted, strict=True))
 
 
 class _ChartScope(NamedTuple):
-    """The namespaces to query for the charts, for the errors, and for the counts of the last hour."""
+    """The namespaces that the overview queries for its charts, its error list and its counts of the last
+    hour.
+    """
 
     charted: Sequence[str]
     for_errors: Sequence[str]
@@ -176,12 +204,20 @@ class _View:
         self.response: asyncio.Task[bytes] | None = None
         self.charts: _Charts | None = None
         self.problem = ""
-        """Why the last computation of the charts failed. Empty if the SQL process was only starting up."""
+        """The error message from the last computation of the charts.
+
+        The message is empty if the computation succeeded, or failed only because the SQL process was still
+        starting.
+        """
         self.refresh_task: asyncio.Task[None] | None = None
         self.refresh_at_s = 0.0
         """The `time.monotonic` time at which the charts are due to be recomputed."""
         self.early_refresh_at_s = 0.0
-        """The earlier time that replaces `refresh_at_s` if `_Charts.is_outdated` is true."""
+        """The `time.monotonic` time at which the charts are recomputed if the number of tasks has grown
+        quickly.
+
+        See `_Charts.is_outdated`.
+        """
 
 
 class Overview:
@@ -214,10 +250,10 @@ class Overview:
         return Response(response, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
 
     def _get_or_compute(self, user: str, grant: Grant) -> asyncio.Task[bytes]:
-        """Return the task that computes the overview for `grant`, reusing one that is recent or still
-        running.
+        """Return the asyncio task that computes the overview for the namespaces in `grant`.
 
-        The task continues even if the clients that requested it disconnect.
+        A task that is still running or finished recently is reused. The task continues even if the clients
+        that requested it disconnect.
         """
         key = tuple(sorted(grant.patterns))
         view = self._views.pop(key, None) or _View()
@@ -331,7 +367,9 @@ class Overview:
         return json.dumps(content).encode()
 
     async def _consumers(self, grant: Grant) -> dict[str, list[Row]] | None:
-        """Return the consumers by permitted namespace, or None if no leader is available to report them."""
+        """Return the connected consumers of each namespace in `grant`, or None if no leader can report
+        them.
+        """
         rows = await self._live.rows("consumers")
         if not rows:
             return None
@@ -402,10 +440,11 @@ class Overview:
         before: str = "",
         after: str = "",
     ) -> list[Row]:
-        """Run `query` on the tasks in the namespaces `names` that are due in ``[begin, end)``.
+        """Run the SQL `query` as `user`, on the tasks in the namespaces `names` that are due in ``[begin,
+        end)``.
 
-        `before` and `after` are the values of an optional ``?`` placeholder before and after the WHERE
-        clause.
+        The filter replaces ``{where}`` in `query`. If the query has a ``?`` placeholder before or after the
+        filter, pass its value as `before` or `after`.
         """
         if not names:
             return []
@@ -434,17 +473,18 @@ class _FirstDue(NamedTuple):
     until_us: int
 
     def is_valid(self, tasks: Mapping[State, int], now_us: int) -> bool:
-        """Return True if this cached due time is still valid.
+        """Return True if this cached earliest due time of a namespace can still be used.
 
-        It is invalid if the task counts changed or the entry expired. It is also invalid if the due time has
-        arrived since it was read, because the task may have been postponed.
+        The entry is invalid if it has expired or the namespace's task counts have changed. The entry must
+        also be read again once its due time arrives, because the task may have been postponed in the
+        meantime.
         """
         became_due = self.due_us is not None and self.read_us < self.due_us <= now_us
         return self.tasks == tasks and now_us <= self.until_us and not became_due
 
 
 class FirstDueCache:
-    """A cache of each namespace's earliest due time. Reading it for thousands of namespaces is too slow."""
+    """A cache of each namespace's earliest due time, which avoids thousands of reads for every overview."""
 
     def __init__(self) -> None:
         self._entries: dict[str, _FirstDue] = {}
@@ -477,8 +517,9 @@ class FirstDueCache:
 def _read_namespaces(
     reader: TaskReader, grant: Grant, now: datetime, dues: FirstDueCache
 ) -> list[_Namespace]:
-    """Return the namespaces that `grant` allows, largest first. This reads the store, so run it in a
-    thread.
+    """Read the task statistics of the namespaces that `grant` allows, and return them largest first.
+
+    This function blocks on disk reads, so run it in a thread.
     """
     now_us = int(now.timestamp() * 1e6)
     counts, no_tasks = reader.counts_of_namespaces(), dict.fromkeys(State, 0)
@@ -531,7 +572,10 @@ def _find_overdue(
 
 
 def _check_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[Alert]:
-    """Return alerts for late and skipping schedules in the namespaces of ``grant``. This runs in a thread."""
+    """Return alerts for the schedules that are late or have skipped runs, in the namespaces of `grant`.
+
+    This function blocks on disk reads, so run it in a thread.
+    """
     found = []
     try:
         names = (
@@ -572,9 +616,9 @@ def _to_blocked_lane(row: Row) -> BlockedLane:
 
 
 def _count_tasks(namespaces: Iterable[_Namespace]) -> tuple[int, int]:
-    """Return the number of scheduled, leased, done and dead tasks, and the number of done and dead ones.
+    """Return the total number of tasks and the number of finished (done or dead) tasks in `namespaces`.
 
-    Paused namespaces are excluded.
+    The total covers scheduled, leased, done and dead tasks. Paused namespaces are excluded from both numbers.
     """
     tasks = [entry.tasks for entry in namespaces if not entry.paused]
     finished = sum(counts[State.DONE] + counts[State.DEAD] for counts in tasks)
@@ -632,7 +676,10 @@ def _quantiles(rows: Sequence[Row]) -> list[Row]:
 
 
 def _group_errors(rows: Sequence[Row]) -> list[ErrorGroup]:
-    """Merge rows per error and namespace into one group per error, with the most frequent error first."""
+    """Group SQL result rows by error, and return the groups with the most frequent error first.
+
+    Each input row describes one error in one namespace.
+    """
     errors: dict[str, list[Row]] = defaultdict(list)
     for row in rows:
         errors[row["error"]].append(row)

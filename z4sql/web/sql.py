@@ -1,6 +1,7 @@
 """Serves ``POST /v1/sql`` by relaying queries from HTTP clients to the SQL process.
 
-This process parses neither the request nor the response, so that large queries cannot delay its heartbeats.
+The peer process parses neither the request nor the response, so that large queries cannot delay Raft
+heartbeats.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The write path from a create request to the Raft log, which `z4sql.services.create_tasks` drives.
+"""The write path from a task creation request to the Raft log. `z4sql.services.create_tasks` calls it.
 
-`Creator` batches creates into commands on the leader, `Forwarder` sends them to the leader from a follower,
-and `responses` encodes the results. This is a hot path, so it uses callbacks instead of one asyncio task for
-each create.
+On the leader, `Creator` combines requests into log commands. On a follower, `Forwarder` sends the requests to
+the leader. The `responses` module encodes the results. This is a hot path, so it uses callbacks instead of
+one asyncio task per request.
 
-It may import `z4sql.rpc` and the packages below it.
+This package may import `z4sql.rpc` and the lower layers that `z4sql.rpc` depends on.
 """

@@ -1,4 +1,4 @@
-"""Turns create requests into log commands on the leader, or hands them to the forwarder on a follower."""
+"""Turns task creation requests into log commands on the leader, or forwards them from a follower."""
 
 from __future__ import annotations
 
@@ -46,21 +46,28 @@ from z4sql.tasks.model import MAX_METADATA_BYTES, MAX_METADATA_PAIRS, MAX_PAYLOA
 
 MAX_TASKS_PER_COMMAND: Final = 1_000
 MAX_GATHERED_TASKS: Final = 256
-"""The number of buffered creates at which a command is proposed immediately.
+"""Number of buffered task creation requests at which the leader proposes a log command immediately.
 
-It is a third of the window of the create streams, so that one group can be replicating, one can be queued and
-one can be filling.
+The value is a third of the number of requests that streams may have in flight. One command can then be
+replicating while a second is queued and a third is being filled.
 """
 _MAX_TASK_BYTES = MAX_PAYLOAD_BYTES + (64 << 10)
-"""An upper bound on the size of a valid request. Forwarding a larger one could fail its whole batch."""
+"""Upper bound on the size of a valid CreateTaskRequest, in bytes.
+
+A follower rejects larger requests itself, because forwarding one could fail the other requests in the same
+batch.
+"""
 _MAX_SMALL_BATCH_BYTES: Final = 2 << 10
-"""The size up to which a CreateTasks call waits to share a round of replication, as a single create does."""
+"""Maximum size of a CreateTasks request that is buffered like a request for a single task, in bytes.
+
+Buffered requests are proposed together, so they share one round of replication.
+"""
 _NOTHING_DONE = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED})
 
 
 @dataclass(slots=True)
 class _PendingCreate:
-    """One create that is waiting to be added to a command."""
+    """A request to create one task, which is buffered on the leader until the next log command is built."""
 
     data: bytes
     request: pb.CreateTaskRequest
@@ -68,7 +75,10 @@ class _PendingCreate:
 
 
 class Creator:
-    """Batches creates into log entries. Each call completes exactly once, even if the leader changes."""
+    """Creates tasks by combining concurrent requests into Raft log entries.
+
+    Each request gets exactly one result, even if the leader changes.
+    """
 
     def __init__(self, context: ServiceContext) -> None:
         self._host = context.host
@@ -79,7 +89,9 @@ class Creator:
         self._pending: list[_PendingCreate] = []
         self._pending_bytes = 0
         self._pending_batches: list[tuple[bytes, Callable[[bytes | RaftError], None]]] = []
-        """The commands of small CreateTasks calls, which are proposed with the pending creates."""
+        """The log commands of small CreateTasks calls, which are proposed together with the buffered
+        single tasks.
+        """
         self._batch = OpenBatch(self._propose_pending)
 
     async def close(self) -> None:
@@ -88,10 +100,10 @@ class Creator:
     def create(
         self, data: bytes, request: pb.CreateTaskRequest, done: CreateCallback, *, pipelined: bool = False
     ) -> QueuedCreate | None:
-        """Create one task, locally on the leader or through the forwarder on a follower.
+        """Create one task, locally on the leader or by forwarding the request from a follower.
 
-        A command costs far more than a task, so all creates that arrive in one loop iteration share a
-        command. A busy loop collects them for longer.
+        Each log command has a high fixed cost, so all requests that arrive in one event loop iteration share
+        a command. Under load, requests are collected for longer.
 
         Args:
             data: The encoded form of `request`.
@@ -169,7 +181,11 @@ class Creator:
             ended(error)
 
     def _retry_or_fail(self, create: _PendingCreate, error: RaftError) -> None:
-        """Send a failed create to the current leader if it was never appended or has a request ID."""
+        """Handle a task creation request whose log command failed with `error`.
+
+        The request is resent to the current leader if that cannot create a duplicate: either the command was
+        never appended to the log, or the request has a request ID. Otherwise, the error is reported.
+        """
         was_attempted = isinstance(error, OutcomeUnknown)
         try:
             if isinstance(error, NotLeader) or (was_attempted and create.request.request_id != ""):
@@ -265,13 +281,19 @@ def _too_large(request: pb.CreateTaskRequest) -> CallError:
 
 
 def _measure_metadata(request: pb.CreateTaskRequest) -> int:
-    """Return the characters in a task's metadata. Encoding it as JSON can make it six times as large."""
+    """Return the total number of characters in the keys and values of a task's metadata.
+
+    The metadata can become six times as large when it is encoded as JSON.
+    """
     metadata = request.metadata
     return sum([len(name) + len(metadata[name]) for name in metadata])
 
 
 def _check_batch(request: pb.CreateTasksRequest, size_bytes: int) -> None:
-    """Raise `CallError` if the batch is empty, or has more metadata than can be encoded without a stall."""
+    """Raise `CallError` if a batch of tasks is empty or has too much metadata.
+
+    Metadata is limited because encoding a large amount of it would block the event loop.
+    """
     if not request.tasks:
         raise invalid("tasks", "must not be empty")
     if (
@@ -288,7 +310,11 @@ def _check_batch(request: pb.CreateTasksRequest, size_bytes: int) -> None:
 
 
 def _wrap_for_retry(done: CreateCallback) -> CreateCallback:
-    """Wrap `done` for a retry, so that it never reports "nothing was done" after an unknown outcome."""
+    """Wrap the callback `done` for the retry of a request whose first attempt may have been applied.
+
+    If the retry fails with an error that means "not executed", the wrapper reports an unknown outcome
+    instead.
+    """
 
     def ended(outcome: CreateResult | CallError) -> None:
         # A quota error is final: the request ID was looked up first, so the earlier try was not applied.
@@ -303,7 +329,7 @@ def _wrap_for_retry(done: CreateCallback) -> CreateCallback:
 
 
 def _report_results(creates: list[_PendingCreate], command: CreateCommand, result: bytes | None) -> None:
-    """Report the result of a command to each create in it."""
+    """Call the callback of each request in `creates` with its task ID or error, once `command` is applied."""
     created = command.outcome(result)
     for position, create in enumerate(creates):
         problem = created.problems.get(position)
@@ -322,7 +348,10 @@ def build_command(
     *,
     with_etags: bool,
 ) -> CreateCommand:
-    """Build the command for the encoded CreateTasksRequest ``batch``, whose decoded tasks are ``tasks``."""
+    """Build the log command that creates a batch of tasks.
+
+    `batch` is the encoded CreateTasksRequest, and `tasks` holds the same tasks in decoded form.
+    """
     return builder.create_accelerated(batch, request_id, with_etags=with_etags) or builder.create_tasks(
         [new_task(task) for task in tasks], request_id, with_etags=with_etags
     )
@@ -351,9 +380,16 @@ def new_task(request: pb.CreateTaskRequest) -> NewTask:
 
 
 def split_into_commands(sizes: Sequence[int], max_tasks: int) -> Iterator[tuple[int, int]]:
-    """Split tasks with the given encoded sizes into half-open index ranges, one for each command.
+    """Divide a list of tasks into groups that each fit into one log command.
 
-    A range ends when it has `max_tasks` tasks or has reached `GROUP_BYTES`.
+    A group is complete when it has `max_tasks` tasks or has reached `GROUP_BYTES`.
+
+    Args:
+        sizes: The encoded size of each task, in bytes.
+        max_tasks: The maximum number of tasks in one group.
+
+    Yields:
+        The start index (inclusive) and end index (exclusive) of each group.
     """
     lo = size = 0
     for at, task_error in enumerate(sizes):

@@ -1,4 +1,4 @@
-"""Forwards creates to the leader in batches, and retries them when the leader changes."""
+"""Forwards task creation requests to the leader in batches, and retries them when the leader changes."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from z4sql.rpc.forwarding import Forwarding, LeaderResponse
 from z4sql.rpc.messages import varint
 
 MAX_FORWARDED_TASKS: Final = 500
-"""The maximum number of individual creates that are forwarded in one batch."""
+"""Maximum number of single-task requests that a follower forwards to the leader in one batch."""
 
 
 GROUP_BYTES: Final = 4 << 20
-"""The target size of a batch. The task that reaches it is the last one in the batch.
+"""Target size of a batch of tasks, in bytes. A batch can exceed this size by at most one task.
 
 The log accepts commands of up to 8 MiB, and a peer accepts requests of up to 16 MiB.
 """
@@ -48,7 +48,10 @@ _TASKS_TAG = bytes([pb.CreateTasksRequest.DESCRIPTOR.fields_by_name["tasks"].num
 
 @dataclass(slots=True)
 class CreateResult:
-    """A successful create. `forwarded_to` is the address of the leader if the create was forwarded."""
+    """The result of successfully creating a task.
+
+    `forwarded_to` is the leader's address if a follower forwarded the request.
+    """
 
     task_id: str
     forwarded_to: str = ""
@@ -61,7 +64,7 @@ CreateCallback = Callable[[CreateResult | CallError], None]
 
 @dataclass(slots=True)
 class QueuedCreate:
-    """A create that a follower has queued for the leader."""
+    """A request to create one task, which a follower has queued for forwarding to the leader."""
 
     data: bytes
     """The encoded CreateTaskRequest."""
@@ -70,17 +73,17 @@ class QueuedCreate:
     is_withdrawn: bool = False
 
     def withdraw(self) -> bool:
-        """Cancel the create and return True, or return False if it has already been sent."""
+        """Cancel the request and return True, or return False if it has already been sent to the leader."""
         self.is_withdrawn = not self.is_sent
         return self.is_withdrawn
 
 
 class _Withdrawn(Exception):
-    """A create in the batch was withdrawn, so the batch must be rebuilt."""
+    """Raised if a request is cancelled before its batch is sent, so that the batch is rebuilt without it."""
 
 
 class Forwarder:
-    """Sends creates to the current leader. Individual creates are combined into batches."""
+    """Sends task creation requests to the current leader, combining single-task requests into batches."""
 
     def __init__(self, forwarding: Forwarding, lead: Callable[[bytes], Awaitable[bytes]]) -> None:
         """Initialize the forwarder. `lead` executes an encoded batch locally if this peer becomes leader."""
@@ -171,7 +174,7 @@ class Forwarder:
             sending.add_done_callback(self._sent)
 
     def _take(self) -> list[QueuedCreate]:
-        """Remove the next batch from the queue."""
+        """Remove and return as many queued requests as fit into one batch."""
         batch: list[QueuedCreate] = []
         size = 0
         while self._queue and len(batch) < MAX_FORWARDED_TASKS and size < GROUP_BYTES:
@@ -222,7 +225,7 @@ class Forwarder:
 
 
 def _outcome(result: pb.CreateTaskResult, forwarded_to: str) -> CreateResult | CallError:
-    """Convert the leader's result for one task."""
+    """Convert one task's entry in the leader's batch response to a `CreateResult` or an error."""
     if not result.status:
         return CreateResult(result.task_id, forwarded_to, result.etag)
     return CallError(_CODES[result.status], result.message, reason=result.reason, field=result.field)

@@ -1,4 +1,7 @@
-"""Encodes the responses to creates, mostly by concatenating bytes, which is faster than protobuf."""
+"""Encodes the responses to task creation requests.
+
+Most responses are built by concatenating bytes, which is faster than using the protobuf library.
+"""
 
 from __future__ import annotations
 
@@ -49,11 +52,11 @@ def encode_created_task(
     *,
     clock_us: Callable[[], int] = lambda: 0,
 ) -> bytes:
-    """Encode the Task in the response to an individual create.
+    """Encode the Task message that is returned to a client that created a single task.
 
     CreateTaskRequest and Task use the same field numbers and types for the namespace, metadata, payload and
-    delivery time. If the request has only shared fields, its bytes are reused, which saves most of the cost.
-    If an existing task holds the unique key, the result has only its ID, namespace and unique key.
+    delivery time. If the request has only those fields, its bytes are reused, which saves most of the cost.
+    If an existing task holds the unique key, the result has only that task's ID, namespace and unique key.
 
     Args:
         data: The encoded form of `request`.
@@ -168,7 +171,9 @@ def rejected_result(error: CallError) -> pb.CreateTaskResult:
 
 
 def count_created(request: pb.CreateTasksRequest, response: bytes) -> Mapping[str, int]:
-    """Count by namespace the tasks of `request` that the leader's encoded `response` reports as accepted."""
+    """Return the number of successfully created tasks per namespace, given a batch and its encoded
+    response.
+    """
     namespaces = [task.namespace for task in request.tasks]
     if len(response) != _RESULT_BYTES * len(namespaces):
         results = pb.CreateTasksResponse.FromString(response).results

@@ -5,8 +5,9 @@ applies them with `TaskMachine`, and `TaskReader` and `DueReader` read the resul
 the stored format, `model` defines `NewTask` and `Task`, and `lifecycle` defines the state transitions of a
 task.
 
-Applying a command must give the same result on every replica, so it never reads a clock. The time comes from
-the command's stamp, and a change in behavior needs a new cluster version (see `z4sql.versions`).
+Applying a command must give the same result on every replica, so the state machine never reads a clock. It
+uses the timestamp that the leader wrote into the command, which the code calls the command's *stamp*. For the
+same reason, a change in behavior needs a new cluster version (see `z4sql.versions`).
 
 This package may import only the public API of `raftcore`, `z4sql.versions` and `z4sql.urls`.
 """

@@ -1,17 +1,17 @@
 """Tracks how far the finished tasks of each namespace have been exported to its archive.
 
 Tasks are archived in the order in which they finished, and retention never deletes a task that is not
-archived yet. If a task is redriven before it is archived, a copy of its finished record is retained until
-then. Each completion of a task is therefore archived exactly once.
+archived yet. If a task is redriven (scheduled again) before it is archived, a copy of its finished record is
+retained for the archive. Each completion of a task is therefore archived exactly once.
 
-An archive changes through `SetArchive`, which has no effect unless it carries the current revision. If two
-programs archive the same namespace, only one of them makes progress.
+The progress is updated with a `SetArchive` command, which has no effect unless it carries the current
+revision number. If two programs archive the same namespace, only one of them makes progress.
 
-From cluster version 4, the copy of a redriven task includes its payload and counts toward quotas. Copies are
-deleted by key range, which does not reveal their sizes, so the archive record has their totals in two
-generations. New copies join the newer one. A generation stops counting when its last copy is archived, and
-the newer one then replaces the older one. Usage is therefore never too low, and it is exact whenever the
-archiver has caught up.
+Since cluster version 4, a retained copy includes the task's payload and counts toward quotas. Copies are
+deleted by key range, which does not reveal their sizes. The archive record therefore keeps two running
+totals, one for older and one for newer copies. New copies are added to the newer total. When the last copy in
+a total has been archived, that total is subtracted from the quotas, and the newer total becomes the older
+one. The reported usage is therefore never too low, and it is exact whenever the archiver has caught up.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ It allows the longest file path. The limit matters because every namespace listi
 
 
 class Finish(NamedTuple):
-    """A task's key and its record at the time it finished.
+    """A task's key and its stored record as of the time when the task finished.
 
-    ``position`` is its sort key in the order in which the tasks of the namespace finished.
+    ``position`` is a sort key that orders the tasks of a namespace by finish time.
     """
 
     position: bytes
@@ -62,10 +62,13 @@ class Finish(NamedTuple):
 
 
 class ArchiveTable:
-    """The archives of a task machine. Namespaces are given with their length prefix.
+    """The state machine's record of how far each namespace's finished tasks have been archived.
+
+    Methods identify a namespace by its key prefix, which is the name preceded by a length byte.
 
     Attributes:
-        counts_copies: True if new copies include large payloads and count toward quotas (cluster version 4).
+        counts_copies: True if the copies that are kept of redriven tasks include large payloads and count
+            toward quotas. This is the case since cluster version 4.
     """
 
     def __init__(self, quotas: QuotaTable) -> None:
@@ -73,17 +76,19 @@ class ArchiveTable:
         self._quotas = quotas
         self._archives: dict[bytes, pb.Archive] = {}
         self._last_retained: dict[bytes, bytes] = {}
-        """The position of the last retained copy, for each namespace that has copies."""
+        """For each namespace that keeps copies of redriven tasks for its archive, the newest copy's sort
+        key.
+        """
         self._batch: Batch
 
     def open(self, store: Store) -> None:
-        """Load the archives and the positions of retained copies from ``store``."""
+        """Load each namespace's archiving progress from ``store``."""
         self._archives = dict(archives_in(store))
         keys = store.keys(RETAINED, bytes((RETAINED[0] + 1,)))
         self._last_retained = {key[1:-_TAIL_BYTES]: key[-_TAIL_BYTES:] for key in keys}
 
     def begin(self, batch: Batch) -> None:
-        """Direct further changes to ``batch``. The previous batch must already be written."""
+        """Use ``batch`` for all further writes. The previous batch must already be written to the store."""
         self._batch = batch
 
     def set(self, ns_prefix: bytes, command: pb.SetArchive, revision: int) -> bytes:
@@ -121,7 +126,7 @@ class ArchiveTable:
         return SET
 
     def forget(self, ns_prefix: bytes) -> None:
-        """Delete the archive record of a namespace and all copies retained for it."""
+        """Delete a namespace's archiving progress, and the task copies that were waiting to be archived."""
         if (archive := self._archives.pop(ns_prefix, None)) is not None:
             self._release_copies(ns_prefix, archive, _AFTER_ALL)
             self._batch.delete(ARCHIVE + ns_prefix)
@@ -129,7 +134,7 @@ class ArchiveTable:
             self._delete_copies(ns_prefix, _AFTER_ALL)
 
     def needs_copy(self, task_key: bytes, record: Record) -> bool:
-        """Return True if a finished task still has to be archived, so that a redrive must retain a copy."""
+        """Return True if a finished task has not been archived yet, so it must be copied before a redrive."""
         archive = self._archives.get(task_key[:-SUFFIX_BYTES])
         return (
             archive is not None
@@ -137,7 +142,9 @@ class ArchiveTable:
         )
 
     def retain(self, task_key: bytes, record: Record, payload: bytes | None) -> None:
-        """Retain a copy of a finished task that is being redriven and for which `needs_copy` is true.
+        """Save a copy of a finished task that is about to be redriven, so that it can still be archived.
+
+        Call this only if `needs_copy` returns True.
 
         Args:
             task_key: The task key.
@@ -160,7 +167,7 @@ class ArchiveTable:
             self._quotas.count_copies(ns_prefix, 1, record.size_bytes)
 
     def add_copies_to(self, quota: Quota) -> None:
-        """Add the existing copies in the namespaces of a new quota to its usage."""
+        """Charge a newly created quota for the task copies in its namespaces that await archiving."""
         for ns_prefix in self._last_retained:
             if quota.covers(ns_prefix[1:]):
                 for usage in (self._archives[ns_prefix].older_copies, self._archives[ns_prefix].newer_copies):
@@ -168,7 +175,11 @@ class ArchiveTable:
                     quota.used_bytes += usage.size_bytes
 
     def _release_copies(self, ns_prefix: bytes, archive: pb.Archive, after: bytes) -> list[pb.CopyUsage]:
-        """Subtract the generations that end at or before ``after`` from the quotas, and return the others."""
+        """Stop charging quotas for the copies of redriven tasks that have now been archived.
+
+        ``archive`` tracks the copies in two totals. A total is subtracted from the quotas if all of its
+        copies are at or before the archive position ``after``. Return the totals that still count.
+        """
         remaining = []
         for usage in (archive.older_copies, archive.newer_copies):
             if usage.last > after:
@@ -183,13 +194,13 @@ class ArchiveTable:
 
 
 def archives_in(store: Store) -> Iterator[tuple[bytes, pb.Archive]]:
-    """Yield the length-prefixed name and the archive record of every namespace that has an archive."""
+    """Yield the key prefix and the archiving progress of every namespace that is being archived."""
     for key, value in store.scan(ARCHIVE, bytes((ARCHIVE[0] + 1,))):
         yield key[1:], _decode(value)
 
 
 def archive_of(store: Store, ns_prefix: bytes) -> pb.Archive | None:
-    """Return the archive record of a length-prefixed namespace, or None if it has none."""
+    """Return the archiving progress of the namespace with the key prefix ``ns_prefix``, or None."""
     value = store.get(ARCHIVE + ns_prefix)
     return None if value is None else _decode(value)
 
@@ -226,15 +237,15 @@ def check_archive(archive: pb.Archive, now_us: int) -> None:
 
 
 def position_us(position: bytes) -> int:
-    """Return the finish time encoded in an archive position, in monotonic cluster time."""
+    """Return the time up to which an archive position covers finished tasks, in monotonic cluster time."""
     return int.from_bytes(position[:TIME_BYTES], "big") - BIAS if position else -BIAS
 
 
 def finishes(store: Store, ns_prefix: bytes, *, after: bytes, until: bytes, limit: int) -> list[Finish]:
     """Return up to ``limit`` finished tasks of a namespace, in the order in which they finished.
 
-    Only tasks whose positions are after ``after`` and before ``until`` are returned. The store must have a
-    finish index.
+    ``after`` and ``until`` are exclusive bounds, given as positions in that order. The store must maintain
+    the index of tasks by finish time.
     """
     while True:
         found = _try_read_finished(store, ns_prefix, after, until, limit)
@@ -245,7 +256,10 @@ def finishes(store: Store, ns_prefix: bytes, *, after: bytes, until: bytes, limi
 def _try_read_finished(
     store: Store, ns_prefix: bytes, after: bytes, until: bytes, limit: int
 ) -> list[Finish] | None:
-    """Read the tasks for `finishes`, or return None if one was concurrently removed or redriven."""
+    """Try once to read the finished tasks in a range of the finish-time index.
+
+    Return None if a task was deleted or redriven during the read, in which case the caller must retry.
+    """
     retained = store.scan(RETAINED + ns_prefix + after + b"\0", RETAINED + ns_prefix + until)
     keys = store.keys(FINISH + ns_prefix + after + b"\0", FINISH + ns_prefix + until)
     try:

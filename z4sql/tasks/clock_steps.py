@@ -24,7 +24,10 @@ from z4sql.tasks.record import FLAG_BY_CLOCK, NONE, Header
 
 CLOCK_KEY: Final = META + b"clock"
 MAX_STEPS: Final = 1_000
-"""The number of clock changes that are retained. Earlier timestamps are displayed without an offset."""
+"""The maximum number of clock changes that are remembered.
+
+Timestamps from before the oldest remembered change are displayed without adjustment.
+"""
 _STEP: Final = struct.Struct("<qq")
 
 
@@ -36,9 +39,10 @@ class ClusterMoment(NamedTuple):
 
 
 class ClockSteps:
-    """An immutable history of the offset between wall-clock time and monotonic cluster time.
+    """An immutable history of changes to the cluster's clock, used to convert times to wall-clock time.
 
-    Each step holds an offset and the monotonic time from which it applies, both in microseconds.
+    Each change is recorded as an offset (wall-clock time minus monotonic cluster time) and the monotonic time
+    from which that offset applies, both in microseconds.
     """
 
     __slots__ = ("_counts", "_offsets", "offset_us")
@@ -51,12 +55,15 @@ class ClockSteps:
 
     @property
     def reach_us(self) -> int:
-        """The difference between the largest and the smallest offset in the history, including 0."""
+        """The spread between the largest and smallest clock offsets so far, in microseconds.
+
+        The initial offset of 0 is included.
+        """
         return max(0, *self._offsets) - min(0, *self._offsets) if self._offsets else 0
 
     @property
     def set_back_us(self) -> int:
-        """How far the current offset is below the largest offset in the history, in microseconds."""
+        """How far the clock has been set back from its furthest-ahead setting, in microseconds."""
         return max(0, *self._offsets) - self.offset_us if self._offsets else 0
 
     def __bool__(self) -> bool:

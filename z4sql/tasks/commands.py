@@ -96,10 +96,17 @@ FINGERPRINT_BYTES = 16
 _DELAY = struct.Struct(">Q")
 
 CREATED = struct.Struct("<BQq")
-"""The result of a create: a `CreateOutcome`, the first sequence number, and the base time of delays."""
+"""The binary layout of a CreateTasks command's result.
+
+The fields are a `CreateOutcome`, the first new task's sequence number, and the time from which delays were
+measured.
+"""
 _ITEM_BYTES = 17
 _OVER_QUOTA_ITEM = struct.Struct("<IIQ")
-"""Replaces the task key in an `ItemOutcome.OVER_QUOTA` item: an index, the added amount, and the usage."""
+"""The binary layout of the error details for a task that exceeded a quota.
+
+The fields are an index into the list of exceeded limits, the amount that the task would add, and the usage.
+"""
 
 
 class CreateOutcome(IntEnum):
@@ -108,50 +115,60 @@ class CreateOutcome(IntEnum):
     DONE = 0
     """All tasks of the command were created, in order."""
     MIXED = 1
-    """Tasks were checked individually. The result continues with an `ItemOutcome` and an ID for each."""
+    """Each task has its own outcome. The result lists an `ItemOutcome` and a task ID for every task."""
     CONFLICT = 2
     """The command's request ID was already used for a different request. Nothing was created."""
     STALE = 3
-    """The occurrence is no longer the schedule's next one. Nothing was created."""
+    """Nothing was created, because the schedule has already advanced past this run or has been changed."""
     OVER_QUOTA = 4
-    """The tasks of a schedule do not fit into a quota. Nothing was done, and the schedule is still due."""
+    """Nothing was created, because the schedule's tasks would exceed a quota. The schedule remains due."""
 
 
 class ItemOutcome(IntEnum):
-    """The result for one task of a `CreateOutcome.MIXED` command."""
+    """The outcome for one task, in a command whose tasks may succeed or fail individually."""
 
     CREATED = 0
     KNOWN = 1
-    """No task was created. The ID is that of an earlier request, or of the holder of the unique key."""
+    """The task is a duplicate and was not created. The result contains the existing task's ID.
+
+    The existing task has the same request ID or the same unique key.
+    """
     CONFLICT = 2
     HELD = 3
     """The task was rejected because another task holds its unique key."""
     OVER_QUOTA = 4
-    """The task does not fit into a quota. See `ExceededLimits`."""
+    """The task was rejected because it would exceed a quota. See `ExceededLimits`."""
 
 
 class ExceededLimits:
-    """Encodes quota errors in the result of a create, whose items have a fixed size.
+    """Encodes the quota errors in the result of a CreateTasks command.
 
-    An item holds the figures and an index into a JSON list of (quota, field, limit) that follows the items.
+    Each task's entry in the result has a fixed size, which is too small for a quota's name. The entry
+    therefore holds only numbers, including an index into a JSON list of (quota, field, limit) that follows
+    the last entry.
     """
 
     def __init__(self) -> None:
         self._indexes: dict[tuple[str, str, int], int] = {}
 
     def encode_item(self, violation: QuotaExceeded) -> bytes:
-        """Return the bytes that follow `ItemOutcome.OVER_QUOTA`."""
+        """Encode a quota error as the fixed-size details of the rejected task's result entry."""
         quota, limit_field, limit, used, added = violation.args
         index = self._indexes.setdefault((quota, limit_field, limit), len(self._indexes))
         return _OVER_QUOTA_ITEM.pack(index, added, used)
 
     def encode_list(self) -> bytes:
-        """Return the bytes that follow the last item. They are empty if no task exceeded a quota."""
+        """Encode the list of exceeded limits that ends the result, or return empty bytes if there are
+        none.
+        """
         return json.dumps(list(self._indexes)).encode() if self._indexes else b""
 
 
 def item_outcomes(command: pb.CreateTasks, result: bytes) -> bytes:
-    """Return one `ItemOutcome` per task of a `CreateOutcome.MIXED` result, and nothing for other results."""
+    """Extract the `ItemOutcome` of each task from the result of a CreateTasks command, one byte per task.
+
+    Return empty bytes unless the overall outcome is `CreateOutcome.MIXED`.
+    """
     return result[CREATED.size :: _ITEM_BYTES][: len(command.records)]
 
 
@@ -170,7 +187,7 @@ class CreateResult:
     """The ID of each task, or an empty string at positions that have an entry in ``problems``."""
     problems: dict[int, CreateError]
     etags: list[str] = field(default_factory=list)
-    """The etag of each task, if etags were requested. It is empty for tasks not created by this command."""
+    """The etag of each task, if etags were requested. Tasks that this request did not create have ""."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -259,7 +276,7 @@ class CreateCommand:
         return CreateResult(ids, problems, self._etags_of(outcome, clock_us, result))
 
     def _list_delivery_times(self, clock_us: int) -> Sequence[int]:
-        """Return the delivery time of each accepted task, with delays measured from ``clock_us``."""
+        """Return the delivery time of each valid task, with delays measured from ``clock_us``."""
         return [self._tasks[position].due_us(clock_us) for position in self._accepted]
 
     def _etags_of(self, outcome: int, clock_us: int, result: bytes) -> list[str]:
@@ -300,7 +317,7 @@ class CreateCommand:
 
 
 class _AcceleratedCreate(CreateCommand):
-    """A `CreateCommand` whose tasks were encoded by the accelerator. All of them are valid."""
+    """A `CreateCommand` that was encoded by the C extension, which accepts only fully valid requests."""
 
     __slots__ = ("_encoded", "_prefixes")
 
@@ -342,13 +359,13 @@ def _format_new_ids(delivery_times_us: Sequence[int], first: int) -> list[str]:
 
 
 class CommandBuilder:
-    """Builds commands on the leader, and stamps them with the cluster time and the cluster version.
+    """Builds the leader's Raft log commands, and adds the current time and cluster version to each one.
 
-    The arguments are functions because every create and every lease calls them.
+    The arguments are functions because their values change and are needed for every command.
 
     Args:
         monotonic_us: Returns the monotonic cluster time.
-        machine_clock_us: Returns the stamp of the last applied command.
+        machine_clock_us: Returns the timestamp of the last applied command.
         cluster_version: Returns the cluster version of the state.
         offset_us: Returns the wall-clock time minus the monotonic cluster time.
     """
@@ -367,9 +384,9 @@ class CommandBuilder:
         self._last_stamp_us = 0
 
     def stamp_us(self) -> int:
-        """Return the monotonic cluster time for a new command.
+        """Return the timestamp for a new command, in monotonic cluster time.
 
-        The result is never less than an earlier result or than the stamp of the last applied command.
+        The result is never less than an earlier result or than the timestamp of the last applied command.
         """
         stamp = max(self.monotonic_us(), self._last_stamp_us, self._machine_clock_us())
         self._last_stamp_us = stamp
@@ -407,7 +424,10 @@ class CommandBuilder:
         task_keys: list[bytes] = []
         records: list[bytes] = []
         delays: dict[int, bytes] = {}
-        """For tasks without an explicit time, the value that replaces the task key in the fingerprint."""
+        """The encoded delay of each task that has no explicit delivery time, by position.
+
+        The request fingerprint uses the delay instead of the resulting time, so that a retry matches.
+        """
         accepted: list[int] = []
         invalid: dict[int, InvalidTask] = {}
         prefixes: dict[str, bytes] = {}
@@ -614,14 +634,17 @@ class CommandBuilder:
         ).SerializeToString()
 
     def set_quota(self, namespace: str, max_tasks: int | None = None, max_bytes: int | None = None) -> bytes:
-        """Return a command that changes a quota and measures the next batch of its older tasks.
+        """Return a command that sets a quota and counts some of the existing tasks toward it.
 
-        The command requires cluster version 4. Its result is 1 if tasks remain to be measured, otherwise 0.
+        A new quota must add up the sizes of the tasks that already exist. Each command does this for a
+        limited number of tasks. Its result is 1 if the command must be repeated to count more tasks, and
+        otherwise 0. The command requires cluster version 4.
 
         Args:
             namespace: A namespace or a pattern.
-            max_tasks: The new limit. `NO_LIMIT` removes the limit, and None leaves it unchanged.
-            max_bytes: The same for the total size of the tasks.
+            max_tasks: The maximum number of tasks. `NO_LIMIT` removes the limit, and None leaves it
+                unchanged.
+            max_bytes: The maximum total size of the tasks, with the same special values.
 
         Raises:
             InvalidTask: If the name or a limit is invalid.
@@ -637,13 +660,16 @@ class CommandBuilder:
         ).SerializeToString()
 
     def raise_cluster_version(self, version: int) -> bytes:
-        """Return a command that raises the cluster version. Replicas that do not support it halt."""
+        """Return a command that raises the cluster version.
+
+        A replica that does not support ``version`` halts.
+        """
         return pb.Command(
             version=version, stamp_us=self.stamp_us(), raise_cluster_version=pb.RaiseClusterVersion()
         ).SerializeToString()
 
     def create_shard(self, shard: ShardId, membership: Membership) -> bytes:
-        """Return a command that creates another shard. ``membership`` is that of the task shard."""
+        """Return a command that creates another shard. Pass the task shard's current ``membership``."""
         return pb.Command(
             version=self.cluster_version(),
             stamp_us=self.stamp_us(),
@@ -682,7 +708,7 @@ def _add_tasks(
     *,
     has_lanes: bool,
 ) -> None:
-    """Add the encoded tasks to ``command``, with the schedule occurrence that they belong to, if any."""
+    """Add encoded tasks to ``command``. If a schedule is creating them, ``occurrence`` identifies its run."""
     command.task_keys.extend(task_keys)
     command.records.extend(records)
     if has_lanes:
@@ -692,7 +718,7 @@ def _add_tasks(
 
 
 def _batch_flags(task: NewTask, cluster_version: int) -> int:
-    """Return the record flags of a batch member or a callback.
+    """Return the record flags for a task that belongs to a batch or waits for a batch to finish.
 
     Raises:
         UpgradeRequired: If the cluster version is below 4.
@@ -762,28 +788,35 @@ def settings_outcome(result: bytes) -> NamespaceSettings:
 
 
 def digest(data: bytes) -> bytes:
-    """Return a request fingerprint, which distinguishes a retry from another request with the same ID."""
+    """Hash a request's content, to distinguish a retry from a different request with the same request ID."""
     return blake2b(data, digest_size=FINGERPRINT_BYTES).digest()
 
 
 def _request_scope(cluster_version: int, parts: Iterable[bytes]) -> bytes:
-    """Return the scope of a request ID, given the length-prefixed namespaces that the request names.
+    """Return a hash of the namespaces that a request uses, within which its request ID must be unique.
 
-    Two requests share a scope only if they name the same set of namespaces. Both callers then have access to
-    all of them, so one tenant cannot block, probe or replay the request of another.
+    ``parts`` holds the key prefixes of the namespaces. Two requests can match only if they use the same set
+    of namespaces, so one tenant cannot block, probe or replay the request of another. Below cluster version
+    4, request IDs are global and the result is empty.
     """
     return digest(b"".join(sorted(parts))) if cluster_version >= 4 else b""
 
 
 def _delay(task: NewTask) -> bytes:
-    """Encode a task's delay for a fingerprint. It cannot collide with an encoded time from 1970 on."""
+    """Encode a task's delay as input for the request hash that detects retries.
+
+    The result never equals the encoding of an absolute time in or after 1970.
+    """
     return _DELAY.pack(task.tts_seconds * 1_000 + task.tts_ms)
 
 
 def _batch_fingerprint(
     command: pb.CreateTasks, task_keys: Sequence[bytes], records: Sequence[bytes], delays: Mapping[int, bytes]
 ) -> bytes:
-    """Return the fingerprint of a batch of requested tasks, independent of their wire encoding."""
+    """Return a hash of all tasks in a request, which is used to recognize a retry of the request.
+
+    The hash does not depend on how the client serialized the request.
+    """
     times = list(task_keys)
     for position, delay in delays.items():
         times[position] = delay
@@ -794,10 +827,10 @@ def _batch_fingerprint(
 
 
 def _fingerprint(task: NewTask, metadata_text: bytes, extras: bytes) -> bytes:
-    """Return the fingerprint of one requested task.
+    """Return a hash of one requested task, which is used to recognize a retry of the request.
 
-    It covers the delay instead of the resulting time, so that a later retry has the same fingerprint. A delay
-    takes precedence over an explicit time.
+    If the task has a delay, the hash includes the delay instead of the delivery time. A later retry therefore
+    has the same hash.
     """
     delay_ms = task.tts_seconds * 1_000 + task.tts_ms
     time = f"+{delay_ms}" if delay_ms else str(task.deliver_at_us)
@@ -809,7 +842,10 @@ def _fingerprint(task: NewTask, metadata_text: bytes, extras: bytes) -> bytes:
 
 
 class LifecycleCommands:
-    """Builds the commands that lease, settle, change and remove existing tasks, with ``builder``'s stamps."""
+    """Builds the commands that lease, acknowledge, change and delete existing tasks.
+
+    ``builder`` supplies each command's timestamp and cluster version.
+    """
 
     def __init__(self, builder: CommandBuilder) -> None:
         self.cluster_version = builder.cluster_version
@@ -827,8 +863,9 @@ class LifecycleCommands:
     ) -> bytes:
         """Return a command that leases due tasks to one consumer until ``lease_until_us``.
 
-        A task is leased only if it is still scheduled for the time given in ``due_tasks``, and is due at the
-        command's stamp. The log records the consumer's session for the next leader. Decode the result with
+        When the command is applied, it skips any task that is no longer scheduled for the time given in
+        ``due_tasks``, or that is not yet due at the command's timestamp. The command includes the consumer's
+        session, so that a future leader can recover the session from the log. Decode the result with
         `lease_outcome`.
         """
         command = pb.Lease(
@@ -897,7 +934,7 @@ class LifecycleCommands:
         )
 
     def change_tasks(self, change: RangeChange) -> bytes:
-        """Return a command for one step of a change to a range of tasks.
+        """Return a command that applies a bulk change to the next batch of tasks in a key range.
 
         Decode the result with `range_outcome`.
         """
@@ -911,9 +948,9 @@ class LifecycleCommands:
         return self._command(change_tasks=command)
 
     def refresh_lanes(self, lanes: Sequence[bytes]) -> bytes:
-        """Return a command that reindexes lanes after their limits have changed.
+        """Return a command that re-evaluates which tasks may start in the given groups and limit keys.
 
-        See `z4sql.tasks.lanes.LaneTable.refresh`.
+        This is needed after their limits have changed. See `z4sql.tasks.lanes.LaneTable.refresh`.
         """
         return self._command(refresh_lanes=pb.RefreshLanes(lanes=lanes))
 

@@ -15,15 +15,18 @@ from z4sql.tasks.keys import TIME_BYTES
 
 _COMMAND_US: Final = 50
 _PLAIN_TASK_US: Final = 10
-"""Creating a task without a key, a group, a priority or a request ID."""
+"""The estimated time to create a task without a key, group, priority or request ID, in microseconds."""
 _CHANGED_TASK_US: Final = 50
-"""Leasing, settling or deleting a task."""
+"""The estimated time to lease, ack, nack or delete one task, in microseconds."""
 _KEYED_TASK_US: Final = 100
-"""Creating a task that needs lookups, or that may be the first of its namespace."""
+"""The estimated time to create a task that needs a lookup or a new namespace, in microseconds."""
 _REDRIVE_US: Final = 2_000
-"""Redriving a task, which may copy a payload of 1 MiB for the archive."""
+"""The estimated time to redrive a task, in microseconds. A redrive may copy a payload of up to 1 MiB."""
 _UNKNOWN_US: Final = 1_000_000
-"""A command whose work depends on the state. It gets an entry to itself."""
+"""The cost assumed for a command whose run time cannot be predicted, in microseconds.
+
+The value is high enough that such a command is not combined with others in one log entry.
+"""
 
 
 def estimate_cost_us(data: bytes) -> int:

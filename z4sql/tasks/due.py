@@ -48,22 +48,25 @@ _Item = tuple[bytes, bytes, int | None]
 
 
 class Due(NamedTuple):
-    """An entry of the due index. Times are in microseconds.
+    """A task's entry in the index that orders unfinished tasks by due time. Times are in microseconds.
 
-    ``lease_token`` is 0 unless the task is leased. For a leased task, ``next_attempt_at_us`` is the lease
-    deadline, so a due entry means that the lease has expired. The task must not be delivered at or after the
-    wall-clock time ``expire_at_us``.
+    ``lease_token`` is 0 unless the task is leased. A leased task is indexed at its lease deadline, which
+    ``next_attempt_at_us`` then holds, so its entry becomes due when the lease expires. The task must not be
+    delivered at or after the wall-clock time ``expire_at_us``.
     """
 
     task_key: bytes
     next_attempt_at_us: int
-    """The time as it is stored in the record, which may be monotonic or wall-clock time."""
+    """The due time as stored in the task's record, which may be monotonic or wall-clock time."""
     lease_token: int
     expire_at_us: int | None
     offset_us: int | None = None
     """The clock offset if ``next_attempt_at_us`` is a wall-clock time, otherwise None."""
     index_entry: bytes = b""
-    """The cursor of an entry in a priority level, which cannot be derived from the task key and time."""
+    """The index position of a task with a priority, a group or a limit key, or empty for other tasks.
+
+    The position of the other tasks is computed from their key and due time.
+    """
 
     @property
     def due_us(self) -> int:
@@ -77,28 +80,36 @@ class Due(NamedTuple):
 
 
 def cursor_before(namespace: bytes, time_us: int) -> bytes:
-    """Return a cursor that is after all tasks due before ``time_us``, and before all other tasks."""
+    """Return the index position that separates the tasks due before ``time_us`` from all later tasks."""
     return namespace_prefix(namespace) + time_bytes(time_us)
 
 
 class DueReader:
-    """A reader for the due and finish indexes of one store.
+    """Reads the indexes that order unfinished tasks by due time and finished tasks by finish time.
 
-    A ``namespace`` argument is UTF-8 without a length prefix.
+    Each ``namespace`` argument is a name in UTF-8, without a length prefix.
     """
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._finished_from: dict[bytes, bytes] = {}
-        """The last known start of each namespace's finish index. No entry is ever inserted before it."""
+        """For each namespace, a key before all entries of its finish-time index.
+
+        Scans start here in order to skip the tombstones of deleted tasks.
+        """
         self._examined_to: dict[tuple[bytes, bool], bytes] = {}
-        """The key at which `scan_finished` resumes, by namespace and selection."""
+        """The key at which `scan_finished` resumes, by namespace and by the value of its ``dead``
+        argument.
+        """
         self._offset_us = read_clock(store).offset_us
         self._times_from: dict[bytes, bytes] = {}
         """For each namespace, a cursor that is before all tasks scheduled in wall-clock time."""
 
     def clock_set(self) -> None:
-        """Reload the clock offset after the cluster's clock has changed. All cursors become invalid."""
+        """Reload the clock offset after the cluster's clock has changed.
+
+        Index positions that were obtained before the change are no longer valid.
+        """
         self._offset_us = read_clock(self._store).offset_us
         self._times_from.clear()
 
@@ -124,11 +135,12 @@ class DueReader:
     def find_expirable(
         self, namespace: bytes, *, after: bytes | None, until_us: int, max_examined: int
     ) -> tuple[list[Due], bytes | None, bytes | None]:
-        """Scan up to ``max_examined`` due tasks for those that are leased or have an expiry time.
+        """Examine up to ``max_examined`` due tasks, and select those that are leased or have an expiry time.
 
         Returns:
-            The matching tasks, a cursor before the first examined task (None if there was none), and a cursor
-            after the last one (None if fewer than ``max_examined`` were examined).
+            A tuple of the selected tasks, the index position before the first examined task, and the position
+            at which to continue. The first position is None if no task was due. The second is None if the
+            scan reached the end.
         """
         items = self._read_due_items(namespace, after, until_us, max_examined)
         found = [_due(*item) for item in items if item[1]]
@@ -137,15 +149,17 @@ class DueReader:
         return found, first, _cursor_of(items[-1]) if len(items) == max_examined else None
 
     def next_due_us(self, namespace: bytes, after: bytes | None = None) -> int | None:
-        """Return the due time of the first task after the cursor, past or future, or None if there is
-        none.
+        """Return the due time of a namespace's first task after the index position ``after``.
+
+        The time may be in the past. Return None if there is no such task.
         """
         return self.next_level_due_us(namespace_prefix(namespace), after)
 
     def read_level(self, ns_prefix: bytes, *, after: bytes | None, until_us: int, limit: int) -> list[bytes]:
-        """Return the cursors of up to ``limit`` due entries in one index level, earliest first.
+        """Return the positions of up to ``limit`` due entries in one section of the due-time index.
 
-        ``ns_prefix`` is the result of `level_prefix`. The other arguments are as for `due`.
+        The earliest entry is first. ``ns_prefix`` identifies the section and comes from `level_prefix`. The
+        other arguments are as for `due`.
         """
         found: list[bytes] = []
         for kind, offset_us in ((DUE, 0), (AT_TIME, self._offset_us)):
@@ -159,7 +173,11 @@ class DueReader:
         return found[:limit]
 
     def has_levels(self, ns_prefix: bytes, count: int) -> bool:
-        """Return True if a length-prefixed namespace has entries in index levels 1 to ``count`` - 1."""
+        """Return True if a namespace has indexed tasks with a priority, a group or a limit key.
+
+        Such tasks are in numbered sections of the due-time index, and sections 1 to ``count`` - 1 are
+        checked.
+        """
         lo, hi = level_prefix(ns_prefix, 1), level_prefix(ns_prefix, count)
         for kind in (DUE, AT_TIME):
             keys = self._store.keys(kind + lo, kind + hi)
@@ -171,7 +189,10 @@ class DueReader:
         return False
 
     def next_level_due_us(self, ns_prefix: bytes, after: bytes | None) -> int | None:
-        """Return the due time of the first entry after the cursor in one index level, or None."""
+        """Return the due time of the first entry after ``after`` in the index section ``ns_prefix``.
+
+        Return None if there is no such entry.
+        """
         found = (
             self._first_us(DUE, ns_prefix, after, 0),
             self._first_us(AT_TIME, ns_prefix, after, self._offset_us),
@@ -186,9 +207,9 @@ class DueReader:
         return min((first_us for first_us in found if first_us is not None), default=None)
 
     def first_waiting_by_namespace(self) -> dict[bytes, int]:
-        """Return `first_waiting_us` for every namespace that has indexed tasks.
+        """Return, for each namespace, the earliest time at which a task may start or a lease expires.
 
-        This takes about a fifth of the work of querying each namespace separately.
+        This is about five times faster than calling `first_waiting_us` for each namespace.
         """
         found: dict[bytes, int] = {}
         cursor = self._store.cursor()
@@ -211,7 +232,11 @@ class DueReader:
         )
 
     def _due_keys(self, ns_prefix: bytes, until_us: int, max_waiting: int | None) -> Iterator[bytes]:
-        """Yield the keys of due tasks. At most ``max_waiting`` keys are examined in lanes, due or not."""
+        """Yield the index key of every task in a namespace that is due by ``until_us``.
+
+        Tasks that wait for a group, a limit key or a batch are stored in separate queues and must be checked
+        individually. At most ``max_waiting`` of them are checked, so some due tasks may be omitted.
+        """
         for lo, hi in self._due_ranges(ns_prefix, None, until_us):
             yield from self._store.keys(lo, hi)
         monotonic, by_clock = time_bytes(until_us), time_bytes(until_us + self._offset_us)
@@ -221,10 +246,12 @@ class DueReader:
                 yield key
 
     def count_due_in_steps(self, namespace: bytes, after: bytes | None, until_us: int) -> Iterator[int]:
-        """Count the tasks that are due by ``until_us``, and yield the running total between bounded steps.
+        """Count the tasks that are due by ``until_us`` in chunks, yielding the running total after each
+        chunk.
 
-        The last value is the result. No iterator of the store stays open between steps. ``after`` is a cursor
-        before all due tasks of level 0, or None.
+        The last value is the final count. The caller may pause between chunks, because no store iterator
+        stays open. ``after`` is an optional index position at which to start counting the tasks that have no
+        priority, group or limit key.
         """
         ns_prefix, total = namespace_prefix(namespace), 0
         for start, hi in self._due_ranges(ns_prefix, after, until_us):
@@ -244,7 +271,10 @@ class DueReader:
             lo = items[-1][0] + b"\0"
 
     def _due_ranges(self, ns_prefix: bytes, after: bytes | None, until_us: int) -> list[tuple[bytes, bytes]]:
-        """Return the key ranges of the due tasks that are not in a lane. ``after`` applies to level 0."""
+        """Return the index ranges that hold the due tasks that do not wait for a group, limit key or batch.
+
+        The range for the default priority starts at the position ``after``, if one is given.
+        """
         # Skip the odd levels. They hold the heads of lanes, which are counted in their lane queues.
         levels = range(0, LEVELS, 2) if self.has_levels(ns_prefix, LEVELS) else (0,)
         return [
@@ -256,9 +286,11 @@ class DueReader:
     def scan_finished(
         self, namespace: bytes, until_us: int, limit: int, *, dead: bool
     ) -> tuple[list[bytes], bool]:
-        """Examine up to ``limit`` tasks that finished before ``until_us``, and select the dead or the others.
+        """Find finished tasks to delete, when dead tasks have a different retention period than other tasks.
 
-        Later calls skip the tasks that were passed over, and return selected ones until they are deleted.
+        Examine up to ``limit`` tasks that finished before ``until_us``. Select the dead tasks if ``dead`` is
+        True, and all other tasks otherwise. Later calls skip the tasks that were not selected, but return the
+        selected tasks again until they are deleted.
 
         Returns:
             The keys of the selected tasks, and True if more tasks may remain to be examined.
@@ -284,7 +316,7 @@ class DueReader:
         return [split_index_key(key)[0] for key in keys]
 
     def _finished(self, namespace: bytes, hi: bytes, limit: int) -> list[bytes]:
-        """Return the first keys of the finish index, skipping the range that is known to be deleted."""
+        """Return up to ``limit`` keys below ``hi`` from a namespace's finish-time index, earliest first."""
         lo = self._finished_from.get(namespace, FINISH + namespace_prefix(namespace))
         if lo >= hi:
             return []
@@ -300,7 +332,11 @@ class DueReader:
     def _read_due_items(
         self, namespace: bytes, after: bytes | None, until_us: int, limit: int
     ) -> list[_Item]:
-        """Return the first due entries of the monotonic and wall-clock indexes, merged in cursor order."""
+        """Return up to ``limit`` index entries that are due by ``until_us``, earliest first.
+
+        Tasks scheduled in monotonic time and in wall-clock time have separate indexes, which this method
+        merges.
+        """
         ns_prefix = namespace_prefix(namespace)
         monotonic = self._items(_between(DUE, ns_prefix, after, until_us, 0), limit, None)
         end_cursor = cursor_before(namespace, min(until_us, _MAX_TIMESTAMP_US - 1) + 1)
@@ -338,10 +374,10 @@ class DueReader:
 def _between(
     kind: bytes, ns_prefix: bytes, after: bytes | None, until_us: int, offset_us: int
 ) -> tuple[bytes, bytes]:
-    """Return the key range ``[lo, hi)`` of the entries after a cursor that are due by ``until_us``.
+    """Return the key range ``[lo, hi)`` of the index entries after ``after`` that are due by ``until_us``.
 
-    The cursor and ``until_us`` are in monotonic time. ``ns_prefix`` is a length-prefixed namespace or one of
-    its levels.
+    ``after`` and ``until_us`` are in monotonic time, and ``offset_us`` converts them to the index's time.
+    ``ns_prefix`` is the key prefix of a namespace or of one of its index sections.
     """
     end_us = until_us + 1 + offset_us
     hi = kind + ns_prefix + (time_bytes(end_us) if end_us < BIAS else b"\xff" * 9)

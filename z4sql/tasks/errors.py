@@ -43,11 +43,11 @@ class RequestIdReused(TaskError):
 
 
 class QuotaExceeded(TaskError):
-    """A change does not fit into a quota.
+    """A change was rejected because it would exceed a quota.
 
     Args:
         quota: The namespace or pattern that has the quota.
-        field: The limit, ``max_tasks`` or ``max_bytes``.
+        field: The name of the exceeded limit, ``max_tasks`` or ``max_bytes``.
         limit: The value of that limit.
         used: The usage before the change.
         added: The amount that the change would add.

@@ -15,10 +15,13 @@ from typing import Final
 MAX_EVENTS: Final = 16
 MAX_DETAIL_BYTES: Final = 255
 EVENT: Final = struct.Struct("<BqIB")
-"""The fixed-size fields that precede an event's detail."""
+"""The binary layout of an event's header: its kind, time, attempt number and the length of its text."""
 _DETAIL_AT: Final = EVENT.size
 MIN_FULL_HISTORY_BYTES: Final = MAX_EVENTS * _DETAIL_AT
-"""A size in bytes below which an encoded history always has fewer than `MAX_EVENTS` events."""
+"""The smallest possible size of an encoded history that has `MAX_EVENTS` events, in bytes.
+
+A shorter history cannot be full, so its events need not be counted.
+"""
 
 
 class EventKind(IntEnum):
@@ -47,8 +50,8 @@ EVENT_NAMES: Final = tuple(kind.name.lower() for kind in EventKind)
 class TaskEvent:
     """One event in the history of a task.
 
-    ``at_us`` is the stamp of the command that caused it, in microseconds since the epoch (UTC). ``attempt``
-    is the number of attempts that had started by then.
+    ``at_us`` is the time of the event, in microseconds since the epoch (UTC). ``attempt`` is the number of
+    attempts that had started by then.
     """
 
     kind: EventKind

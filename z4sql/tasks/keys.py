@@ -81,31 +81,38 @@ BIAS = 1 << 63
 SUFFIX_BYTES = 16
 TIME_BYTES = 8
 BUCKET_BYTES = 4
-"""The number of leading timestamp bytes that identify a *bucket* of tasks, which spans 71 minutes."""
+"""The number of leading timestamp bytes that are shared by all tasks in one *bucket*.
+
+A bucket consists of the tasks of a namespace whose delivery times fall in the same 71-minute interval.
+"""
 _SUFFIX = struct.Struct(">QQ")
 _TIME = struct.Struct(">Q")
 
 SEQUENCE_BITS = 20
-"""The width of the ordinal in a sequence number, which is ``entry index << 20 | ordinal in the entry``."""
+"""The number of low bits in a sequence number that give a task's position within its log entry.
+
+The remaining high bits hold the index of the log entry.
+"""
 
 
 def namespace_prefix(namespace: bytes) -> bytes:
-    """Return a namespace with the length prefix used in keys. It must be 1 to 255 bytes of UTF-8."""
+    """Return a namespace's storage key prefix: a length byte followed by the name (1 to 255 bytes)."""
     return len(namespace).to_bytes(1, "big") + namespace
 
 
 @lru_cache(maxsize=1_024)
 def level_prefix(ns_prefix: bytes, level: int) -> bytes:
-    """Return the due index prefix for one priority level of the length-prefixed namespace ``ns_prefix``.
+    """Return the key prefix of one *level* of a namespace's due-time index.
 
-    Level 0 is the namespace itself. Other levels start with a zero byte, so they cannot collide with a
-    namespace.
+    A level is a section of the index, and tasks are assigned to levels by priority. Level 0 uses the
+    namespace's own prefix, ``ns_prefix``. The prefixes of other levels start with a zero byte, so they cannot
+    collide with that of a namespace.
     """
     return b"\0" + ns_prefix + bytes((level,)) if level else ns_prefix
 
 
 def namespace_of_level(ns_prefix: bytes) -> bytes:
-    """Return the length-prefixed namespace that a `level_prefix` prefix belongs to."""
+    """Extract the namespace's key prefix from an index prefix that `level_prefix` returned."""
     return ns_prefix if ns_prefix[0] else ns_prefix[1:-1]
 
 
@@ -115,7 +122,10 @@ def time_bytes(time_us: int) -> bytes:
 
 
 def encode_suffix(deliver_at_us: int, sequence: int) -> bytes:
-    """Return the last 16 bytes of a task's key. They are also its ID, unless the task was rescheduled."""
+    """Return the last 16 bytes of a task's key, which encode its delivery time and sequence number.
+
+    These bytes are also the task's ID, unless the task was rescheduled.
+    """
     return _SUFFIX.pack(deliver_at_us + BIAS, sequence)
 
 
@@ -130,7 +140,10 @@ def build_store_key(namespace: bytes, deliver_at_us: int, sequence: int) -> byte
 
 
 def index_key(kind: bytes, task_key: bytes, time_us: int) -> bytes:
-    """Return the key of a task in the due or finish index ``kind``, at the time ``time_us``."""
+    """Return the key under which a task is listed at ``time_us`` in the due-time or finish-time index.
+
+    ``kind`` is the one-byte key prefix that selects the index.
+    """
     return kind + task_key[:-SUFFIX_BYTES] + _TIME.pack(time_us + BIAS) + task_key[-SUFFIX_BYTES:]
 
 
@@ -141,7 +154,7 @@ def split_index_key(key: bytes) -> tuple[bytes, int]:
 
 
 def buckets_of(task_keys: Iterable[bytes]) -> set[bytes]:
-    """Return the buckets of these tasks. A bucket is the prefix that the keys of its tasks share."""
+    """Return the distinct key prefixes that identify the tasks' namespaces and 71-minute time intervals."""
     end = BUCKET_BYTES - SUFFIX_BYTES
     return {task_key[:end] for task_key in task_keys}
 

@@ -1,25 +1,26 @@
-"""Enforces the order of groups, the limits of limit keys and namespaces, and the wait for batches.
+"""Holds back tasks that must wait for their group, a concurrency or rate limit, or a batch.
 
-A *lane* consists of the waiting and running tasks of one group or one limit key. Its tasks wait in separate
-queues. Only the *head* of each queue is in the due index, and only while the lane may start a task. The
-dispatcher therefore never scans blocked tasks, regardless of their number and age.
+A *lane* consists of the waiting and running tasks of one group or one limit key. The waiting tasks are stored
+in the lane's own queues. Only the first task of each queue, its *head*, is in the due-time index, and only
+while the lane's limits allow a task to start. The dispatcher therefore never scans blocked tasks, regardless
+of their number and age.
 
 A group has one queue, ordered by deliver_at, and runs one task at a time. A limit key has two queues per
 priority, ordered by next attempt. One is for monotonic times and one for wall-clock times, which shift when
 the clock is changed. A new head is indexed after all entries that are already due, so lanes are served
 round-robin.
 
-The lane of a batch counts the members (`BatchProgress`), which wait in their own lanes if they have any. Its
-queues hold the callbacks, and it has no capacity while a member is unfinished. A lease command *releases* a
-callback from this lane, after which the callback is an ordinary task.
+A batch also has a lane, which counts the batch's tasks (`BatchProgress`) but does not hold them. Its queues
+hold the *callbacks*, which are the tasks that wait for the batch to finish. When the batch has no unfinished
+tasks, a lease command moves each callback out of this lane, and the callback becomes an ordinary task.
 
-The due index is divided into levels (`z4sql.tasks.keys.level_prefix`). Heads are at level ``2 * priority +
-1``, and tasks that have a priority but no lane are at level ``2 * priority``. All leased tasks are at level
-0. A waiting task with an expire_at is also indexed at level `EXPIRING`, so that it expires even if it is
-blocked.
+The due-time index is divided into sections called *levels* (`z4sql.tasks.keys.level_prefix`). Heads are at
+level ``2 * priority + 1``, and tasks that have a priority but no lane are at level ``2 * priority``. All
+leased tasks are at level 0. A waiting task with an expire_at is also indexed at level `EXPIRING`, so that it
+expires even if it is blocked.
 
-Lanes are updated in the same batch as their tasks. The state machine rejects a lease if the lane has no
-capacity, so limits and order hold even if the leader's view was stale.
+Lanes are updated in the same atomic write as their tasks. The state machine rejects a lease that would exceed
+a lane's limits, so limits and order hold even if the leader's view was stale.
 """
 
 from __future__ import annotations
@@ -74,38 +75,47 @@ UNLIMITED: Final = 1 << 31
 _SECOND_US: Final = 1_000_000
 _GROUP: Final = bytes((Extra.GROUP,))
 LIMIT_KEY: Final = bytes((Extra.LIMIT_KEY,))
-"""The byte that starts the encoded name of a limit key's lane."""
+"""The type byte that marks an encoded name as that of a limit key, as opposed to a group or a batch."""
 _BATCH: Final = bytes((Extra.AFTER_BATCH,))
 _NOT_INDEXED: Final = b"\0"
 _LANE: Final = struct.Struct("<IIQqid")
 _BURST: Final = struct.Struct("<I")
-"""Follows `_LANE` if a limit key has its own burst size. It is shorter than `_HEAD`, so the length shows."""
-_PROGRESS: Final = struct.Struct("<QQqq?4Q")
-"""Follows `_LANE` in the lane of a batch."""
-UNREPORTED_BATCH_US: Final = 86_400_000_000
-"""How long the counts of a batch without stored tasks are retained for a callback that may yet be created."""
-_WAITING_VALUE: Final = struct.Struct("<BBqQ")
-"""The value of a waiting task's key.
+"""The binary layout of a limit key's own burst size, which is optionally stored after `_LANE`.
 
-It holds the index level, a wall-clock flag, the time of the next attempt, and the lane's arrival count when
-the task was added. See `Lane.read_latest`.
+A decoder detects this field from the total length, because the field is shorter than a `_HEAD` entry.
+"""
+_PROGRESS: Final = struct.Struct("<QQqq?4Q")
+"""The binary layout of a batch's `BatchProgress` counters, which are stored after `_LANE`."""
+UNREPORTED_BATCH_US: Final = 86_400_000_000
+"""How long a batch's counters are kept after its last change if all its tasks are deleted, in microseconds.
+
+A task that waits for the batch may still be created during this time, and needs the counters.
+"""
+_WAITING_VALUE: Final = struct.Struct("<BBqQ")
+"""The binary layout of the value that is stored for each task waiting in a group, limit key or batch.
+
+The fields are the task's section of the due-time index, a flag for wall-clock time, the due time, and a
+running count of the tasks added to the queues (see `Lane.read_latest`).
 """
 _SORT_KEY_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
 _HEAD: Final = struct.Struct(f"B{len(_NOT_INDEXED)}s{TIME_BYTES}s{_SORT_KEY_BYTES}s{_WAITING_VALUE.size}s")
-"""A queue head as stored after `_LANE`: queue number, index kind, index time, sort key and value."""
+"""The binary layout of the summary that is stored after `_LANE` for the first task of each queue.
+
+The fields are the queue number, the type and time of the task's index entry, its sort key and its value.
+"""
 _READ_AHEAD: Final = 32
 _MAX_CACHED_LANES: Final = 16_384
-"""The number of decoded lanes that are cached between batches."""
+"""The maximum number of groups, limit keys and batches whose state is cached between writes."""
 
 
 class Limits(NamedTuple):
-    """The concurrency and rate limits of a lane or of a whole namespace.
+    """The concurrency and rate limits of a group, a limit key or a whole namespace.
 
     Attributes:
         max_concurrency: The maximum number of concurrently running tasks.
-        interval_us: The time between two starts, or 0 if there is no rate limit.
+        interval_us: The time between two task starts, or 0 if there is no rate limit.
         burst: The number of tasks that may start together. The rate limit is a token bucket of this size,
-            implemented as the generic cell rate algorithm, which stores only the time of the next start.
+            implemented with the generic cell rate algorithm, which stores only the time of the next start.
     """
 
     max_concurrency: int = UNLIMITED
@@ -115,7 +125,9 @@ class Limits(NamedTuple):
     @classmethod
     @lru_cache(maxsize=1_024)
     def of(cls, max_concurrency: int | None, rate_limit: float | None, burst: int | None = None) -> Limits:
-        """Create limits from a concurrency limit, a rate and a burst size. None means that one is not set."""
+        """Create a `Limits` from user settings. ``rate_limit`` is in tasks per second, and None means
+        unset.
+        """
         interval_us = round(_SECOND_US / rate_limit) if rate_limit else 0
         return cls(UNLIMITED if max_concurrency is None else max_concurrency, interval_us, burst or 1)
 
@@ -130,27 +142,34 @@ class Limits(NamedTuple):
 
     @property
     def slack_us(self) -> int:
-        """How early a task may start because of the burst size or `SLACK_US`, in microseconds."""
+        """How far ahead of the rate limit's steady pace a task may start, in microseconds.
+
+        This tolerance implements the burst size. At high rates, it is at least `SLACK_US`.
+        """
         burst_us = (self.burst - 1) * self.interval_us
         return SLACK_US if self.interval_us < SLACK_US and burst_us < SLACK_US else burst_us
 
     @property
     def late_us(self) -> int:
-        """How late a start may be without delaying the following start, in microseconds."""
+        """How late a task may start under the rate limit without delaying the next task, in microseconds."""
         return 0 if self.slack_us else min(self.interval_us, LATE_US)
 
     def next_start_us(self, stored_us: int, stamp_us: int) -> int:
-        """Return the earliest time at which the rate limit allows a start, or 0 if it has no effect.
+        """Return the time at which the rate limit next allows a task to start, or 0 if it imposes no wait.
 
-        ``stored_us`` is the stored next start time. It is ignored if it has passed by more than `late_us`. It
-        is also ignored if it is further ahead than one start can cause, because it then stems from an
-        earlier, lower rate.
+        ``stored_us`` is the time that was saved when the previous task started, and ``stamp_us`` is the
+        current time. The saved time is ignored if it is more than `late_us` in the past. It is also ignored
+        if it is further in the future than the current rate could produce, which means that it was computed
+        for an earlier, lower rate.
         """
         is_relevant = -self.late_us <= stored_us - stamp_us <= self.interval_us + self.slack_us
         return stored_us if is_relevant and self.interval_us else 0
 
     def capacity(self, running: int, next_start_us: int, stamp_us: int) -> int:
-        """Return the number of tasks that may start at ``stamp_us``. Zero or less means that none may."""
+        """Return how many more tasks the limits allow to start at the time ``stamp_us``.
+
+        A result of zero or less means that no task may start.
+        """
         free = self.max_concurrency - running
         if not self.interval_us:
             return free
@@ -159,7 +178,10 @@ class Limits(NamedTuple):
         return min(free, in_time)
 
     def after_start_us(self, next_start_us: int, stamp_us: int) -> int:
-        """Return the next start time to store after a task starts, or 0 if there is no rate limit."""
+        """Account for a task that starts at ``stamp_us``, and return when the rate limit allows the next one.
+
+        Return 0 if there is no rate limit.
+        """
         start_us = self.next_start_us(next_start_us, stamp_us) or stamp_us
         return start_us + self.interval_us if self.interval_us else 0
 
@@ -171,16 +193,17 @@ _BLOCKED_LIMITS: Final = Limits(max_concurrency=0)
 
 @dataclass(slots=True)
 class BatchProgress:
-    """The counters of a batch.
+    """The counters that track how many tasks of a batch have finished.
 
     Attributes:
-        unfinished: The number of members that are scheduled or leased.
-        stored: The number of members that are not deleted, including those of earlier uses of the name.
-        started_at_us: The monotonic time since which ``finished`` has been counting.
+        unfinished: The number of the batch's tasks that are scheduled or leased.
+        stored: The number of the batch's tasks that have not been deleted, including tasks from earlier
+            batches with the same name.
+        started_at_us: The monotonic time at which ``finished`` was last reset.
         changed_at_us: The monotonic time of the last change to the counts, or 0 if there was none.
-        is_reported: True if all callbacks were released and no member was added since. The next new member
-            then starts a new batch under the same name.
-        finished: The number of members by final state. Deleting a finished member does not change it.
+        is_reported: True if every task that waited for the batch has received its result, and no task was
+            added since. The next added task then starts a new batch under the same name.
+        finished: The number of finished tasks by final state. Deleting a finished task does not change it.
     """
 
     unfinished: int = 0
@@ -205,7 +228,11 @@ class BatchProgress:
         return BatchResult(*self.finished.values())
 
     def add_member(self, now_us: int) -> None:
-        """Count a new member."""
+        """Update the counters for a task that was just added to the batch.
+
+        If the previous batch with this name is complete and has been reported, the finished counts start from
+        zero.
+        """
         if not self.changed_at_us or (self.is_reported and not self.unfinished):
             self.finished, self.started_at_us = dict.fromkeys(self.finished, 0), now_us
         self.unfinished += 1
@@ -213,7 +240,7 @@ class BatchProgress:
         self.changed_at_us, self.is_reported = now_us, False
 
     def update_member(self, record: Record, now_us: int) -> None:
-        """Count a member that has finished or was redriven."""
+        """Update the batch's counters for a task that has just finished or has been redriven."""
         if record.state in FINISHED:
             self.unfinished -= 1
             self.finished[record.state] += 1
@@ -225,7 +252,10 @@ class BatchProgress:
         self.changed_at_us = now_us
 
     def remove_member(self, record: Record, now_us: int, *, is_replaced: bool) -> None:
-        """Count a deleted member. An unfinished one counts as canceled, unless another task replaces it."""
+        """Update the batch's counters for a task that is being deleted.
+
+        An unfinished task is counted as canceled, unless another task replaces it.
+        """
         self.stored -= 1
         if record.was_state not in FINISHED:
             self.unfinished -= 1
@@ -234,11 +264,11 @@ class BatchProgress:
 
 
 _Item = tuple[bytes, bytes]
-"""The key and the value of a task in a lane's queue."""
+"""The storage key and value of a task that waits in the queue of a group, limit key or batch."""
 
 
 class Head(NamedTuple):
-    """The first task of a lane's queue, and its entry in the due index."""
+    """The first waiting task in a queue of a group, limit key or batch, with its due-time index entry."""
 
     suffix: bytes
     level: int
@@ -246,18 +276,19 @@ class Head(NamedTuple):
     at_us: int
     """The time of the task's next attempt."""
     index_kind: bytes
-    """The kind byte of the index that contains the task, or empty if it is not indexed."""
+    """The one-byte prefix of the index that lists the task, or empty if the task is not in an index."""
     index_time_us: int
 
 
 class _Queue:
-    """One queue of a lane: a cache of its first tasks, and unwritten changes to the rest.
+    """A stored queue of the waiting tasks of a group, limit key or batch.
+
+    The object caches the first tasks of the queue, and tracks changes that are not yet written to the store.
 
     Attributes:
-        head: The first task at the end of the last command.
-        index_entry: The head's key in the due index, or empty if it is not indexed.
-        ahead: All tasks before the key ``_end``, in order. This is a short prefix of a long queue, or all of
-            a short one.
+        head: The first task, as of the end of the last command.
+        index_entry: The first task's key in the due-time index, or empty if that task is not indexed.
+        ahead: The cached first tasks in order, which are all tasks with keys below ``_end``.
     """
 
     __slots__ = (
@@ -273,21 +304,25 @@ class _Queue:
     )
 
     def __init__(self, lane: bytes, number: int) -> None:
-        """Create an empty queue. ``lane`` is the key prefix of all waiting tasks of the lane."""
+        """Create an empty queue, whose storage keys start with the prefix ``lane`` and the byte
+        ``number``.
+        """
         self.prefix, self._upper_bound = lane + bytes((number,)), lane + bytes((number + 1,))
         self.head: _Item | None = None
         self.index_entry = b""
         self.encoded: bytes | None = None
-        """The cached encoding of the head for the lane's value, or None if it has changed."""
+        """The cached result of `encode`, or None if it must be recomputed."""
         self.ahead: list[_Item] = []
         self._end = self._upper_bound
         self.last: bytes | None = b""
         """The last key in the queue. It is empty if the queue is empty, and None if it must be looked up."""
         self.unwritten: dict[bytes, bytes | None] = {}
-        """Unwritten changes to keys from ``_end`` on. None marks a deletion."""
+        """Pending changes to the part of the queue that is not cached in ``ahead``. None marks a deletion."""
 
     def begin(self, head: _Item, index_entry: bytes) -> None:
-        """Initialize the queue from the lane's stored value, which contains only the head."""
+        """Initialize the queue with its first task and that task's index key. Later tasks are read on
+        demand.
+        """
         self.head, self.index_entry = head, index_entry
         self.ahead.append(head)
         self._end = head[0] + b"\0"
@@ -324,16 +359,16 @@ class _Queue:
         return self.encoded
 
     def written(self) -> None:
-        """Discard unwritten changes and trim the cache, because the store now has all of the queue."""
+        """Clear the pending changes and shrink the cache. Call this after the changes have been written."""
         self.unwritten.clear()
         if len(self.ahead) > 2 * _READ_AHEAD:
             del self.ahead[_READ_AHEAD:]
             self._end = self.ahead[-1][0] + b"\0"
 
     def read_last(self, store: Store) -> int:
-        """Read the last key from the store, and return its arrival count, or 0 if the queue is empty.
+        """Load the key of the queue's last task, and return the running task count that is stored with it.
 
-        The queue must have no unwritten changes.
+        Return 0 if the queue is empty. The queue must have no pending changes.
         """
         scan = store.scan(self.prefix, self._upper_bound, backwards=True)
         try:
@@ -375,18 +410,18 @@ class _Queue:
 
 
 class Lane:
-    """The stored state of one group, limit key or batch.
+    """The stored state of one group, limit key or batch: its limits, its counters and its waiting tasks.
 
-    The lane with an empty name represents the whole namespace.
+    The instance with an empty name holds the rate limit state of the whole namespace.
 
     Attributes:
-        arrival_count: The number of tasks added since the lane last had none waiting.
-        latest: The number of arrivals not yet included in ``arrival_count`` and ``waiting``. See
+        arrival_count: The number of tasks that were added since the queues were last empty.
+        latest: The number of added tasks that ``arrival_count`` and ``waiting`` do not include yet. See
             `read_latest`.
-        max_concurrency: The lane's own concurrency limit, or None to use the namespace's default.
-        rate_limit: The lane's own rate limit, or None to use the namespace's default.
-        burst: The lane's own burst size, or None to use the namespace's default.
-        progress: The counters of a batch, or None for other lanes.
+        max_concurrency: The limit key's own concurrency limit, or None to use the namespace's default.
+        rate_limit: The limit key's own rate limit, or None to use the namespace's default.
+        burst: The limit key's own burst size, or None to use the namespace's default.
+        progress: The counters of a batch, or None if this is not a batch.
     """
 
     __slots__ = (
@@ -434,17 +469,18 @@ class Lane:
                 queue.begin((queue.prefix + sort_key, waits), b"" if index == _NOT_INDEXED else index_entry)
 
     def read_latest(self, store: Store) -> None:
-        """Update the counters with the tasks that were added after the lane was last written.
+        """Bring the count of waiting tasks up to date after this object was loaded from the store.
 
-        Most tasks are appended to the end of a queue, which does not rewrite the lane. Instead, each task
-        stores the arrival count, so the last task has the current value.
+        To save a write, appending a task to a queue does not update the stored count. Instead, each task
+        stores a running total of the tasks added so far, and this method reads that total from the last task
+        of each queue.
         """
         arrival_count = max((queue.read_last(store) for queue in self.queues.values()), default=0)
         self.latest = max(0, arrival_count - self.arrival_count)
         self.count_latest()
 
     def count_latest(self) -> None:
-        """Add the uncounted arrivals in ``latest`` to ``waiting`` and ``arrival_count``."""
+        """Add the recently appended tasks, which ``latest`` counts, to ``waiting`` and ``arrival_count``."""
         self.waiting += self.latest
         self.arrival_count += self.latest
         self.latest = 0
@@ -485,7 +521,10 @@ class Lane:
         return found
 
     def limits(self, settings: NamespaceSettings | None) -> Limits:
-        """Return the lane's effective limits, using the namespace's ``settings`` as defaults."""
+        """Return the limits that apply to this group, limit key or batch.
+
+        A limit key uses the namespace's ``settings`` for any limit that it does not set itself.
+        """
         if self.is_group:
             return _SERIAL_LIMITS
         if self.progress is not None:
@@ -501,7 +540,12 @@ class Lane:
         )
 
     def is_obsolete_batch(self, now_us: int) -> bool:
-        """Return True if this is a batch that has no stored tasks, and no callback needs its counts."""
+        """Return True if this is a batch whose counters can be deleted.
+
+        That requires that all of its tasks are deleted and that no task waits for it. In addition, the
+        batch's result must have been delivered, or `UNREPORTED_BATCH_US` must have passed since its last
+        change.
+        """
         progress = self.progress
         if progress is None or progress.stored or self.waiting:
             return False
@@ -521,10 +565,10 @@ class Lane:
         return max(due_us, limits.next_start_us(self.next_start_us, now_us) - limits.slack_us)
 
     def is_correctly_indexed(self, queue: _Queue, limits: Limits, now: ClusterMoment) -> bool:
-        """Return True if a queue's head is correctly indexed.
+        """Return True if the due-time index entry for the first task of ``queue`` needs no update.
 
-        The head must be in the due index exactly if the lane has capacity, at a time that is neither too
-        early nor too late.
+        The task must be in the index if the concurrency limit allows it to start, and must be absent
+        otherwise. The time of its entry must agree with its due time and the rate limit.
         """
         is_full = self.running >= limits.max_concurrency
         if queue.head is None or is_full or not queue.index_entry:
@@ -536,7 +580,7 @@ class Lane:
         return from_us <= index_time_us - (index == AT_TIME) * ahead_us <= max(from_us, now.monotonic_us)
 
     def is_up_to_date(self, settings: NamespaceSettings | None, now: ClusterMoment) -> bool:
-        """Return True if the lane is up to date, so that `LaneTable.refresh` would change nothing."""
+        """Return True if this group, limit key or batch needs no update from `LaneTable.refresh`."""
         if self.is_obsolete_batch(now.monotonic_us):
             return False
         limits = self.limits(settings)
@@ -545,7 +589,11 @@ class Lane:
         return all(self.is_correctly_indexed(queue, limits, now) for queue in self.queues.values())
 
     def queue(self, priority: int, by_clock: bool) -> _Queue:
-        """Return the queue for tasks with this priority and kind of time, creating it if necessary."""
+        """Return the queue for tasks with this priority, creating it if necessary.
+
+        Tasks that are due at a wall-clock time (``by_clock``) have separate queues. A group has only one
+        queue.
+        """
         number = 0 if self.is_group else 2 * (MAX_PRIORITY - priority) + by_clock
         queue = self.queues.get(number)
         if queue is None:
@@ -557,10 +605,11 @@ class Lane:
         return self.queue_key(queue) + self.sort_key(at_us, suffix) + suffix
 
     def sort_key(self, at_us: int, suffix: bytes) -> bytes:
-        """Return the encoded time by which a task is ordered in its queue.
+        """Return the encoded time that determines a task's position in its queue.
 
-        A group uses deliver_at, so a task retains its position while it waits for a retry. A limit key uses
-        the next attempt ``at_us``, so other tasks can overtake it.
+        A group orders tasks by their original delivery time, so a task keeps its position while it waits for
+        a retry. A limit key orders tasks by ``at_us``, the time of the next attempt, so other tasks can
+        overtake a retried one.
         """
         return suffix[:TIME_BYTES] if self.is_group else time_bytes(at_us)
 
@@ -568,7 +617,7 @@ class Lane:
         return self._prefix + bytes((queue,))
 
     def encode(self) -> bytes:
-        """Return the lane's stored value, or empty bytes if it has no state to store."""
+        """Serialize this object for storage. Return empty bytes if there is no state worth storing."""
         own_concurrency, per_second = self.max_concurrency, self.rate_limit or 0.0
         progress = self.progress
         if own_concurrency is None:
@@ -592,57 +641,70 @@ _INDEX_TIME: Final = slice(-SUFFIX_BYTES - TIME_BYTES, -SUFFIX_BYTES)
 
 
 def _split_index_entry(key: bytes) -> tuple[bytes, int]:
-    """Return the kind byte and the time of a due index key."""
+    """Return the one-byte index prefix and the due time that a key of the due-time index contains."""
     return key[:1], int.from_bytes(key[_INDEX_TIME], "big") - BIAS
 
 
 def limit_key_lane(limit_key: str) -> bytes:
-    """Return the encoded lane name of a limit key."""
+    """Encode the name of a limit key in the form that storage keys use."""
     return encode_extra(Extra.LIMIT_KEY, limit_key.encode())
 
 
 def group_lane(group: str) -> bytes:
-    """Return the encoded lane name of a group."""
+    """Encode the name of a group in the form that storage keys use."""
     return encode_extra(Extra.GROUP, group.encode())
 
 
 def batch_lane(batch: bytes) -> bytes:
-    """Return the encoded lane name of a batch."""
+    """Encode the name of a batch in the form that storage keys use."""
     return encode_extra(Extra.AFTER_BATCH, batch)
 
 
 def uses_wall_clock(key: bytes, ns_prefix: bytes) -> bool:
-    """Return True if a lane queue key holds a wall-clock time. ``ns_prefix`` is its encoded namespace."""
+    """Return True if the time in a waiting task's queue key is wall-clock time, not monotonic time.
+
+    ``ns_prefix`` is the key prefix of the task's namespace.
+    """
     return key[1 + len(ns_prefix) :].startswith(_GROUP) or bool(key[-SUFFIX_BYTES - TIME_BYTES - 1] % 2)
 
 
 def is_waiting_task_due(value: bytes, now: ClusterMoment) -> bool:
-    """Return True if the next attempt of a task is due, given the value of its lane queue key."""
+    """Return True if a task that waits in a group, limit key or batch is due, given its queue entry's
+    value.
+    """
     _, by_clock, at_us, _ = _WAITING_VALUE.unpack(value)
     return bool(at_us <= (now.clock_us if by_clock else now.monotonic_us))
 
 
 def lanes_in(store: Store, ns_prefix: bytes, after: bytes = b"") -> Iterator[Lane]:
-    """Yield the lanes of a length-prefixed namespace whose encoded names sort after ``after``."""
+    """Yield the stored state of each group, limit key and batch in a namespace, in key order.
+
+    Args:
+        store: The task store.
+        ns_prefix: The key prefix of the namespace.
+        after: If given, start after the `Lane` with this encoded name.
+    """
     lo, hi = LANE + ns_prefix + after, LANE + ns_prefix + b"\xff"
     for key, value in store.scan(lo + b"\0" if after else lo, hi):
         yield Lane(ns_prefix, key[1 + len(ns_prefix) :], value)
 
 
 def all_lanes(store: Store) -> Iterator[Lane]:
-    """Yield the lanes of all namespaces in key order."""
+    """Yield the stored state of every group, limit key and batch in all namespaces, in key order."""
     for key, value in store.scan(LANE, bytes([LANE[0] + 1])):
         end = 2 + key[1]
         yield Lane(key[1:end], key[end:], value)
 
 
 class LaneTable:
-    """The lanes of a task state machine, including changes that are not written yet.
+    """The part of the state machine that enforces group order, concurrency and rate limits, and batch waits.
+
+    It manages one `Lane` per group, limit key or batch, including changes that are not written yet.
 
     Attributes:
         now: The time of the command that is being applied.
-        insertions: For each index level (`level_prefix`), a cursor before all entries that were inserted
-            since the last call to `take_insertions`.
+        insertions: For each section of the due-time index (see `level_prefix`), a position before all entries
+            that were inserted since the last call to `take_insertions`.
     """
 
     def __init__(self) -> None:
@@ -655,12 +717,12 @@ class LaneTable:
         self._leased: Callable[[bytes], int]
         self._indexed = True
         self._cache: dict[bytes, Lane] = {}
-        """A cache of decoded lanes, including their unwritten changes."""
+        """The `Lane` objects that were loaded from the store, including their unwritten changes."""
         self._changed: dict[Lane, None] = {}
         self._grown: dict[_Queue, None] = {}
-        """Queues that had tasks appended without a rewrite of their lane."""
+        """The queues to which tasks were appended without marking the owning `Lane` as changed."""
         self._touched: dict[Lane, None] = {}
-        """Lanes that `reindex` must reindex at the end of the command."""
+        """The `Lane` objects whose due-time index entries `reindex` must update after the current command."""
 
     def open(
         self,
@@ -685,7 +747,7 @@ class LaneTable:
         self._touched.clear()
 
     def begin(self, batch: Batch) -> None:
-        """Direct further changes to ``batch``. The previous batch must already be written."""
+        """Use ``batch`` for all further writes. The previous batch must already be written to the store."""
         self._batch = batch
         self._changed.clear()
         self._grown.clear()
@@ -700,7 +762,7 @@ class LaneTable:
             record: The changed record.
             data: The encoded form of ``record``.
             previous: The task's previous key.
-            order: The task's priority and lane.
+            order: The task's priority and its group, limit key or awaited batch, in encoded form.
         """
         was, state = record.was_state, record.state
         if was == state == State.SCHEDULED and task_key == previous:
@@ -715,9 +777,10 @@ class LaneTable:
             self.wait([task_key], [data], [order])
 
     def wait(self, task_keys: Iterable[bytes], records: Iterable[bytes], orders: Iterable[Order]) -> None:
-        """Add scheduled tasks to their lane queues or priority levels, and index their expiry times.
+        """Enqueue scheduled tasks that have a priority, a group, a limit key or a batch to wait for.
 
-        Tasks that have neither a priority nor a lane are skipped.
+        A task that has only a priority goes directly into the due-time index. Expiry times are indexed too.
+        Tasks with none of these properties are skipped.
         """
         cache, grown, put = self._cache, self._grown, self._batch.put
         for task_key, record, order in zip(task_keys, records, orders, strict=True):
@@ -754,7 +817,7 @@ class LaneTable:
                 self._touched[lane] = None
 
     def _dequeue(self, task_key: bytes, order: Order, at_us: int, by_clock: bool, expire_at_us: int) -> None:
-        """Remove the entries that `wait` added for a task."""
+        """Remove a task from the queue and the indexes to which `wait` added it."""
         ns_prefix, suffix, priority, name = (
             task_key[:-SUFFIX_BYTES],
             task_key[-SUFFIX_BYTES:],
@@ -781,18 +844,25 @@ class LaneTable:
             )
 
     def _dequeue_previous(self, task_key: bytes, record: Record, order: Order) -> None:
-        """Remove the entries that `wait` added for a task, using the record's values before the change."""
+        """Remove a changed task from its queue and indexes, using the due time that it had before the
+        change.
+        """
         self._dequeue(
             task_key, order, record.was_at_us, record.was_flags & FLAG_BY_CLOCK != 0, record.expire_at_us
         )
 
     def occupy(self, task_key: bytes, order: Order) -> None:
-        """Take one more slot in a running task's lane, regardless of its limit. `ended` releases it."""
+        """Count one more running task for a group or limit key, even if that exceeds its concurrency limit.
+
+        Call `ended` to undo this.
+        """
         if name := order[1:]:
             self._mark_changed(task_key[:-SUFFIX_BYTES], name).running += 1
 
     def ended(self, task_key: bytes, order: Order) -> None:
-        """Release a task's concurrency slot in its lane because its lease has ended."""
+        """Free the concurrency slot that a task held in its group or limit key, because its lease has
+        ended.
+        """
         if name := order[1:]:
             ns_prefix = task_key[:-SUFFIX_BYTES]
             lane = self._mark_changed(ns_prefix, name)
@@ -843,9 +913,9 @@ class LaneTable:
         return True
 
     def _start_group(self, ns_prefix: bytes, suffix: bytes, name: bytes) -> bool:
-        """Start a task if it is the head of an idle group, and return True if it was started.
+        """Start a task if it is first in its group and no task of the group is running. Return True if so.
 
-        This also does the work of `reindex`, which is simple because one running task fills a group.
+        This also updates the due-time index, so the group needs no later `reindex`.
         """
         lane = self._mark_changed(ns_prefix, name)
         queue = lane.queue(0, by_clock=False)
@@ -865,7 +935,7 @@ class LaneTable:
     def _start_with_limit_key(
         self, ns_prefix: bytes, name: bytes, settings: NamespaceSettings | None
     ) -> bool:
-        """Count one more running task under a limit key and return True, or return False at its limit."""
+        """Count a task as running if its limit key's limits allow it to start, and return whether they do."""
         lane, stamp_us = self._touch(ns_prefix, name), self.now.monotonic_us
         limits = lane.limits(settings)
         if limits.capacity(lane.running, lane.next_start_us, stamp_us) <= 0:
@@ -876,16 +946,22 @@ class LaneTable:
         return True
 
     def batch_of(self, task_key: bytes, member: Record) -> BatchProgress:
-        """Return the counters of a member's batch, for the caller to change."""
+        """Return the progress counters of the batch that a task belongs to.
+
+        The batch is marked as modified, so any changes that the caller makes to the counters are saved.
+        """
         progress = self._touch(task_key[:-SUFFIX_BYTES], batch_lane(member.extras[Extra.BATCH])).progress
         assert progress is not None
         return progress
 
     def release(self, task_key: bytes, callback: Record) -> BatchResult | None:
-        """Remove a callback from the lane of its batch and return the counts, or None if it must wait.
+        """Unblock a task that waits for a batch, and return how many of the batch's tasks ended in each
+        state.
 
-        It also waits while the namespace has no capacity, so a callback without another lane starts in the
-        same command. The dispatcher would not notice it if it were left in the due index.
+        Return None, and leave the task blocked, if the batch still has unfinished tasks or if the namespace's
+        limits allow no task to start. The second condition ensures that an unblocked task without a group or
+        limit key is leased by the same command. Otherwise, the task would remain in the due-time index, where
+        the dispatcher would not notice it.
         """
         ns_prefix = task_key[:-SUFFIX_BYTES]
         lane, namespace_lane = self._touch(ns_prefix, callback.lane), self._touch(ns_prefix, b"")
@@ -901,7 +977,7 @@ class LaneTable:
         return lane.progress.result
 
     def mark_for_reindex(self, task_key: bytes, order: Order) -> None:
-        """Mark a task's lane for reindexing because the task was indexed as due but could not be leased."""
+        """Schedule an index update for a task's group or limit key, because the task could not be leased."""
         if name := order[1:]:
             self._touch(task_key[:-SUFFIX_BYTES], name)
 
@@ -913,7 +989,7 @@ class LaneTable:
         rate_limit: float | None,
         burst: int | None,
     ) -> None:
-        """Set a lane's own limits.
+        """Set the limits of one limit key, overriding the namespace's defaults.
 
         None leaves a limit unchanged. A ``max_concurrency`` of -1, or a ``rate_limit`` or ``burst`` of 0,
         restores the namespace's default.
@@ -927,10 +1003,12 @@ class LaneTable:
             lane.burst = burst or None
 
     def forget(self, ns_prefix: bytes, max_count: int | None) -> bool:
-        """Delete up to ``max_count`` stored limit keys and batches of an empty namespace, or of all if None.
+        """Delete the stored limit keys and batch counters of a namespace that has no tasks.
+
+        At most ``max_count`` of them are deleted. If ``max_count`` is None, there is no maximum.
 
         Returns:
-            True if no keys remain.
+            True if all of them have been deleted.
         """
         names = {lane.name for lane in islice(lanes_in(self._store, ns_prefix), max_count)}
         is_complete = max_count is None or len(names) < max_count
@@ -943,15 +1021,19 @@ class LaneTable:
         return is_complete
 
     def refresh(self, key: bytes) -> None:
-        """Mark a lane for reindexing because its limits may have changed or its state may be obsolete.
+        """Have `reindex` re-evaluate a group, limit key or batch whose limits or state may be outdated.
 
-        ``key`` is the length-prefixed namespace followed by the encoded lane name.
+        ``key`` is the namespace's key prefix followed by the encoded name of the group, limit key or batch.
         """
         at = 1 + key[0]
         self._touch(key[:at], key[at:])
 
     def reindex(self) -> None:
-        """Update the queue heads and due index entries of all marked lanes. Call this after each command."""
+        """Update the due-time index for the groups, limit keys and batches that a command has changed.
+
+        Afterward, the first task of each of their queues is in the index if the concurrency limit allows it
+        to start. Call this method after each command.
+        """
         wanted: list[tuple[Lane, _Queue, _Item, Limits]] = []
         for lane in self._touched:
             if lane.progress is not None and lane.is_obsolete_batch(self.now.monotonic_us):
@@ -977,17 +1059,20 @@ class LaneTable:
             self._index_head(*arguments)
 
     def take_insertions(self) -> dict[bytes, bytes]:
-        """Return and reset `insertions`, the cursors before newly inserted index entries."""
+        """Return the positions at which index entries were inserted since the last call. See `insertions`."""
         insertions, self.insertions = self.insertions, {}
         return insertions
 
     @property
     def needs_reindex(self) -> bool:
-        """True if any lane is marked for reindexing by `reindex`."""
+        """True if the current command has made changes that require a call to `reindex`."""
         return bool(self._touched)
 
     def write(self, batch: Batch) -> None:
-        """Put all changed lanes into ``batch``, which must be the last batch before the next `begin`."""
+        """Add the state of all changed groups, limit keys and batches to the write batch ``batch``.
+
+        Call `begin` with a new batch before making further changes.
+        """
         for lane in self._changed:
             if value := lane.encode():
                 batch.put(lane.key, value)
@@ -1001,13 +1086,13 @@ class LaneTable:
                 queue.written()
 
     def _load(self, ns_prefix: bytes, name: bytes) -> Lane:
-        """Load a lane from the store into the cache, and return it."""
+        """Load the state of a group, limit key or batch into the cache, and return it."""
         lane = self._cache[ns_prefix + name] = Lane(ns_prefix, name, self._store.get(LANE + ns_prefix + name))
         lane.read_latest(self._store)
         return lane
 
     def _mark_changed(self, ns_prefix: bytes, name: bytes) -> Lane:
-        """Return a lane and mark it to be written."""
+        """Return the state of a group, limit key or batch, and mark it as needing to be saved."""
         lane = self._cache.get(ns_prefix + name) or self._load(ns_prefix, name)
         self._changed[lane] = None
         if lane.latest:
@@ -1015,13 +1100,19 @@ class LaneTable:
         return lane
 
     def _touch(self, ns_prefix: bytes, name: bytes) -> Lane:
-        """Return a lane, and mark it to be written and to be reindexed at the end of the command."""
+        """Return the state of a group, limit key or batch, and mark it as needing to be saved and
+        reindexed.
+        """
         lane = self._mark_changed(ns_prefix, name)
         self._touched[lane] = None
         return lane
 
     def _index_head(self, lane: Lane, queue: _Queue, head: _Item, limits: Limits) -> None:
-        """Insert a queue's head into the due index at its earliest start, after all entries already due."""
+        """Add the first task of a queue to the due-time index, at the earliest time when it may start.
+
+        A task that may start immediately is indexed at the current time, so it follows the tasks that are
+        already due.
+        """
         stamp_us, clock_us = self.now
         level, by_clock, at_us, _ = _WAITING_VALUE.unpack(head[1])
         due_us = at_us - clock_us + stamp_us if by_clock else at_us

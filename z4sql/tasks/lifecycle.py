@@ -50,11 +50,14 @@ from z4sql.tasks.table import TaskTable, get_id_key, index_of
 from z4sql.tasks.unique_keys import KeyHolder
 
 MAX_RANGE_LIMIT: Final = 1_000
-"""The maximum number of tasks that one range command examines, regardless of the requested limit."""
+"""The maximum number of tasks that one bulk change command examines, even if more are requested."""
 MAX_RETIRED: Final = 1_000
 """The maximum number of task keys in one `Retire` command."""
 _MAX_COPIED_BYTES: Final = 4 << 20
-"""The size of archive copies at which the redrive of a range stops. It must be the same on all replicas."""
+"""The maximum number of bytes that one bulk redrive command copies to preserve tasks for archiving.
+
+The value affects the replicated state, so it must be the same on all replicas.
+"""
 
 K = TypeVar("K", bound=IntEnum)
 
@@ -66,14 +69,17 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _PLAIN_END: Final = pb.AttemptEnd()
 _EMPTY_CHANGE: Final = pb.ChangeTask()
 OVER_QUOTA_RESULT: Final = b"\xff"
-"""The first byte of the result of a change that exceeded a quota. The figures follow as JSON."""
+"""The byte that starts a result if a task change exceeded a quota. The error details follow as JSON."""
 _RANGE_OVER_QUOTA: Final = OVER_QUOTA_RESULT * 4
-"""The same for a range. No count of changed tasks has this value."""
+"""The bytes that start a result if a bulk change exceeded a quota.
+
+A successful result starts with the number of changed tasks, which never has this value.
+"""
 _RETIRED = struct.Struct("<II")
 
 
 class SettleKind(IntEnum):
-    """The operation that settles or extends a lease. Some kinds take a time in `Settlement.at_us`."""
+    """The ways in which a lease can be ended or extended. Some of them use the time `Settlement.at_us`."""
 
     ACK = 0
     """The attempt succeeded, and the task is done."""
@@ -86,7 +92,9 @@ class SettleKind(IntEnum):
     RELEASE = 4
     """The task is returned unprocessed and retains its due time. The attempt does not count."""
     LEASE_EXPIRED = 5
-    """The lease timed out, and the task is retried at ``at_us``. It is rejected before the deadline."""
+    """The lease expired, and the task is retried at ``at_us``. This has no effect before the lease
+    deadline.
+    """
     LEASE_EXPIRED_DEAD = 6
     """Like `LEASE_EXPIRED`, but no attempts remain and the task becomes dead."""
     SNOOZE = 7
@@ -94,7 +102,7 @@ class SettleKind(IntEnum):
 
 
 class Settlement(NamedTuple):
-    """A request to settle or extend the lease ``token`` of the task with the key ``task_key``."""
+    """A request to ack, nack, extend or otherwise end the lease ``token`` on the task ``task_key``."""
 
     task_key: bytes
     token: int
@@ -106,7 +114,10 @@ class Settlement(NamedTuple):
     progress: bytes | None = None
     """The progress to store in the task when its lease is extended, or None to leave it unchanged."""
     end: pb.AttemptEnd | None = None
-    """Further effects of an unsuccessful attempt. They require cluster version 4."""
+    """Additional changes to record for an unsuccessful attempt, such as a traceback.
+
+    This field requires cluster version 4.
+    """
 
 
 class SettleOutcome(IntEnum):
@@ -168,7 +179,7 @@ CHANGE_OF_RANGE: Final[Mapping[RangeKind, ChangeKind]] = {
     RangeKind.RUN_NOW: ChangeKind.RUN_NOW,
     RangeKind.REDRIVE: ChangeKind.REDRIVE,
 }
-"""The change that each kind of range change applies to the individual tasks."""
+"""The single-task change that each kind of bulk change applies to the selected tasks."""
 
 
 class ChangeProblem(IntEnum):
@@ -187,14 +198,14 @@ class TaskChange:
     """A request to change one task.
 
     Attributes:
-        id_key: The task key that its ID encodes, as returned by `id_key`.
+        id_key: The storage key that corresponds to the task's ID, as returned by `id_key`.
         kind: The change to apply.
         etag: If given, the change is applied only if the task has this etag.
         deliver_at_us: The new delivery time for RESCHEDULE.
         metadata: The new metadata for UPDATE, or None to leave it unchanged.
         payload: The new payload for UPDATE, or None to leave it unchanged.
-        unique_key: If given, selects the task that took this key most recently. Only the namespace of
-            ``id_key`` is then used.
+        unique_key: If given, the change applies to the task that most recently acquired this unique key, and
+            ``id_key`` supplies only the namespace.
     """
 
     id_key: bytes
@@ -237,9 +248,10 @@ class ChangeResult:
 
 @dataclass(slots=True, frozen=True)
 class RangeChangeResult:
-    """The result of one step of a range change.
+    """The result of one command of a bulk change, which processes a limited number of tasks.
 
-    ``next_key`` is the `RangeChange.from_key` for the next step, or None at the end of the range.
+    To continue, pass ``next_key`` as `RangeChange.from_key`. It is None when the whole range has been
+    processed.
     """
 
     changed: int
@@ -277,20 +289,20 @@ def lease_outcome(result: bytes) -> list[int]:
 
 
 def settle_outcome(result: bytes) -> list[SettleOutcome]:
-    """Decode the result of a settle command into one outcome per settlement, in order."""
+    """Decode the result of a settle command into one outcome per ack, nack or extension, in order."""
     return [_OUTCOMES[outcome] for outcome in result]
 
 
 def change_result(changed: ChangeResult) -> bytes:
-    """Encode the result of a change as the problem number (0 on success) followed by the task key."""
+    """Encode the result of a task change as an error code (0 on success) followed by the task key."""
     return bytes((changed.problem or 0,)) + (changed.task_key or b"")
 
 
 def change_outcome(result: bytes) -> ChangeResult:
-    """Decode the result of a change.
+    """Decode the result of a command that changes one task.
 
     Raises:
-        QuotaExceeded: If an update or a redrive did not fit into a quota.
+        QuotaExceeded: If an update or a redrive was rejected because it would exceed a quota.
     """
     if result.startswith(OVER_QUOTA_RESULT):
         raise QuotaExceeded(*json.loads(result[1:]))
@@ -304,10 +316,10 @@ def range_result(changed: RangeChangeResult) -> bytes:
 
 
 def range_outcome(result: bytes) -> RangeChangeResult:
-    """Decode the result of a change of a range.
+    """Decode the result of a bulk change command.
 
     Raises:
-        QuotaExceeded: If the first task of a redrive did not fit into a quota.
+        QuotaExceeded: If a bulk redrive changed nothing because its first task would exceed a quota.
     """
     if result.startswith(_RANGE_OVER_QUOTA):
         raise QuotaExceeded(*json.loads(result.removeprefix(_RANGE_OVER_QUOTA)))
@@ -324,10 +336,11 @@ def retire_outcome(result: bytes) -> RetireResult:
 
 
 def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -> bytes:
-    """Apply a lease command, and return the encoded lease tokens.
+    """Apply a command that leases tasks, and return the encoded lease tokens.
 
-    A task is leased only if it is still scheduled for the time in the command and that time has come.
-    ``token`` is the token of the first item. Every item uses one consecutive token, even if it is not leased.
+    A task is leased only if its due time still matches the one in the command and has been reached. The task
+    at position N in the command receives the token ``token + N``. The result contains 0 for each task that
+    was not leased.
     """
     owner, until_us = truncate_utf8(command.owner, MAX_LEASE_OWNER_BYTES), command.lease_until_us
     task_keys, until = list(command.task_keys), time_bytes(until_us)
@@ -382,7 +395,10 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
 
 
 def _release_if_due(table: TaskTable, task_key: bytes, next_attempt_at_us: int, now: ClusterMoment) -> bytes:
-    """Release a callback from its batch if it could be leased otherwise, and return its current record."""
+    """Unblock a task that waits for a batch, if the task is due and the batch has finished.
+
+    Return the task's record, whether or not it was changed.
+    """
     data = table.find(task_key)  # An earlier item of the same command may have released it.
     assert data is not None
     leased = apply_lease(
@@ -392,9 +408,10 @@ def _release_if_due(table: TaskTable, task_key: bytes, next_attempt_at_us: int, 
 
 
 def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
-    """Apply a settle command, and return one `SettleOutcome` byte per item.
+    """Apply a command that acks, nacks or extends leases, and return one `SettleOutcome` byte per item.
 
-    An item is stale unless its token matches the task's current lease. A stale item can end a revoked lease.
+    An item whose token does not match the task's current lease leaves the task unchanged and is reported as
+    stale. If the token belongs to a revoked lease, the item can still end that lease.
     """
     task_keys, finished = list(command.task_keys), time_bytes(stamp_us)
     outcomes = bytearray([SettleOutcome.STALE]) * len(task_keys)
@@ -453,7 +470,10 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
 
 
 def _report_progress(record: Record, progress: bytes, lease_until_us: int) -> None:
-    """Store progress and extend the lease. No event is added, because reports would fill the history."""
+    """Store a worker's progress report in a task's record, and extend the lease.
+
+    No event is added to the task's history, because frequent reports would displace the other events.
+    """
     record.lease_until_us = lease_until_us
     if progress:
         record.extras[Extra.PROGRESS] = progress
@@ -464,7 +484,7 @@ def _report_progress(record: Record, progress: bytes, lease_until_us: int) -> No
 def _settle_revoked(
     table: TaskTable, token: int, kind: SettleKind, end: pb.AttemptEnd | None, stamp_us: int
 ) -> None:
-    """End a revoked lease if a settlement shows that its handler has stopped or that it has expired."""
+    """Remove a revoked lease if it has expired, or if its consumer reports that the task has stopped."""
     if kind in (SettleKind.LEASE_EXPIRED, SettleKind.LEASE_EXPIRED_DEAD):
         has_ended = table.revoked.leases[token].until_us <= stamp_us
     else:
@@ -498,7 +518,10 @@ def finish(record: Record, state: State, stamp_us: int) -> None:
 
 
 def _settle(record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: bytes) -> bool:
-    """Apply a settlement to a leased record. Return False if it is an expiry that no longer applies."""
+    """Apply an ack, nack, extension or expiry to the record of a leased task.
+
+    Return False, without changing the record, if an expiry is requested before the lease deadline.
+    """
     match kind:
         case SettleKind.ACK:
             record.add_event(EventKind.ACKED, stamp_us, error)
@@ -591,7 +614,7 @@ def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *,
 
 
 def _makes_counted_copy(table: TaskTable, task_key: bytes, record: Record, kind: ChangeKind) -> bool:
-    """Return True if a change retains a copy of the task for the archive, and quotas count that copy."""
+    """Return True if the change will save a copy of the task for archiving that counts toward quotas."""
     return (
         kind is ChangeKind.REDRIVE
         and table.archives.counts_copies
@@ -600,7 +623,7 @@ def _makes_counted_copy(table: TaskTable, task_key: bytes, record: Record, kind:
 
 
 def _check_copy(table: TaskTable, task_key: bytes, record: Record) -> QuotaExceeded | None:
-    """Return the error for retaining a copy of a task, or None if the copy fits into all quotas."""
+    """Return the quota error that an additional copy of the task would cause, or None if there is room."""
     return find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 1, record.size_bytes)
 
 
@@ -612,7 +635,7 @@ def _added_bytes(record: Record, update: pb.ChangeTask) -> int:
 
 
 def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) -> bytes:
-    """Apply one step of a range change, and return a result that `range_outcome` decodes."""
+    """Apply a bulk change to the next batch of tasks, and return a result that `range_outcome` decodes."""
     kind = CHANGE_OF_RANGE[known_kind(RangeKind, command.kind)]
     states = {state for state in ALLOWED_STATES[kind] if not command.states or command.states >> state & 1}
     limit = max(1, min(command.limit, MAX_RANGE_LIMIT))
@@ -648,7 +671,10 @@ def _change(
     requested: pb.ChangeTask,
     by_clock: bool = False,
 ) -> bytes:
-    """Apply a change that the task's state allows, and return the task's new or last key."""
+    """Apply a change to a task whose state has already been checked.
+
+    Return the task's key after the change, or its former key if the task was deleted.
+    """
     stamp_us = now.monotonic_us
     match kind:
         case ChangeKind.REMOVE:
@@ -697,7 +723,10 @@ def _change(
 def _find_conflicting_holder(
     table: TaskTable, task_key: bytes, record: Record, now: ClusterMoment
 ) -> bytes | None:
-    """Return the ID key of another unfinished task that holds this task's unique key, or None."""
+    """Find another unfinished task that holds this task's unique key.
+
+    Return the storage key that corresponds to the other task's ID, or None if there is no such task.
+    """
     if (name := record.extras.get(Extra.UNIQUE_KEY)) is None:
         return None
     holder = key_holder(table, task_key[:-SUFFIX_BYTES], name, now)
@@ -707,10 +736,10 @@ def _find_conflicting_holder(
 
 
 def key_holder(table: TaskTable, ns_prefix: bytes, name: bytes, now: ClusterMoment) -> KeyHolder | None:
-    """Return the task that holds a unique key, or None if the key is free.
+    """Return the task that holds the unique key ``name``, or None if the key is free.
 
-    If the holder is scheduled (for a retry, for example) and is past its expire_at, it can never run. This
-    function then expires it, which frees the key.
+    If that task is still scheduled although its expire_at has passed, it can never run. This function then
+    marks it as expired and reports the key as free.
     """
     holder = table.unique_keys.holder(ns_prefix, name, now.monotonic_us)
     if holder is None or holder.record is None:

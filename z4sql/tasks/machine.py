@@ -111,12 +111,18 @@ _CREATED = ItemOutcome.CREATED
 _OVER_QUOTA = frozenset({ItemOutcome.OVER_QUOTA})
 _COMMANDS = int(EntryKind.COMMANDS)
 _LOOKUP_COMMANDS = frozenset({"lease", "settle", "change_task", "change_tasks", "retire", "set_quota"})
-"""The kinds of commands that look up existing tasks. Creates with unique keys do so as well."""
+"""The kinds of commands that read existing tasks, which must therefore be visible before they run.
+
+A command that creates tasks with unique keys also reads existing tasks.
+"""
 _NOT_SETTINGS = ("namespace", "targets")
 _MAX_DELETED_KEYS = 1_000
-"""The number of unique keys, and of limit keys, that one command deletes with a namespace."""
+"""The maximum number of unique keys that one DeleteNamespace command deletes.
+
+The same maximum applies separately to limit keys.
+"""
 _MAX_UNWRITTEN_BYTES = 16 << 20
-"""The size of changed tasks in memory, in bytes, above which the batch is written between entries."""
+"""The size of unwritten task changes, in bytes, at which they are written before the next log entry."""
 
 
 class ChangeObserver(Protocol):
@@ -130,19 +136,22 @@ class ChangeObserver(Protocol):
         ...
 
     def changed(self, records: Mapping[bytes, bytes | None]) -> None:
-        """Receive the newly written records by task key, inside `changing`. None marks a deleted task.
+        """Called with the records that were just written, by task key. None marks a deleted task.
 
-        Newly created tasks may be omitted. They are waiting for their first attempt.
+        The call is made inside the `changing` context. Newly created tasks may be omitted.
         """
         ...
 
     def clock_set(self) -> None:
-        """Handle a clock change, which may alter any task's displayed times. Called inside `changing`."""
+        """Called inside the `changing` context when the cluster's clock has changed.
+
+        The displayed timestamps of any task may now be different.
+        """
         ...
 
 
 _SCAN_DRAIN_TIMEOUT_S = 10.0
-"""How long to wait for running scans to release a state that was replaced, in seconds."""
+"""How long to wait for readers to close the old store after a snapshot replaces it, in seconds."""
 
 
 class TaskMachine:
@@ -176,7 +185,7 @@ class TaskMachine:
         self.applied_index = Index(0)
         self.applied_term = 0
         self.clock_us = 0
-        """The newest command stamp that was applied, in monotonic cluster time."""
+        """The latest timestamp of any applied command, in monotonic cluster time."""
         self.command_version = 0
         """The cluster version of the newest applied command, or 0 before the first command."""
         self.clock = NEVER_SET
@@ -256,9 +265,9 @@ class TaskMachine:
         return self.counters.counts(namespace_prefix(validate_namespace(namespace)))
 
     def prepare_bootstrap(self, node: NodeId, index: Index) -> None:
-        """Prepare this state to found a new cluster whose log starts after ``index``.
+        """Prepare this state to be the initial state of a new cluster whose log starts after ``index``.
 
-        ``node`` becomes the only initial member of the other shards.
+        ``node`` becomes the only initial member of every shard that the task shard has created.
         """
         batch = Batch()
         batch.put(APPLIED_KEY, POSITION.pack(index, self.applied_term, self.clock_us))
@@ -345,7 +354,7 @@ class TaskMachine:
 
 
 class _ApplyBatch:
-    """The entries of one `TaskMachine.apply` call, with their write batch and the resulting position."""
+    """Applies the log entries of one `TaskMachine.apply` call, and collects their changes for writing."""
 
     __slots__ = (
         "_batch",
@@ -556,7 +565,10 @@ class _ApplyBatch:
         return b""
 
     def _set_quota(self, command: pb.SetQuota, first: int) -> bytes:
-        """Change a quota and measure a batch of its tasks. Return 1 if tasks remain to be measured."""
+        """Set a quota, and add the sizes of a limited number of existing tasks to its usage.
+
+        Return the byte 1 if the command must be repeated to count more tasks, and the byte 0 otherwise.
+        """
         name = command.namespace.encode()
         quota = self._quotas.by_name.get(name)
         if quota is None:
@@ -575,7 +587,7 @@ class _ApplyBatch:
         return b"\1" if quota.cursor else b"\0"
 
     def _find_request(self, command: pb.Command) -> KnownRequest | None:
-        """Return the earlier request that has the request ID of ``command`` in the same scope."""
+        """Return the earlier request with the same request ID and namespaces as ``command``, or None."""
         find, request_id = self._requests.find, command.request_id
         known = find(requests.command_key(request_id, command.request_scope), self._clock_us)
         if known is not None or not command.request_scope:
@@ -590,7 +602,11 @@ class _ApplyBatch:
         self._requests.remember(self._batch, key, self._clock_us, command.fingerprint, result)
 
     def _expire_requests(self, command: pb.Command) -> None:
-        """Delete expired request IDs and unique keys, faster than ``command`` can add new ones."""
+        """Delete a batch of expired request IDs and unique keys.
+
+        The batch grows with the size of ``command``, so that deletion keeps up with the rate at which IDs are
+        added.
+        """
         create = command.create_tasks
         if self._has_expired and self._cluster_version >= 4:
             # The minimum applies once per entry, because an entry can hold a thousand small commands.
@@ -610,7 +626,7 @@ class _ApplyBatch:
         self._created_shards = (*self._created_shards, created)
 
     def _set_once(self, command: pb.Command, now: ClusterMoment) -> bytes:
-        """Change a namespace's settings, or return the original result if the request ID is a retry."""
+        """Change a namespace's settings. If the command is a retry, return the original result instead."""
         if not command.request_id:
             return self._set_namespace(command, now)
         known = self._find_request(command)
@@ -634,7 +650,11 @@ class _ApplyBatch:
             return settings_result(problem)
 
     def _delete_namespace(self, ns_prefix: bytes) -> bytes:
-        """Delete a namespace. Return 1 when done, 2 if schedules remain, and 0 if tasks or unique keys do."""
+        """Delete a namespace, or as much of its data as one command may delete.
+
+        Return the byte 1 if the namespace is gone, 2 if it still has schedules, or 0 if it still has tasks,
+        unique keys or limit keys.
+        """
         # Schedules are deleted first, so that they create no more tasks.
         if not self._schedules.clear(ns_prefix, is_bounded=self._cluster_version >= 4):
             return b"\2"
@@ -663,7 +683,9 @@ class _ApplyBatch:
         return b""
 
     def _create_once(self, command: pb.Command, first: int) -> bytes:
-        """Create tasks, or return the original result if the request ID is a retry."""
+        """Create tasks. If the command is a retry of an earlier request, return the original result
+        instead.
+        """
         if command.create_tasks.HasField("occurrence"):
             return self._create_occurrence(command, first)
         if not command.request_id:
@@ -680,7 +702,10 @@ class _ApplyBatch:
         return result
 
     def _create_occurrence(self, command: pb.Command, first: int) -> bytes:
-        """Create the tasks of an occurrence and advance its schedule, unless the occurrence is stale."""
+        """Create the tasks for a schedule's due run, and advance the schedule to its next run time.
+
+        Do nothing if the schedule's next run time no longer matches the command.
+        """
         occurrence = command.create_tasks.occurrence
         if not self._schedules.is_next(occurrence):
             return CREATED.pack(CreateOutcome.STALE, 0, _delay_base_us(command))
@@ -696,7 +721,10 @@ class _ApplyBatch:
         return result
 
     def _supersede_retry(self, create: pb.CreateTasks) -> str:
-        """Cancel the schedule's earlier task if it only waits for a retry. Return its ID, or "" if not."""
+        """Cancel a schedule's previous task if it is waiting for a retry, so that the new run can proceed.
+
+        Return the ID of the canceled task, or an empty string if no task was canceled.
+        """
         if not create.unique_tasks:
             return ""
         name, now = Record(create.records[0]).extras[Extra.UNIQUE_KEY], self._lanes.now
@@ -714,7 +742,10 @@ class _ApplyBatch:
     def _list_outcomes(
         self, command: pb.Command, result: bytes, superseded_id: str
     ) -> Iterator[pb.ScheduleHistory.Outcome]:
-        """Yield the outcomes of the occurrences of a command that was just applied, oldest first."""
+        """Yield the schedule history entries for a command that has just created a schedule's tasks.
+
+        Each entry records that a run was created, skipped, missed or superseded. The oldest entry is first.
+        """
         create, now = command.create_tasks, self._lanes.now
         outcome = partial(pb.ScheduleHistory.Outcome, at_us=now.clock_us, count=1)
         if superseded_id:
@@ -735,7 +766,9 @@ class _ApplyBatch:
                     yield outcome(kind="created" if is_replaced else cause, task_id=task_id)
 
     def _change_once(self, command: pb.Command, now: ClusterMoment) -> bytes:
-        """Change a task, or return the original result if the request ID is a retry."""
+        """Change a task. If the command is a retry of an earlier request, return the original result
+        instead.
+        """
         by_clock = command.version >= 3
         if not command.request_id:
             return change_task(self._tasks, command.change_task, now, by_clock=by_clock)
@@ -749,7 +782,10 @@ class _ApplyBatch:
         return result
 
     def _take_sequences(self, count: int) -> int:
-        """Reserve ``count`` ordinals in the current entry for tasks or leases, and return the first."""
+        """Reserve ``count`` consecutive sequence numbers for new tasks or leases.
+
+        Return the first number, relative to the start of the current log entry.
+        """
         require(self._used_sequences + count < _MAX_TASKS, "too many tasks or leases in one log entry")
         first = self._used_sequences
         self._used_sequences += count
@@ -790,7 +826,10 @@ class _ApplyBatch:
         return CREATED.pack(CreateOutcome.DONE, first, _delay_base_us(command))
 
     def _put_plain(self, create: pb.CreateTasks, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
-        """Add tasks that have no priority or lane to the batch. This is a faster `TaskTable.put_new`."""
+        """Write new tasks that have no priority, group, limit key or batch.
+
+        This is a faster version of `TaskTable.put_new` for the common case.
+        """
         put = self._batch.put
         for key, record in zip(keys, records, strict=True):
             put(TASK + key, record)

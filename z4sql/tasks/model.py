@@ -37,7 +37,7 @@ MIN_DELIVER_AT_US: Final = 0
 MAX_DELIVER_AT_US: Final = 253_402_300_799_999_999
 """The latest delivery time, 9999-12-31 23:59:59.999999 UTC, in microseconds since the epoch."""
 INVALID_NANOS_US: Final = 1 << 62
-"""A sentinel for a timestamp whose nanoseconds field was out of range."""
+"""A placeholder timestamp that stands for a protobuf Timestamp with an invalid ``nanos`` field."""
 MAX_TTS_SECONDS: Final = 7_000 * 365 * 86_400
 """The maximum delay in seconds (7,000 years).
 
@@ -72,13 +72,16 @@ class NewTask:
     unique_key: str = ""
     """A name that only one task of the namespace can hold at a time (`z4sql.tasks.unique_keys`)."""
     unique_for_ms: int = 0
-    """The minimum time to hold the unique key, in milliseconds. If 0, it is held until the task finishes."""
+    """The minimum time for which the task holds its unique key, in milliseconds.
+
+    If it is 0, the task holds the key only until the task finishes.
+    """
     on_existing: str = ""
     """The action if another task holds the unique key: "skip" (the default), "replace" or "refuse"."""
     batch: str = ""
-    """The batch that the task is a member of."""
+    """The name of the batch that the task belongs to. Other tasks can wait for a batch to finish."""
     after_batch: str = ""
-    """The batch whose members must all finish before the task starts."""
+    """The name of a batch whose tasks must all finish before this task starts."""
 
     @property
     def is_delayed(self) -> bool:
@@ -153,7 +156,9 @@ def validate_request_id(request_id: str) -> bytes:
 
 
 def id_key(namespace: str, task_id: str) -> bytes:
-    """Return the task key that an ID encodes. The task is stored there unless it was rescheduled.
+    """Return the storage key that corresponds to a task ID.
+
+    The task is stored under this key unless it was rescheduled.
 
     Raises:
         InvalidTask: If the namespace or the ID is invalid.
@@ -280,7 +285,10 @@ _BATCH_RESULT: Final = struct.Struct("<4Q")
 
 
 class BatchResult(NamedTuple):
-    """The number of members of a batch in each final state, as stored in a released callback."""
+    """The outcome of a batch: how many of its tasks ended in each final state.
+
+    A task that waited for the batch to finish receives these counts.
+    """
 
     done: int
     dead: int
@@ -289,7 +297,7 @@ class BatchResult(NamedTuple):
 
     @classmethod
     def from_extras(cls, extras: Mapping[int, bytes]) -> BatchResult | None:
-        """Return the result in a record's optional fields, or None if it has none."""
+        """Decode the batch result from a task's optional fields, or return None if the task has none."""
         value = extras.get(Extra.BATCH_RESULT)
         return None if value is None else cls(*_BATCH_RESULT.unpack(value))
 
@@ -322,7 +330,7 @@ class Task:
     events: tuple[TaskEvent, ...]
     """The task's most recent events, oldest first. The first event is always its creation."""
     task_key: bytes
-    """The task's storage key, without the kind byte."""
+    """The task's storage key, without the first byte that identifies the type of key."""
     etag: str
     """A version identifier that changes whenever the task changes."""
     priority: int = 0
@@ -335,11 +343,11 @@ class Task:
     """The progress that a worker reported most recently."""
     traceback: str = ""
     blocked_by: str = ""
-    """The reason why the task cannot start when it is due. It is set only when a single task is read."""
+    """The reason why the task cannot start even if it is due. It is not set for tasks in a listing."""
     batch: str = ""
     after_batch: str = ""
     batch_result: BatchResult | None = None
-    """How the members of ``after_batch`` ended, or None until that batch releases the task."""
+    """The outcome of the batch ``after_batch``, or None while this task is still waiting for that batch."""
 
     @classmethod
     def from_record(cls, task_key: bytes, data: bytes, payload: bytes, clock: ClockSteps = NEVER_SET) -> Task:

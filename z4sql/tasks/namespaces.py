@@ -35,7 +35,10 @@ class NamespaceSettings:
     backoff_multiplier: float = 2.0
     retention_seconds: int = 86_400
     dead_retention_seconds: int | None = None
-    """The retention of dead tasks if it was set. Use `effective_dead_retention_seconds`."""
+    """The configured retention period of dead tasks, or None for the default.
+
+    `effective_dead_retention_seconds` returns the value that applies.
+    """
     paused: bool = False
     """True if delivery was paused. Use `is_paused`, which also considers ``paused_until_us``."""
     paused_until_us: int | None = None
@@ -44,7 +47,7 @@ class NamespaceSettings:
     """The maximum number of concurrently leased tasks. None means unlimited, and 0 blocks all delivery."""
     rate_limit: float | None = None
     max_concurrency_per_key: int | None = None
-    """The concurrency limit for each limit key that does not have its own."""
+    """The default concurrency limit for each limit key in the namespace. A key can override it."""
     rate_limit_per_key: float | None = None
     burst: int | None = None
     """The number of tasks that the rate limit lets start together after an idle period. None means 1."""
@@ -52,11 +55,14 @@ class NamespaceSettings:
     attempt_timeout_ms: int = 0
     """The time after which an attempt fails, or 0 if there is no timeout."""
     max_snoozes: int = 1_000
-    """How often consumers may snooze or release a task before that counts as a failed attempt."""
+    """How many times a task may be snoozed or released. Each further time counts as a failed attempt."""
 
     @property
     def effective_dead_retention_seconds(self) -> int:
-        """How long dead tasks are retained. By default, it is 14 days but no shorter than for other tasks."""
+        """How long dead tasks are retained, in seconds.
+
+        If no period is configured, this is 14 days or ``retention_seconds``, whichever is longer.
+        """
         if self.dead_retention_seconds is None:
             return max(2 * _WEEK_SECONDS, self.retention_seconds)
         return self.dead_retention_seconds
@@ -79,11 +85,14 @@ _NO_LIMIT: Final[Mapping[str, int]] = {
     "burst": 0,
     "burst_per_key": 0,
 }
-"""The value that removes each limit in a `SettingsChange`."""
+"""For each limit, the special value that removes the limit when it is used in a `SettingsChange`."""
 VERSION_4_DEFAULTS: Final[Mapping[str, object]] = {
     name: getattr(NamespaceSettings(), name) for name in ("attempt_timeout_ms", "max_snoozes")
 }
-"""The settings that require cluster version 4. They are stored only if they differ from these defaults."""
+"""The default values of the settings that were added in cluster version 4.
+
+These settings are stored only if they differ from their defaults.
+"""
 _WEEK_SECONDS: Final = 7 * 86_400
 LIMITS: Final[Mapping[str, tuple[float, float]]] = {
     "ack_deadline_seconds": (1, _WEEK_SECONDS),
@@ -104,7 +113,10 @@ LIMITS: Final[Mapping[str, tuple[float, float]]] = {
 }
 """The minimum and maximum of each setting. The leader checks them, and the state machine does not."""
 _MIN_RATE: Final = 1e-7
-"""The lowest rate limit, about one start in four months. A full burst must fit in 64-bit microseconds."""
+"""The lowest allowed rate limit, in tasks per second. It equals about one task in four months.
+
+At a lower rate, the time to refill the largest burst could overflow a 64-bit count of microseconds.
+"""
 
 
 @dataclass(slots=True, frozen=True)
@@ -120,9 +132,9 @@ class SettingsChange:
     dead_retention_seconds: int | None = None
     paused: bool | None = None
     paused_until_us: int | None = None
-    """The time until which to pause, or 0 to pause until resumed.
+    """The time until which to pause delivery, or 0 to pause until delivery is resumed.
 
-    Resuming clears this time, as does a new pause after it has passed.
+    The stored end time is cleared when delivery is resumed, or when it is paused again after that time.
     """
     max_concurrency: int | None = None
     """The concurrency limit, or -1 to remove it."""
@@ -205,7 +217,10 @@ _ANY_BYTES: Final = ANY.encode()
 
 
 def match_namespaces(name: bytes, namespaces: Collection[bytes]) -> list[bytes]:
-    """Return the ``namespaces`` that match a name or a pattern. All names are length-prefixed."""
+    """Return the members of ``namespaces`` that match ``name``, which may end with a wildcard.
+
+    All names, including ``name``, start with a length byte.
+    """
     found = [name] if name in namespaces else []
     if name.endswith(_ANY_BYTES):
         prefix = name[1:-1]
@@ -228,7 +243,7 @@ STORED_NAMES: Final[Mapping[str, str]] = {
     "max_concurrency_per_key": "key_running_max",
     "rate_limit_per_key": "key_starts_per_second",
 }
-"""The stored JSON keys of the settings that have been renamed since the format was defined."""
+"""A mapping from the current name of each renamed setting to the old name under which it is stored."""
 FIELD_NAMES: Final[Mapping[str, str]] = {stored: name for name, stored in STORED_NAMES.items()}
 
 
@@ -277,23 +292,28 @@ def backoff_ms(settings: NamespaceSettings, attempts: int, random: float) -> int
 
 _END: Final = bytes([NAMESPACE[0] + 1])
 _LIMIT_PATTERN: Final = re.compile("|".join(STORED_NAMES.get(name, name) for name in _NO_LIMIT).encode())
-"""Matches the stored settings of a namespace that has limits."""
+"""A regular expression that detects a concurrency or rate limit in a namespace's stored JSON settings."""
 
 
 def namespaces_in(store: Store) -> Iterator[bytes]:
-    """Yield the length-prefixed name of every namespace."""
+    """Yield the name of every namespace, preceded by its length byte as in storage keys."""
     for key in store.keys(NAMESPACE, _END):
         yield key[1:]
 
 
 class NamespaceTable:
-    """The namespace settings of a task state machine. All names are length-prefixed."""
+    """The state machine's table of namespace settings, including changes that are not written yet.
+
+    Each namespace name starts with a length byte, as in storage keys.
+    """
 
     def __init__(self) -> None:
         self._store: Store
         self._known: set[bytes] = set()
         self._pattern_sizes: set[int] = set()
-        """The sizes of all patterns seen. Only prefixes of these sizes can match a new namespace."""
+        """The lengths of all known wildcard patterns, used to quickly find those that match a new
+        namespace.
+        """
         self.limited: dict[bytes, NamespaceSettings] = {}
         """Settings of the namespaces that have limits."""
         self.applies_patterns = True
@@ -334,15 +354,16 @@ class NamespaceTable:
         now: ClusterMoment,
         targets: Sequence[bytes] = (),
     ) -> NamespaceSettings:
-        """Merge ``change`` into the settings of a namespace or pattern, which may be new, and of its matches.
+        """Change the settings of a namespace or a wildcard pattern, creating it if necessary.
 
-        If ``targets`` is given, it replaces the matches. Targets that were deleted meanwhile are skipped.
+        A change to a pattern also applies to every namespace that matches it. If ``targets`` is given, the
+        change applies to those names instead, and any that no longer exist are skipped.
 
         Returns:
-            The settings of ``name``.
+            The resulting settings of ``name``.
 
         Raises:
-            InvalidTask: If the settings of any namespace would contradict each other. Nothing is changed.
+            InvalidTask: If any namespace would be left with contradictory settings. Nothing is changed.
         """
         if targets:
             names = [namespace for namespace in targets if namespace == name or namespace in self._known]
@@ -366,7 +387,7 @@ class NamespaceTable:
         self.limited.pop(name, None)
 
     def written(self) -> None:
-        """Discard the pending changes because their batch has been written."""
+        """Clear the pending changes. Call this after they have been written to the store."""
         self._unwritten.clear()
 
     def _add_name(self, name: bytes) -> None:

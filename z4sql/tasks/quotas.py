@@ -1,13 +1,13 @@
-"""Quotas: limits on the number and size of the tasks that a namespace or a pattern may store.
+"""Quotas, which limit the number and size of the tasks that a namespace or a pattern may store.
 
 Every stored task counts, in any state, until it is deleted. Its size is the length of its payload plus the
 length of its metadata as JSON. The quota of a pattern limits the sum over all matching namespaces, and a task
-must fit into every quota that covers it. Quotas are stored apart from namespace settings, so changing or
-deleting a namespace does not affect them. The copies that `z4sql.tasks.archives` retains count like tasks.
+must satisfy every quota that applies to it. Quotas are stored separately from namespace settings, so changing
+or deleting a namespace does not affect them. The task copies that `z4sql.tasks.archives` retains also count.
 
-Usage is updated in the same batch as the tasks. A new quota takes its task count from the namespace counters.
-It *measures* the size of older tasks in bounded steps, one log command each. Until the last step,
-``used_bytes`` covers only the tasks that were measured or created since, so it is a lower bound.
+Usage is updated in the same atomic write as the tasks. A new quota takes its task count from the namespace
+counters, but it must scan the existing tasks to add up their sizes. The code calls this scan *measuring*, and
+spreads it over several log commands. Until the scan is complete, ``used_bytes`` is a lower bound.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _ANY: Final = b"*"
 _END: Final = bytes([QUOTA[0] + 1])
 _VALUE: Final = struct.Struct("<qqQQQ")
 _LENGTHS: Final = struct.Struct("<II")
-"""The metadata length and the payload length in the header of a record."""
+"""The binary layout of the metadata length and payload length fields in a task record's header."""
 _MAX_CACHED_NAMESPACES: Final = 65_536
 
 
@@ -41,9 +41,10 @@ class Quota:
         max_tasks: The maximum number of tasks, or `NO_LIMIT`.
         max_bytes: The maximum total size of the tasks, or `NO_LIMIT`.
         used_tasks: The number of stored tasks.
-        used_bytes: Their total size.
+        used_bytes: The total size of the stored tasks.
         first_sequence: The sequence number of the first task that was created after the quota.
-        cursor: The task key at which measuring continues, or empty once all older tasks are measured.
+        cursor: The next task key of the initial scan, which adds up the sizes of tasks that are older than
+            the quota. It is empty when the scan is complete.
     """
 
     name: bytes
@@ -59,7 +60,11 @@ class Quota:
         return namespace.startswith(self.name[:-1]) if self.name.endswith(_ANY) else namespace == self.name
 
     def is_measured(self, task_key: bytes) -> bool:
-        """Return True if ``used_bytes`` includes the task with this key."""
+        """Return True if this task's size is already counted in ``used_bytes``.
+
+        That is not the case for a task that is older than the quota until the quota's initial scan reaches
+        it.
+        """
         return (
             not self.cursor
             or task_key < self.cursor
@@ -67,7 +72,9 @@ class Quota:
         )
 
     def unmeasured_ranges(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the ranges of task keys that remain to be measured, in key order."""
+        """Yield the key ranges of the existing tasks whose sizes a new quota has yet to add to
+        ``used_bytes``.
+        """
         # Keys start with the length of the namespace, so a pattern has one range for each length.
         prefix = self.name.removesuffix(_ANY)
         longest = MAX_NAMESPACE_BYTES if self.name.endswith(_ANY) else len(prefix)
@@ -85,9 +92,10 @@ def task_size(record: bytes) -> int:
 
 
 def find_violation(quotas: Sequence[Quota], tasks: int, size_bytes: int) -> QuotaExceeded | None:
-    """Return the error for adding ``tasks`` tasks and ``size_bytes`` bytes, or None if they fit.
+    """Check whether adding ``tasks`` tasks and ``size_bytes`` bytes would exceed any of ``quotas``.
 
-    A change that adds nothing always fits, even if the usage is already above the limit.
+    Return the error for the first exceeded limit, or None. Adding nothing is always allowed, even if the
+    usage is already above the limit.
     """
     for quota in quotas:
         for field, limit, used, added in (
@@ -106,7 +114,10 @@ def quotas_in(store: Store, after: bytes = b"") -> Iterator[Quota]:
 
 
 def quotas_covering(store: Store, namespace: bytes) -> list[Quota]:
-    """Return the quotas that apply to a namespace or to all of a pattern, the most general one first."""
+    """Return the quotas that apply to a namespace, the most general one first.
+
+    If ``namespace`` is a wildcard pattern, return the quotas that apply to every namespace that matches it.
+    """
     names = _covering_names(namespace)
     values = store.get_many([QUOTA + name for name in names])
     return [_decode(name, value) for name, value in zip(names, values, strict=True) if value is not None]
@@ -123,10 +134,10 @@ def _decode(name: bytes, value: bytes) -> Quota:
 
 
 class QuotaTable:
-    """The quotas of a task machine, including changes that are not written yet.
+    """The state machine's table of quotas, including changes that are not written yet.
 
     Attributes:
-        by_name: All quotas. Hot paths test it for emptiness before they do any other work.
+        by_name: All quotas by name. Performance-critical code skips its quota checks if this is empty.
     """
 
     def __init__(self) -> None:
@@ -165,7 +176,11 @@ class QuotaTable:
             self._changed.add(quota.name)
 
     def count_copies(self, ns_prefix: bytes, tasks: int, size_bytes: int) -> None:
-        """Like `count`, for the copies that the archive of a namespace retains. They are never measured."""
+        """Add the task copies that are kept for archiving to the usage of a namespace's quotas.
+
+        Negative values subtract. Unlike `count`, this always updates the size, because a new quota's initial
+        scan does not visit copies.
+        """
         for quota in self.covering(ns_prefix):
             quota.used_tasks += tasks
             quota.used_bytes += size_bytes

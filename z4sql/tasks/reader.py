@@ -64,14 +64,17 @@ The value is in decimal digits, and is 0 before the first command.
 MEMBER_PREFIX = META + b"member/"
 SHARD_PREFIX = META + b"shard/"
 POSITION = struct.Struct("<QQq")
-"""The value of `APPLIED_KEY`: the applied index, its term, and the newest command stamp."""
+"""The binary layout of the value of `APPLIED_KEY`: the last applied index, its term and its timestamp."""
 
 MAX_EXAMINED = 10_000
 """The maximum number of tasks that are examined for one page."""
 PAGE_BYTES = 2 << 20
-"""The size limit of a page, in bytes. The task that reaches it is the last one in the page."""
+"""The size limit of one page of a task listing, in bytes. A page may exceed it by one task."""
 _ELEMENT_BYTES = 128
-"""The size that a metadata pair or an event adds to a page. Converting one takes microseconds."""
+"""The extra bytes that each metadata pair and event counts toward a page's size limit.
+
+This accounts for the CPU time needed to convert them.
+"""
 
 _MAX_TIMESTAMP_US = (1 << 63) - 1
 _HASH_BATCH_SIZE = 64
@@ -124,7 +127,9 @@ class TaskReader:
         return task if task is not None and task.id == task_id.upper() else None
 
     def find_id(self, namespace: str, unique_key: str) -> str | None:
-        """Return the ID of the task that took a unique key most recently, or None. It may have been deleted.
+        """Return the ID of the task that most recently acquired a unique key, or None if there is none.
+
+        The task may have been deleted since.
 
         Raises:
             InvalidTask: If the namespace or the key is invalid.
@@ -220,13 +225,16 @@ class TaskReader:
         return archive_of(self._store, namespace_prefix(validate_namespace(namespace)))
 
     def finishes(self, namespace: str, after: bytes, limit: int) -> tuple[list[FinishedTask], bytes | None]:
-        """Return up to ``limit`` tasks that finished after the position ``after``, in finish order.
+        """Return up to ``limit`` tasks that finished after the position ``after``, in the order they
+        finished.
 
-        Each task is returned as it was when it finished. The list ends early at `PAGE_BYTES`.
+        Each task is returned as it was when it finished. Fewer tasks are returned if their size reaches
+        `PAGE_BYTES`.
 
         Returns:
-            The tasks, and None if more may follow. Otherwise, the tasks and the position after all of them.
-            No task can later finish before that position, because command stamps never decrease.
+            The tasks and an end position. The end position is None if more finished tasks may be available.
+            Otherwise, all tasks before that position have been returned, and any task that finishes later
+            sorts after it.
 
         Raises:
             InvalidTask: If the namespace is invalid.
@@ -289,14 +297,18 @@ class TaskReader:
         return None if due_us is None else self.clock().to_wall_clock(due_us)
 
     def first_dues_us(self) -> dict[str, int]:
-        """Return `first_due_us` for every namespace that has such a time, by name."""
+        """Return the wall-clock time of each namespace's next delivery or lease expiry, by namespace name.
+
+        Namespaces that have neither are omitted.
+        """
         clock = self.clock()
         found = DueReader(self._store).first_waiting_by_namespace()
         return {name.decode(): clock.to_wall_clock(due_us) for name, due_us in found.items()}
 
     def count_due(self, namespace: str, until_us: int, max_count: int) -> int:
-        """Count the tasks of a namespace that are due by wall-clock time ``until_us``, up to
-        ``max_count``.
+        """Count a namespace's tasks that are due by the wall-clock time ``until_us``.
+
+        Counting stops at ``max_count``.
         """
         monotonic_us = until_us - self.clock().offset_us
         return DueReader(self._store).count_due(namespace.encode(), monotonic_us, max_count)
@@ -326,7 +338,7 @@ class TaskReader:
         return [_member(value) for _, value in self._store.scan(MEMBER_PREFIX, end)]
 
     def applied(self) -> tuple[int, int, int]:
-        """Return the index and term of the last applied entry, and the newest command stamp."""
+        """Return the index and term of the last applied log entry, and the latest command timestamp."""
         position = self._store.get(APPLIED_KEY)
         return (0, 0, 0) if position is None else POSITION.unpack(position)
 
@@ -340,9 +352,10 @@ class TaskReader:
         return None if value is None else decode_settings(value)
 
     def limit_keys(self, namespace: str, after: str, limit: int) -> list[Lane]:
-        """Return the lanes of up to ``limit`` limit keys that follow ``after``, shortest name first.
+        """Return the limits and counters of up to ``limit`` limit keys that sort after ``after``.
 
-        Only keys that have their own limits or unfinished tasks are stored.
+        Keys are sorted by length first. Only keys that have their own limits or unfinished tasks are
+        included.
 
         Raises:
             InvalidTask: If the namespace is invalid.
@@ -354,7 +367,9 @@ class TaskReader:
         return list(islice(found, limit))
 
     def lane(self, namespace: str, name: bytes = b"") -> Lane:
-        """Return the state of the lane with the encoded ``name``, or of the whole namespace if it is empty.
+        """Return the limits and counters of the group, limit key or batch with the encoded name ``name``.
+
+        If ``name`` is empty, return the rate limit state of the whole namespace.
 
         Raises:
             InvalidTask: If the namespace is invalid.
@@ -365,13 +380,16 @@ class TaskReader:
         return lane
 
     def has_lanes(self, namespace: str) -> bool:
-        """Return True if a namespace has a group or limit key with unfinished tasks or its own limits."""
+        """Return True if any group, limit key or batch in a namespace has stored state."""
         # Read two, because the first lane may be the unnamed one for the whole namespace.
         first = islice(lanes_in(self._store, namespace_prefix(namespace.encode())), 2)
         return any(lane.name for lane in first)
 
     def lane_of(self, task: Task) -> Lane | None:
-        """Return the lane of a task's group, limit key or awaited batch, or None if it has none."""
+        """Return the state of the group, limit key or batch that determines when a task may start.
+
+        Return None if the task depends on none of these.
+        """
         record = self._store.get(TASK + task.task_key)
         name = b"" if record is None else order_of(record)[1:]
         return self.lane(task.namespace, name) if name else None
@@ -396,7 +414,7 @@ class TaskReader:
         return schedules_in(self._store, ns_prefix, after)
 
     def schedule_histories(self) -> Iterator[tuple[str, str, pb.ScheduleHistory]]:
-        """Yield the namespace, the name and the history of every schedule that has had an occurrence."""
+        """Yield the namespace, name and run history of every schedule that has been due at least once."""
         return scan_histories(self._store)
 
     def late_schedules(self, until_us: int) -> Iterator[tuple[str, str]]:
@@ -409,7 +427,10 @@ class TaskReader:
         return quotas_in(self._store, after.encode())
 
     def quotas_covering(self, namespace: str) -> list[Quota]:
-        """Return the quotas that apply to a namespace or to all of a pattern, the most general one first.
+        """Return the quotas that apply to a namespace, the most general one first.
+
+        If ``namespace`` is a wildcard pattern, return the quotas that apply to every namespace that matches
+        it.
 
         Raises:
             InvalidTask: If the name is invalid.
@@ -449,7 +470,7 @@ class TaskReader:
 
 
 def _page_size_of(task: Task, record: bytes) -> int:
-    """Return the size that a task adds to a page. Its encoded ``record`` covers every field of any size."""
+    """Return how many bytes a task counts toward the size limit of one page of a task listing."""
     elements = len(task.metadata) + len(task.events)
     return len(record) + len(task.payload) + _ELEMENT_BYTES * elements
 

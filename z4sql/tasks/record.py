@@ -39,26 +39,29 @@ NONE: Final = -(1 << 63)
 
 FLAG_EXTERNAL_PAYLOAD: Final = 1
 FLAG_MOVED: Final = 2
-"""Set if the task was rescheduled, so that the record has an ``origin`` field."""
+"""The flag for a rescheduled task, whose record stores the original delivery time as ``origin``."""
 FLAG_BY_CLOCK: Final = 4
 """Set if next_attempt_at is a wall-clock time.
 
 Otherwise, it is in monotonic cluster time, like all timestamps in the header except expire_at.
 """
 FLAG_EXTRAS: Final = 8
-"""Set if the record has an ``extras`` field."""
+"""The flag for a record that contains optional fields (see `Extra`)."""
 FLAG_LARGE_RESULT: Final = 32
-"""Set if the record ends with a ``result`` field (cluster version 4)."""
+"""The flag for a record that ends with a large task result. It requires cluster version 4."""
 FLAG_IN_BATCH: Final = 64
-"""Set if the task is a member of a batch."""
+"""The flag for a task that belongs to a batch."""
 FLAG_AWAITS_BATCH: Final = 128
-"""Set while the task is a callback that its batch has not released."""
+"""The flag for a task that is still waiting for a batch to finish."""
 MAX_PAYLOAD_INLINE_BYTES: Final = 4096
 MAX_LEASE_OWNER_BYTES: Final = 255
 MAX_LAST_ERROR_BYTES: Final = 1024
 MAX_RESULT_BYTES: Final = 64 << 10
 MAX_SMALL_RESULT_BYTES: Final = 4096
-"""The size up to which a result is stored in ``extras``. It is the limit in cluster version 3."""
+"""The size of the largest task result that is stored among a record's optional fields, in bytes.
+
+Cluster version 3 does not support larger results.
+"""
 MAX_PROGRESS_BYTES: Final = 1024
 MAX_TRACEBACK_BYTES: Final = 4096
 ETAG_BYTES: Final = 8
@@ -103,24 +106,27 @@ class Extra(IntEnum):
     PROGRESS = 15
     """The progress that a worker reported most recently (cluster version 4)."""
     BATCH = 20
-    """The name of the batch that the task is a member of."""
+    """The name of the batch that the task belongs to."""
     AFTER_BATCH = 21
-    """The name of the batch that the task is a callback of."""
+    """The name of the batch that must finish before the task starts."""
     BATCH_RESULT = 22
-    """The `z4sql.tasks.model.BatchResult` with which that batch released the callback."""
+    """The outcome of the batch that the task waited for, as an encoded `z4sql.tasks.model.BatchResult`."""
     TRACEBACK = 30
-    """The end of the stack trace that belongs to the last error."""
+    """The last part of the stack trace of the task's most recent error."""
     INTERRUPTIONS = 31
-    """The encoded `Interruptions`."""
+    """How often the task was snoozed or lost its worker, as an encoded `Interruptions`."""
 
 
 class Interruptions(NamedTuple):
-    """How often a task's attempts ended without a verdict on the task, since it was created or redriven."""
+    """The counts of a task's attempts that ended with neither success nor a reported failure.
+
+    Redriving the task resets the counts.
+    """
 
     snoozes: int = 0
-    """The number of times that a consumer snoozed or released it."""
+    """The number of times that a consumer snoozed or released the task."""
     losses: int = 0
-    """The number of times that it was lost together with its worker."""
+    """The number of times that a worker disconnected or crashed while it held the task."""
 
     @classmethod
     def from_record(cls, record: bytes) -> Interruptions:
@@ -157,8 +163,9 @@ class Header(LittleEndianStructure):
     attempts: U32
     created_at_us: Timestamp
     next_attempt_at_us: Timestamp
-    """The time of the next attempt. It is the current attempt's due time if leased, and `NONE` if
-    finished.
+    """The time at which the next attempt is due.
+
+    For a leased task, this is when the current attempt was due. For a finished task, it is `NONE`.
     """
     lease_until_us: Timestamp
     finished_at_us: Timestamp
@@ -192,16 +199,22 @@ def _bytes_of(first: str, last: str) -> slice:
 STATE_AT: Final = _bytes_of("state", "state").start
 FLAGS_AT: Final = _bytes_of("flags", "flags").start
 REQUEST_FIELDS_OFFSET: Final = _bytes_of("metadata_length", "metadata_length").start
-"""The offset from which a new record holds only requested content, independent of its creation time."""
+"""The offset after which a new record contains only data from the request, and no creation time.
+
+The bytes from this offset onward are hashed to recognize retried requests.
+"""
 DUE_VALUE: Final = _bytes_of("lease_token", "expire_at_us")
-"""The byte range of a record that is stored as its value in the due index. See `due_value`."""
+"""The byte range of a record's lease token and expiry time, which the due-time index also stores."""
 EXPIRES_AT: Final = DUE_VALUE.stop - 1
 NEVER: Final = 0x80
-"""The value of the most significant byte of expire_at if, and only if, the task never expires."""
+"""The last byte of an encoded expire_at that is `NONE`. It allows a fast check for tasks with no expiry."""
 _NEITHER: Final = struct.pack("<Qq", 0, NONE)
 _TOKEN: Final = struct.Struct("<Q")
 _LENGTHS: Final = struct.Struct("<I4xHHH")
-"""The lengths of the parts that precede the extras, read from the offset of ``metadata_length``."""
+"""The binary layout of the header fields that give the metadata, owner, error and request ID lengths.
+
+Their sum locates a record's optional fields.
+"""
 _NEXT_ATTEMPT_AT: Final = _bytes_of("next_attempt_at_us", "next_attempt_at_us").start
 _TIMES: Final = struct.Struct(f"<q{DUE_VALUE.stop - _NEXT_ATTEMPT_AT - 16}xq")
 """The layout for reading next_attempt_at and expire_at in one call."""
@@ -216,10 +229,11 @@ def read_header(record: bytes) -> Header:
 
 
 class Record(Header):
-    """A decoded record that can be modified and encoded again.
+    """The decoded form of a stored task, which can be modified and encoded again.
 
     ``payload`` is empty if the payload is stored under a separate key. ``was_state``, ``was_flags`` and
-    ``was_at_us`` hold the state, flags and index time at decoding, which identify the old index entry.
+    ``was_at_us`` preserve the state, flags and `index_time_us` from before any modification, so that the
+    task's old index entry can be found and deleted.
     """
 
     __slots__ = (
@@ -281,7 +295,11 @@ class Record(Header):
 
     @property
     def index_time_us(self) -> int:
-        """The time in the task's index entry: its next attempt, its lease deadline or its finish time."""
+        """The time under which the task is indexed.
+
+        This is the due time of a scheduled task, the lease deadline of a leased task, or the time a task
+        finished.
+        """
         state = self.state
         if state == _LEASED:
             return self.lease_until_us
@@ -294,9 +312,9 @@ class Record(Header):
 
     @property
     def lane(self) -> bytes:
-        """The encoded name of the task's lane, or empty if it has none.
+        """The encoded name of the batch, group or limit key that controls when the task may start.
 
-        A callback is in the lane of its batch until it is released, and then in its group or limit key.
+        A batch that the task still waits for takes precedence. The name is empty if none of these applies.
         """
         if self.flags & FLAG_AWAITS_BATCH:
             return encode_extra(Extra.AFTER_BATCH, self.extras[Extra.AFTER_BATCH])
@@ -304,13 +322,15 @@ class Record(Header):
 
     @property
     def order(self) -> Order:
-        """The task's priority and lane, encoded as an `Order`."""
+        """The task's priority and its group, limit key or awaited batch, encoded as an `Order`."""
         order = bytes((self.priority,)) + self.lane if self.extras else b""
         return b"" if order == b"\0" else order
 
     @property
     def size_bytes(self) -> int:
-        """The size of the metadata, the payload and a large result, which is what quotas count."""
+        """The number of bytes that the task counts toward quotas: its metadata, payload and any large
+        result.
+        """
         return len(self.metadata) + self.payload_length + len(self.large_result)
 
     @property
@@ -361,17 +381,20 @@ class Record(Header):
 
 
 Order = bytes
-"""A task's priority (one byte, 0 to 9) followed by its encoded lane name, if it has a lane.
+"""The encoded properties that determine a task's place in the delivery order.
 
-It is empty for a task that has neither a priority nor a lane. `z4sql.tasks.lanes` describes how the other
-tasks are indexed.
+The first byte is the priority, from 0 to 9. The encoded name of the task's group, limit key or awaited batch
+follows, if the task has one. The value is empty for a task with priority 0 and no such name.
 """
 _LANES: Final = (Extra.GROUP.value, Extra.LIMIT_KEY.value)
-"""The extras that name a lane. Keys also use `encode_extra`, so no lane name is a prefix of another."""
+"""The optional fields that name a task's group or limit key."""
 
 
 def order_of(record: bytes) -> Order:
-    """Return the priority and lane of an encoded record, without decoding the rest of it."""
+    """Extract a task's priority and its group, limit key or awaited batch from its encoded record.
+
+    This is a faster equivalent of `Record.order`.
+    """
     flags = record[FLAGS_AT]
     if not flags & FLAG_EXTRAS:
         return b""
@@ -395,7 +418,11 @@ def order_of(record: bytes) -> Order:
 
 
 def read_wait_times(record: bytes) -> tuple[int, bool, int]:
-    """Return a scheduled task's next attempt time, its wall-clock flag, and its expire_at or `NONE`."""
+    """Extract the timing fields from the record of a scheduled task.
+
+    Returns:
+        The due time, True if that is a wall-clock time, and the expiry time or `NONE`.
+    """
     at_us, expire_at_us = _TIMES.unpack_from(record, _NEXT_ATTEMPT_AT)
     return at_us, record[FLAGS_AT] & FLAG_BY_CLOCK != 0, expire_at_us
 
@@ -423,7 +450,7 @@ def decode_extras(data: bytes) -> dict[int, bytes]:
 
 
 def extras_length(record: bytes, at: int) -> int:
-    """Return the total size of a record's extras, read from the length field at offset ``at``."""
+    """Return the total size of a record's optional fields, given the offset ``at`` of their length field."""
     return int.from_bytes(record[at : at + EXTRAS_LENGTH_BYTES], "little")
 
 
@@ -554,7 +581,10 @@ def apply_ack(record: bytes, token: int, stamp_us: int) -> tuple[bytes, int] | N
 
 
 def _with_event(header: Header, record: bytes, owner: bytes, kind: int, at_us: int) -> bytes:
-    """Rebuild a record with a new header and lease owner, and append an event with the owner as detail."""
+    """Re-encode a record with a new header and lease owner, and append an event to its history.
+
+    The event's description is the owner's name.
+    """
     owner_at = HEADER_BYTES + header.metadata_length
     error_at = owner_at + header.lease_owner_length
     events_at = error_at + header.last_error_length + header.request_id_length
@@ -576,7 +606,10 @@ def _with_event(header: Header, record: bytes, owner: bytes, kind: int, at_us: i
 
 
 def due_value(record: bytes) -> bytes:
-    """Return a task's due index value: its lease token and expire_at, or empty if it has neither."""
+    """Return the value to store in a task's due-time index entry.
+
+    The value contains the lease token and the expiry time, and is empty if the task has neither.
+    """
     value = record[DUE_VALUE]
     return b"" if value == _NEITHER else value
 

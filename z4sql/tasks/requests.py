@@ -19,23 +19,26 @@ from z4sql.tasks.keys import BIAS, EXPIRY, REQUEST, time_bytes
 WINDOW_US: Final = 15 * 60 * 1_000_000
 MIN_EXPIRED_PER_COMMAND: Final = 256
 EXPIRED_PER_REQUEST: Final = 2
-"""The number of expired IDs to delete per added ID. It exceeds 1 so that expiry keeps up at any load."""
+"""How many expired request IDs are deleted for each new one, so that cleanup keeps up at any load."""
 _VALUE = struct.Struct("<qB")
 _TIME_BYTES = 8
 
 
 class KnownRequest(NamedTuple):
-    """The fingerprint and the original result of a request that was already applied."""
+    """The stored content hash and result of an applied request, which are used to answer its retries."""
 
     fingerprint: bytes
     result: bytes
 
 
 def command_key(request_id: str, scope: bytes = b"") -> bytes:
-    """Return the key for the request ID of a whole command.
+    """Return the storage key for a request ID that applies to a whole command.
 
-    No namespace is empty, so the key cannot collide with a `task_request_key`. A scope is marked with a byte
-    that does not occur in UTF-8, so a scoped key cannot collide with an unscoped one from cluster version 3.
+    The key consists of `REQUEST`, a zero byte, the optional scope and the ID. In a `task_request_key`, the
+    second byte is the length of a namespace name and is never zero, so the two kinds of keys cannot collide.
+
+    ``scope`` is a hash of the request's namespaces. It is preceded by the byte 0xFF, which does not occur in
+    UTF-8. A key with a scope therefore cannot collide with the keys that cluster version 3 wrote without one.
     """
     return REQUEST + b"\0" + (scope and b"\xff" + scope) + request_id.encode()
 
@@ -46,7 +49,7 @@ def task_request_key(ns_prefix: bytes, request_id: str) -> bytes:
 
 
 class RequestTable:
-    """The request IDs and unique keys of a task state machine, including unwritten changes."""
+    """The state machine's table of recent request IDs and unique keys, including unwritten changes."""
 
     def __init__(self) -> None:
         self._store: Store
@@ -54,7 +57,7 @@ class RequestTable:
         self._unwritten_since_us: int | None = None
         self._expired_to = EXPIRY
         self._oldest_us: int | None = None
-        """A lower bound for the stamps of all stored IDs, or None if there are none."""
+        """A lower bound for the timestamps of all stored request IDs, or None if no IDs are stored."""
 
     def open(self, store: Store) -> None:
         """Reset the table to the state in ``store``."""
@@ -93,7 +96,10 @@ class RequestTable:
         self._unwritten[key] = value
 
     def clear(self, batch: Batch, prefix: bytes, max_count: int) -> bool:
-        """Delete up to ``max_count`` keys with this prefix, and return True if there were fewer than that."""
+        """Delete up to ``max_count`` keys that start with ``prefix``.
+
+        Return True if fewer than ``max_count`` were found, which means that none remain.
+        """
         unwritten = self._unwritten
         stored = (key for key in self._store.keys(prefix, prefix + b"\xff") if key not in unwritten)
         changed = [key for key, value in unwritten.items() if value is not None and key.startswith(prefix)]
@@ -104,9 +110,9 @@ class RequestTable:
         return len(found) < max_count
 
     def schedule_expiry(self, batch: Batch, key: bytes, stamp_us: int) -> None:
-        """Schedule a key for deletion `WINDOW_US` after ``stamp_us``.
+        """Schedule a key for deletion `WINDOW_US` after the time ``stamp_us``.
 
-        The key is deleted only if its value still starts with that stamp.
+        The deletion is skipped if the key has been overwritten with a different timestamp by then.
         """
         batch.put(EXPIRY + time_bytes(stamp_us) + key, b"")
         since_us, oldest_us = self._unwritten_since_us, self._oldest_us
@@ -114,14 +120,14 @@ class RequestTable:
         self._oldest_us = stamp_us if oldest_us is None else min(oldest_us, stamp_us)
 
     def due(self, clock_us: int) -> bool:
-        """Return True if a stored ID may have expired by ``clock_us``."""
+        """Return True if any stored request ID may have expired by ``clock_us``, so `expire` should run."""
         return self._oldest_us is not None and self._oldest_us <= clock_us - WINDOW_US
 
     def expire(self, batch: Batch, clock_us: int, max_count: int) -> None:
-        """Delete up to ``max_count`` IDs that have expired by ``clock_us``.
+        """Delete up to ``max_count`` request IDs that have expired by ``clock_us``.
 
-        The scan resumes after the last deleted key. The deletions of the current entry are not in the store
-        yet, and the number of deleted IDs must not depend on that.
+        Each call resumes after the last key that the previous call deleted. The result is therefore the same
+        whether or not earlier deletions have been written to the store.
         """
         end_us = clock_us - WINDOW_US
         end = EXPIRY + time_bytes(max(end_us, 0)) + b"\xff"
@@ -135,7 +141,7 @@ class RequestTable:
         self._oldest_us = min(known, default=None)
 
     def written(self) -> None:
-        """Discard the pending changes because their batch has been written."""
+        """Clear the pending changes. Call this after they have been written to the store."""
         if self._unwritten_since_us is not None:
             # IDs with the same stamp sort by name, so a new one may be before the expiry cursor.
             self._expired_to = min(self._expired_to, EXPIRY + time_bytes(self._unwritten_since_us))
@@ -143,7 +149,10 @@ class RequestTable:
         self._unwritten_since_us = None
 
     def _matches_expiry(self, key: bytes, expiry: bytes) -> bool:
-        """Return True if the key ``expiry`` refers to the stored request, not to an earlier use of its ID."""
+        """Return True if the expiry index entry ``expiry`` still applies to the value stored under ``key``.
+
+        It does not apply if the request ID has been reused since the entry was written.
+        """
         if key in self._unwritten:
             return False
         value = self._store.get(key)

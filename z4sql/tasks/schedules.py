@@ -1,8 +1,9 @@
 """Schedules, which create recurring tasks from a cron expression or a fixed interval.
 
-The replicated state holds each schedule's plan and its next time. The leader computes the occurrences and
-includes them in the command that creates their tasks. That command has no effect unless the schedule's next
-time is still the expected one, so an occurrence never creates two tasks, even if the leader changes.
+The replicated state holds each schedule's definition (its *plan*) and the time of its next run. The leader
+computes the run times (*occurrences*) and includes them in the command that creates their tasks. That command
+has no effect unless the schedule's next run time is still the expected one, so a run never creates two tasks,
+even if the leader changes.
 
 All times are the cluster's wall-clock time (`z4sql.tasks.clock_steps`), in microseconds.
 """
@@ -44,7 +45,7 @@ from z4sql.times import format_duration
 
 MAX_NAME_BYTES: Final = 200
 MAX_CRON_LENGTH: Final = 1_024
-"""The limit in characters. An expression that lists every value of every field needs about 400."""
+"""The maximum length of a cron expression. Listing every value of every field takes about 400 characters."""
 MIN_EVERY_MS: Final = 1_000
 MAX_EVERY_MS: Final = 366 * 86_400_000
 MAX_JITTER_MS: Final = 86_400_000
@@ -52,37 +53,46 @@ MAX_EXPIRE_AFTER_MS: Final = 366 * 86_400_000
 OVERLAPS: Final = ("skip", "queue", "all")
 CATCH_UPS: Final = ("last", "none", "all")
 SKIP_CAUSES: Final = ("running", "waiting", "missed", "superseded")
-"""The reasons why an occurrence is skipped. Each is the name of a counter in `pb.ScheduleHistory`."""
+"""The reasons why a scheduled run can be skipped. Each names a counter in `pb.ScheduleHistory`."""
 CATCH_UP_WITHIN_MS: Final = 7 * 86_400_000
-"""The default for how far back missed occurrences are created if catch_up is "all", in milliseconds."""
+"""The default age limit for the missed runs that a schedule with catch_up="all" makes up, in milliseconds."""
 ON_TIME_US: Final = 60_000_000
-"""The lateness, in microseconds, below which an occurrence is created regardless of catch_up.
+"""How late a scheduled run can be without counting as missed, in microseconds.
 
-This prevents a leader election from counting as an outage.
+This tolerance prevents a leader election from causing missed runs.
 """
 SET_BACK_US: Final = 3 * 3_600_000_000
-"""The largest backward clock change that does not repeat occurrences, in microseconds.
+"""How far the clock can be set back without making schedules repeat their runs, in microseconds.
 
 A larger change is treated as the correction of a wrong clock, as in Debian's cron(8).
 """
 MAX_TASKS_PER_COMMAND: Final = 100
 """The maximum number of tasks that one command creates for a schedule."""
 MAX_BACKLOG_COMMAND_BYTES: Final = 512 << 10
-"""The payload and metadata bytes in one command for a schedule. A command always has room for one task."""
+"""The maximum total size of the payloads and metadata in one command that creates a schedule's tasks.
+
+A single task may exceed this limit.
+"""
 _MAX_CLEARED_SCHEDULES: Final = 1_000
 _MAX_CLEARED_BYTES: Final = 16 << 20
-"""The limits for one step of deleting a namespace. They must be the same on all replicas."""
+"""The maximum total size of the schedules that one DeleteNamespace command deletes, in bytes.
+
+This limit and `_MAX_CLEARED_SCHEDULES` must be the same on all replicas.
+"""
 _MAX_OUTCOMES: Final = 10
-"""The number of recent outcomes that are stored. It must be the same on all replicas."""
+"""The number of recent entries that a schedule's history keeps. It must be the same on all replicas."""
 _MAX_COUNTED: Final = 100
-"""The number of missed cron occurrences that are counted one by one. Any more are extrapolated."""
+"""The maximum number of missed runs that are counted exactly. A larger number is estimated."""
 _STATE: Final = struct.Struct("<qqQ")
-"""The stored state of a schedule: its next time, its last time and the number of tasks created."""
+"""The binary layout of a schedule's progress: next run time, last run time and number of tasks created."""
 _NEVER: Final = 0
 _MAX_YEAR: Final = 9_900
 """The last supported year. A later last_day, such as 9999-12-31, means that there is no end."""
 _SEARCH_YEARS: Final = 50
-"""How far cronsim searches. Every combination of a date and a weekday recurs within 40 years."""
+"""How many years ahead to search for a date that matches a cron expression.
+
+Every combination of a date and a weekday recurs within 40 years.
+"""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _FIELDS: Final = "minute, hour, day of the month, month, day of the week"
@@ -100,7 +110,7 @@ _NAMED: Final = {
 
 @dataclass(slots=True, frozen=True)
 class Schedule:
-    """A stored schedule, with its plan and its progress."""
+    """A stored schedule, consisting of its definition (``plan``) and its progress."""
 
     namespace: str
     name: str
@@ -108,11 +118,11 @@ class Schedule:
     next_us: int | None
     """The time of the next occurrence, or None if the schedule is paused or has ended."""
     last_us: int | None
-    """The time of the last occurrence, even if it was skipped because of an unfinished earlier task."""
+    """The time of the schedule's last run, even if that run was skipped because a task was unfinished."""
     count: int
     """The number of tasks that the schedule has created."""
     history: pb.ScheduleHistory = field(default_factory=pb.ScheduleHistory)
-    """The skip counts and the recent outcomes. It is empty below cluster version 4."""
+    """The counts of skipped runs and the outcomes of recent runs. This is empty below cluster version 4."""
 
     @property
     def skipped(self) -> dict[str, int]:
@@ -127,12 +137,15 @@ class Schedule:
         return self.next_us is not None and self.next_us <= now_us
 
     def lateness_us(self, now_us: int) -> int:
-        """Return the age of the oldest occurrence that has no task yet, or 0 if the schedule is not due."""
+        """Return how long the schedule's next run is overdue, in microseconds, or 0 if it is not due."""
         return 0 if self.next_us is None else max(now_us - self.next_us, 0)
 
 
 def schedules_in(store: Store, ns_prefix: bytes = b"", after: bytes = b"") -> Iterator[Schedule]:
-    """Yield the schedules after the key ``after``, in the namespace ``ns_prefix`` or in all."""
+    """Yield the schedules whose keys sort after ``after``.
+
+    If ``ns_prefix`` is not empty, only the schedules of the namespace with that key prefix are included.
+    """
     lo, hi = SCHEDULE + ns_prefix, SCHEDULE + ns_prefix + b"\xff"
     for key, value in store.scan(max(lo, after + b"\0"), hi):
         yield _decode(store, key, value)
@@ -155,14 +168,17 @@ def schedule_names(key: bytes) -> tuple[str, str]:
 
 
 def scan_occurrences(store: Store, after: tuple[int, bytes] | None = None) -> Iterator[tuple[int, bytes]]:
-    """Yield the next time and the key of every active schedule in order, starting after ``after``."""
+    """Yield the next run time and the key of every active schedule, earliest first.
+
+    To resume an earlier scan, pass the last yielded pair as ``after``.
+    """
     lo = OCCURRENCE if after is None else OCCURRENCE + time_bytes(after[0]) + after[1][1:] + b"\0"
     for key in store.keys(lo, OCCURRENCE + b"\xff" * (TIME_BYTES + 1)):
         yield int.from_bytes(key[1 : 1 + TIME_BYTES], "big") - BIAS, SCHEDULE + key[1 + TIME_BYTES :]
 
 
 def scan_histories(store: Store) -> Iterator[tuple[str, str, pb.ScheduleHistory]]:
-    """Yield the namespace, the name and the history of every schedule that has had an occurrence."""
+    """Yield the namespace, name and run history of every schedule that has been due at least once."""
     for key, value in store.scan(SCHEDULE_HISTORY, bytes([SCHEDULE_HISTORY[0] + 1])):
         yield *schedule_names(key), pb.ScheduleHistory.FromString(value)
 
@@ -192,12 +208,12 @@ class ScheduleTable:
         self._unwritten.clear()
 
     def begin(self, batch: Batch) -> None:
-        """Direct further changes to ``batch``. The previous batch must already be written."""
+        """Use ``batch`` for all further writes. The previous batch must already be written to the store."""
         self._batch = batch
         self._unwritten.clear()
 
     def set(self, command: pb.SetSchedule) -> None:
-        """Create or update a schedule, or delete it if the command has no plan."""
+        """Create or update a schedule, or delete it if the command contains no schedule definition."""
         key = schedule_key(command.namespace, command.name)
         previous = self._read(key)
         if not command.HasField("plan"):
@@ -209,12 +225,14 @@ class ScheduleTable:
         self._put(key, previous, _STATE.pack(next_us, last_us, count) + command.plan)
 
     def is_next(self, occurrence: pb.Occurrence) -> bool:
-        """Return True if ``occurrence`` is the next occurrence of its schedule."""
+        """Return True if ``occurrence`` is due at its schedule's stored next run time, and so is not
+        stale.
+        """
         value = self._read(schedule_key(occurrence.namespace, occurrence.name))
         return value is not None and _STATE.unpack_from(value)[0] == occurrence.due_us != _NEVER
 
     def advance(self, occurrence: pb.Occurrence, created: int) -> None:
-        """Advance a schedule past ``occurrence``, for which ``created`` tasks were created."""
+        """Move a schedule to its next run time, and add ``created`` to its count of created tasks."""
         key = schedule_key(occurrence.namespace, occurrence.name)
         previous = self._read(key)
         require(previous is not None, "the schedule to advance must exist")
@@ -224,7 +242,10 @@ class ScheduleTable:
         self._put(key, previous, state + previous[_STATE.size :])
 
     def record(self, occurrence: pb.Occurrence, outcomes: Sequence[pb.ScheduleHistory.Outcome]) -> None:
-        """Add ``outcomes``, oldest first, to the history of the schedule of ``occurrence``."""
+        """Add ``outcomes``, which are ordered oldest first, to the run history of a schedule.
+
+        ``occurrence`` identifies the schedule.
+        """
         key = _history_key(schedule_key(occurrence.namespace, occurrence.name))
         history = pb.ScheduleHistory.FromString(self._read(key) or b"")
         for outcome in outcomes:
@@ -240,9 +261,10 @@ class ScheduleTable:
         self._batch.put(key, value)
 
     def clear(self, ns_prefix: bytes, *, is_bounded: bool) -> bool:
-        """Delete the schedules of a length-prefixed namespace, and return True if none remain.
+        """Delete the schedules of the namespace with the key prefix ``ns_prefix``. Return True if none
+        remain.
 
-        If ``is_bounded`` is set, stop after `_MAX_CLEARED_SCHEDULES` schedules or `_MAX_CLEARED_BYTES`.
+        If ``is_bounded`` is set, stop after `_MAX_CLEARED_SCHEDULES` schedules or `_MAX_CLEARED_BYTES` bytes.
         """
         prefix = SCHEDULE + ns_prefix
         unwritten = {key: value for key, value in self._unwritten.items() if key.startswith(prefix)}
@@ -274,11 +296,12 @@ class ScheduleTable:
 
 
 class Calendar:
-    """Computes the occurrences of a schedule's plan in its time zone.
+    """Computes the run times of a schedule in the schedule's time zone.
 
-    Daylight saving time is handled as in Debian's cron. An expression with a fixed hour and minute fires once
-    if that local time occurs twice, and fires in the first minute after the gap if that time is skipped. An
-    expression with ``*`` in the minute or hour field follows elapsed time.
+    Daylight saving time is handled as in Debian's cron. An expression with a fixed hour and minute fires only
+    once if that local time occurs twice. If the clock change skips that time, the expression fires in the
+    first minute after the change. An expression with ``*`` in the minute or hour field keeps firing at its
+    regular interval.
     """
 
     def __init__(self, plan: pb.Schedule) -> None:
@@ -311,7 +334,10 @@ class Calendar:
         return None if found is None or (self._end_us is not None and found >= self._end_us) else found
 
     def last(self, from_us: int, until_us: int) -> int:
-        """Return the last occurrence at or before ``until_us``. ``from_us`` must be a known occurrence."""
+        """Return the schedule's latest run time at or before ``until_us``.
+
+        The search starts at ``from_us``, which must itself be one of the schedule's run times.
+        """
         if self._end_us is not None:
             until_us = min(until_us, self._end_us - 1)
         if self._every_us:
@@ -329,7 +355,7 @@ class Calendar:
         return last_us
 
     def count(self, from_us: int, before_us: int) -> int:
-        """Count the occurrences from the known occurrence ``from_us`` to just before ``before_us``.
+        """Count the schedule's run times in ``[from_us, before_us)``. ``from_us`` must be a run time.
 
         For a cron expression, a result above `_MAX_COUNTED` is an estimate.
         """
@@ -377,7 +403,8 @@ class _Cron(CronSim):
         self._has_match: dict[tuple[int, int], bool] = {}
 
     def advance_month(self) -> None:
-        """Move to the next selected month that has a matching day, unless the current month is one.
+        """Advance to the first month, starting with the current one, in which the cron expression matches a
+        day.
 
         Raises:
             StopIteration: If there is no such month.
@@ -401,7 +428,10 @@ class _Cron(CronSim):
 
 @lru_cache(maxsize=256)
 def _parse_cron(expression: str, zone: tzinfo) -> CronSim:
-    """Parse a cron expression, or raise `InvalidTask` if it is invalid. Copy the result before iterating."""
+    """Parse a cron expression, or raise `InvalidTask` if it is invalid.
+
+    The returned iterator is cached and shared, so callers must copy it before they advance it.
+    """
     expression = _NAMED.get(expression.strip().lower(), expression)
     if len(expression.split()) != 5:
         raise InvalidTask("cron", f"must have five fields ({_FIELDS}), as in 0 9 * * MON")
@@ -415,7 +445,7 @@ def _parse_cron(expression: str, zone: tzinfo) -> CronSim:
 
 
 _MACHINE_SPECIFIC_ZONES: Final = frozenset({"localtime", "Factory"})
-"""Files in the time zone database that are machine-specific, and so could differ on the next leader."""
+"""The time zone names that are rejected because their meaning can differ from one peer to another."""
 
 
 @cache
@@ -451,23 +481,24 @@ _TIMES: Final = ("cron", "every_ms", "time_zone", "first_day", "last_day")
 
 
 def has_same_times(plan: pb.Schedule, other: pb.Schedule) -> bool:
-    """Return True if two plans specify their occurrences in the same way."""
+    """Return True if two schedule definitions have the same timing: cron, interval, zone and date range."""
     return all(getattr(plan, name) == getattr(other, name) for name in _TIMES)
 
 
 def validate_plan(given: pb.Schedule, previous: pb.Schedule | None, now_us: int) -> pb.Schedule:
-    """Validate a requested plan, fill in its defaults, and return the plan to store.
+    """Validate a requested schedule definition, fill in its defaults, and return the version to store.
 
-    An unchanged interval retains its phase, and a paused schedule remains paused. Applications submit their
-    schedules at every startup, so a plan with unchanged times is accepted even after its last occurrence.
+    If the interval is unchanged, the run times do not shift. A paused schedule remains paused. A definition
+    with unchanged timing is accepted even if it has no future runs, because applications resubmit their
+    schedules at every startup.
 
     Args:
-        given: The requested plan.
-        previous: The stored plan, or None if the schedule is new.
+        given: The requested definition.
+        previous: The stored definition, or None if the schedule is new.
         now_us: The current wall-clock time.
 
     Raises:
-        InvalidTask: If a field is invalid, or if new times have no future occurrence.
+        InvalidTask: If a field is invalid, or if the timing is new and has no future runs.
     """
     plan = pb.Schedule()
     plan.CopyFrom(given)
@@ -514,7 +545,9 @@ def validate_plan(given: pb.Schedule, previous: pb.Schedule | None, now_us: int)
 
 
 class DueOccurrences(NamedTuple):
-    """The times of the occurrences that need a task, and the time of the following occurrence."""
+    """The due run times for which a schedule must create tasks, and the schedule's next run time after
+    them.
+    """
 
     times: Sequence[int]
     next_us: int | None
@@ -523,9 +556,10 @@ class DueOccurrences(NamedTuple):
 def find_due_occurrences(
     schedule: Schedule, now_us: int, max_tasks: int = MAX_TASKS_PER_COMMAND
 ) -> DueOccurrences:
-    """Return the first ``max_tasks`` occurrences that need a task, and the time that follows them.
+    """Return up to ``max_tasks`` due run times of a schedule, and the next run time after them.
 
-    If the schedule is not due, return no occurrences and its next time according to the current clock.
+    The schedule's catch_up setting determines which missed runs are included. If the schedule is not due, the
+    result has no due times, and the next run time is corrected if the clock has been set back.
     """
     due_us, plan = schedule.next_us, schedule.plan
     if due_us is None:
@@ -592,7 +626,11 @@ class ScheduleCommands:
         return self._encode(command)
 
     def pause(self, schedule: Schedule) -> bytes:
-        """Return a command that pauses a schedule. It does not validate the plan, which may be broken."""
+        """Return a command that pauses a schedule.
+
+        The schedule's definition is not validated, so that a schedule that has become invalid can still be
+        paused.
+        """
         plan = pb.Schedule()
         plan.CopyFrom(schedule.plan)
         plan.paused = True
@@ -662,13 +700,13 @@ def find_error(
 
 
 def _task_size(schedule: Schedule) -> int:
-    """Return the size of the payload and the metadata of each task that a schedule creates."""
+    """Return the combined payload and metadata size of one task that the schedule creates, in bytes."""
     task = _task(schedule.namespace, schedule.name, schedule.plan, None)
     return len(task.payload) + len(metadata_json(task.metadata))
 
 
 def task_of(schedule: Schedule) -> NewTask:
-    """Return a task that runs a schedule immediately, in addition to its regular occurrences.
+    """Return the task to create when a user triggers a schedule manually.
 
     If the overlap policy is "skip", creating the task fails while another task of the schedule is unfinished.
     """
@@ -679,7 +717,7 @@ def task_of(schedule: Schedule) -> NewTask:
 
 
 def _task(namespace: str, name: str, plan: pb.Schedule, at_us: int | None) -> NewTask:
-    """Return the task for the occurrence at ``at_us``, or for immediate delivery if it is None."""
+    """Build the task for a schedule's run at ``at_us``. If ``at_us`` is None, the task is due immediately."""
     if at_us is not None and plan.jitter_ms:
         at_us += random.randrange(plan.jitter_ms * 1_000)  # noqa: S311 - spreads load
     schedule_label = f"schedule {name}"

@@ -54,14 +54,18 @@ from z4sql.tasks.unique_keys import UniqueKeys
 _VALUE: Final = struct.Struct(f"<{len(State)}Q")
 _END: Final = bytes([COUNTER[0] + 1])
 MAX_MEASURED_TASKS: Final = 2_000
-"""The number of tasks that one command measures for a new quota. It must be the same on all replicas."""
+"""The number of existing tasks whose sizes one SetQuota command adds to a new quota's usage.
+
+The value affects the replicated state, so it must be the same on all replicas.
+"""
 
 
 class CounterTable:
-    """The number of tasks in each state of each namespace. Names are length-prefixed.
+    """The number of tasks in each state, for every namespace.
 
-    The counters are written in the same batch as the tasks, so they are always exact. They are also held in
-    memory, so that counting a new task costs only an addition.
+    The counters are written atomically with the tasks, so they are always exact. They are also held in
+    memory, so counting a new task costs only an addition. Namespace names start with a length byte, as in
+    storage keys.
     """
 
     def __init__(self) -> None:
@@ -135,24 +139,28 @@ _INDEXES_BY_CLOCK: Final = (AT_TIME, *_INDEXES[1:])
 
 
 def index_of(state: int, flags: int) -> bytes:
-    """Return the kind byte of the index that holds a task with this state and these flags."""
+    """Return the one-byte key prefix of the index that lists tasks with this state and these flags."""
     return (_INDEXES_BY_CLOCK if flags & FLAG_BY_CLOCK else _INDEXES)[state]
 
 
 class RevokedLeases:
     """The leases of tasks that were canceled, deleted or timed out while they were running.
 
-    The handler of such a task may still be running. Its lease therefore retains its slot in the task's lane
-    and namespace until the consumer settles it or it expires. The task itself no longer refers to the lease.
+    A worker may still be running such a task. The lease therefore continues to count against the concurrency
+    limits of the task's group, limit key and namespace until the consumer acks or nacks it, or until it
+    expires. The task's own record no longer refers to the lease.
     """
 
     def __init__(self, lanes: LaneTable) -> None:
         self.leases: dict[int, pb.RevokedLease] = {}
         """The revoked leases by token."""
         self.counts: Counter[bytes] = Counter()
-        """The number of revoked leases by length-prefixed namespace."""
+        """The number of revoked leases in each namespace, by the namespace's key prefix."""
         self.is_enabled = False
-        """False below cluster version 4, at which a lease ends together with its task."""
+        """True if revoked leases are tracked.
+
+        Below cluster version 4, canceling a task ends its lease instead.
+        """
         self._lanes = lanes
         self._new: set[int] = set()
         self._batch: Batch
@@ -165,11 +173,14 @@ class RevokedLeases:
         self._new &= self.leases.keys()
 
     def begin(self, batch: Batch) -> None:
-        """Direct further changes to ``batch``."""
+        """Use ``batch`` for all further writes."""
         self._batch = batch
 
     def add(self, task_key: bytes, record: Record, reason: str) -> None:
-        """Revoke the lease of a task, if it has one. Call this before ``record`` loses the lease."""
+        """Record a task's lease as revoked, if the task is leased.
+
+        Call this before the lease fields of ``record`` are cleared.
+        """
         if record.state != State.LEASED or not self.is_enabled:
             return
         lease = self.leases[record.lease_token] = pb.RevokedLease(
@@ -181,7 +192,7 @@ class RevokedLeases:
         self._lanes.occupy(task_key, lease.order)
 
     def end(self, token: int) -> None:
-        """Delete a revoked lease, and release its slots."""
+        """Delete a revoked lease, so that it no longer counts against concurrency limits."""
         lease = self.leases.pop(token)
         self._batch.delete(REVOKED + token.to_bytes(8))
         self._new.discard(token)
@@ -198,10 +209,10 @@ class RevokedLeases:
 
 
 class TaskTable:
-    """The tasks of a state machine, including changes that are not written yet.
+    """Reads and writes tasks while log entries are applied. Reads include changes that are not written yet.
 
-    ``indexed`` is False for a copy that only serves queries, which has neither a due index nor a finish
-    index.
+    If ``indexed`` is False, the due-time and finish-time indexes are not maintained. This suits a copy of the
+    state that only serves SQL queries.
     """
 
     def __init__(
@@ -232,7 +243,7 @@ class TaskTable:
         """The approximate size of the changed tasks held in memory, in bytes."""
 
     def begin(self, batch: Batch) -> None:
-        """Direct further changes to ``batch``. The previous batch must already be written."""
+        """Use ``batch`` for all further writes. The previous batch must already be written to the store."""
         self._batch = batch
         self.archives.begin(batch)
         self.revoked.begin(batch)
@@ -251,7 +262,7 @@ class TaskTable:
         return self._records
 
     def cache_new(self, task_keys: Sequence[bytes], records: Sequence[bytes]) -> None:
-        """Make new tasks that are already in the batch visible to lookups."""
+        """Keep new tasks in memory, so that lookups find them before the write batch reaches the store."""
         self._records.update(zip(task_keys, records, strict=True))
         self.unwritten_bytes += sum(map(len, records))
 
@@ -273,7 +284,10 @@ class TaskTable:
         return [records[task_key] if task_key in records else stored[task_key] for task_key in task_keys]
 
     def resolve_key(self, id_key: bytes) -> bytes:
-        """Return the current key of a task, given the key that its ID encodes. The task need not exist."""
+        """Return a task's current storage key, given the key that corresponds to its ID.
+
+        The two keys differ only if the task was rescheduled. This does not check that the task exists.
+        """
         moved = self._moved[id_key] if id_key in self._moved else self._store.get(MOVED + id_key)
         return id_key if moved is None else id_key[:-SUFFIX_BYTES] + moved + id_key[-TIME_BYTES:]
 
@@ -296,7 +310,10 @@ class TaskTable:
             scan.close()
 
     def measure(self, quota: Quota) -> None:
-        """Add the sizes of the next `MAX_MEASURED_TASKS` tasks to a new quota, and advance its cursor."""
+        """Continue the initial scan that adds the sizes of existing tasks to a new quota's usage.
+
+        Each call examines at most `MAX_MEASURED_TASKS` tasks, and saves its position in ``quota.cursor``.
+        """
         remaining = MAX_MEASURED_TASKS
         for lo, hi in quota.unmeasured_ranges():
             found = self.walk(lo, hi, remaining)
@@ -324,9 +341,11 @@ class TaskTable:
         self.lanes.wait(task_keys, records, orders)
 
     def release_callback(self, task_key: bytes, data: bytes) -> bytes:
-        """Give a due callback the result of its batch if it may start, and return its current record.
+        """Unblock a task that waits for a batch, if the batch has finished and the namespace's limits allow
+        it.
 
-        The callback moves from the lane of the batch to the position that it would have without a batch.
+        The task receives the batch's result, and is then queued like any other task. Return the task's
+        record, which is unchanged if the task must keep waiting.
         """
         record = Record(data)
         result = self.lanes.release(task_key, record)
@@ -341,9 +360,9 @@ class TaskTable:
         return data
 
     def put(self, task_key: bytes, record: Record, *, previous: bytes = b"") -> None:
-        """Store a changed record, and update its index entries, lane and counters.
+        """Store a changed task, and update the indexes, queues and counters that depend on it.
 
-        ``previous`` is the task's previous key if it was moved.
+        If the task's key has changed, pass the old key as ``previous``.
         """
         data, batch = record.encode(), self._batch
         batch.put(TASK + task_key, data)
@@ -377,8 +396,8 @@ class TaskTable:
 
         Args:
             records: The new records by task key.
-            old_index_entries: The previous index keys of the tasks, except those that a lane managed.
-            index: The kind byte of the index for the new entries.
+            old_index_entries: The index keys to delete. Omit those that `LaneTable` manages.
+            index: The one-byte key prefix of the index that receives the new entries.
             time: The encoded time of the new entries.
         """
         put, delete = self._batch.put, self._batch.delete
@@ -465,7 +484,7 @@ class TaskTable:
         self._payloads[id_key] = payload
 
     def retain_for_archive(self, task_key: bytes, record: Record) -> None:
-        """Retain a copy of a finished task that is being redriven, if its archive still needs it."""
+        """Save a copy of a finished task that is about to be redriven, if it has not been archived yet."""
         if not self.archives.needs_copy(task_key, record):
             return
         payload = None
@@ -480,8 +499,12 @@ class TaskTable:
     ) -> None:
         """Delete a task together with its payload, index entries and other dependent keys.
 
-        ``is_retired`` means that its retention period has ended. A done or dead task then holds its unique
-        key for the rest of the requested period. ``is_replaced`` means that another task takes over its ID.
+        Args:
+            task_key: The task's key.
+            record: The task's record.
+            is_retired: True if the task's retention period has ended. The unique key of a done or dead task
+                then stays reserved until the task's unique_for period is over.
+            is_replaced: True if another task takes over this task's ID.
         """
         self.revoked.add(task_key, record, "the task was deleted")
         delete = self._batch.delete
@@ -516,14 +539,20 @@ def initial_index_key(task_key: bytes, record: bytes) -> bytes:
 
 
 def get_id_key(task_key: bytes, record: Record) -> bytes:
-    """Return the task key that the task's ID encodes. A large payload is stored under this key."""
+    """Return the storage key that the task had when it was created, which corresponds to its ID.
+
+    A large payload stays under this key even if the task is rescheduled.
+    """
     if record.origin_us == NONE:
         return task_key
     return task_key[:-SUFFIX_BYTES] + time_bytes(record.origin_us) + task_key[-TIME_BYTES:]
 
 
 def _is_indexed_directly(record: Record, state: int) -> bool:
-    """Return True if this table indexes the task in ``state``, or False if `LaneTable` does."""
+    """Return True if `TaskTable` maintains the task's index entry while the task is in ``state``.
+
+    `LaneTable` maintains the entries of scheduled tasks with a priority, group, limit key or awaited batch.
+    """
     return state != State.SCHEDULED or not record.order
 
 

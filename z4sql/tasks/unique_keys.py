@@ -21,7 +21,10 @@ from z4sql.tasks.record import STATE_AT, State
 from z4sql.tasks.requests import WINDOW_US, RequestTable
 
 _VALUE: Final = struct.Struct(f"<q{SUFFIX_BYTES}s")
-"""The stored value of a unique key: the end of its period minus `WINDOW_US`, and the holder's ID."""
+"""The binary layout of a unique key's value: a timestamp and the ID of the task that holds the key.
+
+The timestamp is the end of the key's reservation minus `WINDOW_US`, so that it expires like a request ID.
+"""
 _UNFINISHED: Final = frozenset({State.SCHEDULED.value, State.LEASED.value})
 _HELD_FOR_PERIOD: Final = frozenset({State.DONE.value, State.DEAD.value})
 
@@ -35,13 +38,19 @@ class OnExisting(IntEnum):
     SKIP = 0
     """Create no task, and return the ID of the existing one."""
     REPLACE = 1
-    """Replace a scheduled holder under its ID. Otherwise, create a second task that takes over the key."""
+    """Replace the existing task and keep its ID, if that task is still scheduled.
+
+    Otherwise, create a second task, which takes over the unique key.
+    """
     REFUSE = 2
     """Create no task, and return an error with the ID of the existing one."""
 
 
 class KeyHolder(NamedTuple):
-    """The task that holds a unique key. ``record`` is None if it was deleted before its period ended."""
+    """The task that holds a unique key.
+
+    ``record`` is None if the task has been deleted but its key is still reserved.
+    """
 
     id_key: bytes
     record: bytes | None
@@ -52,19 +61,22 @@ class KeyHolder(NamedTuple):
 
     @property
     def waits(self) -> bool:
-        """True if the holder is in the scheduled state."""
+        """True if the task that holds the unique key is scheduled, as opposed to running or finished."""
         return self.record is not None and self.record[STATE_AT] == State.SCHEDULED
 
 
 def decode_holder(ns_prefix: bytes, value: bytes | None) -> bytes | None:
-    """Return the ID key of the task that the stored value of a unique key refers to. None decodes to None."""
+    """Decode a unique key's stored value into the storage key that corresponds to its task's ID.
+
+    Return None if ``value`` is None.
+    """
     return None if value is None else ns_prefix + value[-SUFFIX_BYTES:]
 
 
 class UniqueKeys:
-    """The unique keys of a task state machine.
+    """The state machine's table of unique keys, which prevent duplicate tasks within a namespace.
 
-    Namespaces are length-prefixed, and times are monotonic cluster time in microseconds.
+    Methods identify a namespace by its key prefix. Times are monotonic cluster time in microseconds.
     """
 
     def __init__(self, requests: RequestTable) -> None:
@@ -73,8 +85,10 @@ class UniqueKeys:
         self._find: Callable[[bytes], bytes | None]
 
     def begin(self, batch: Batch, find: Callable[[bytes], bytes | None]) -> None:
-        """Direct further changes to ``batch``. ``find`` returns a record, given the key that its ID
-        encodes.
+        """Use ``batch`` for all further writes.
+
+        ``find`` is a function that returns a task's record, given the storage key that corresponds to the
+        task's ID.
         """
         self._batch, self._find = batch, find
 
@@ -92,18 +106,22 @@ class UniqueKeys:
         return holder if stamp_us + WINDOW_US > now_us else None
 
     def find_latest(self, ns_prefix: bytes, name: bytes) -> bytes | None:
-        """Return the ID key of the task that took a unique key most recently, or None if there is none."""
+        """Find the task that most recently acquired the unique key ``name``.
+
+        Return the storage key that corresponds to the task's ID, or None if there is no such task.
+        """
         return decode_holder(ns_prefix, self._requests.read(UNIQUE + ns_prefix + name))
 
     def take(self, ns_prefix: bytes, name: bytes, suffix: bytes, until_us: int) -> None:
         """Assign a unique key to the task whose 16-byte ID is ``suffix``.
 
-        ``until_us`` is the end of the requested period, or 0 if there is none.
+        The key stays reserved until ``until_us`` even if the task finishes earlier. Pass 0 for no
+        reservation.
         """
         self._requests.put(self._batch, UNIQUE + ns_prefix + name, _VALUE.pack(until_us - WINDOW_US, suffix))
 
     def reassign(self, ns_prefix: bytes, name: bytes, suffix: bytes) -> None:
-        """Reassign a unique key to a redriven task. The key's current period does not change."""
+        """Assign a unique key to a redriven task, without changing how long the key stays reserved."""
         value = self._requests.read(UNIQUE + ns_prefix + name)
         stamp_us = -WINDOW_US if value is None else _VALUE.unpack(value)[0]
         self.take(ns_prefix, name, suffix, stamp_us + WINDOW_US)
@@ -111,7 +129,7 @@ class UniqueKeys:
     def deleted(self, id_key: bytes, name: bytes, now_us: int, *, keeps_period: bool) -> None:
         """Release the unique key of a deleted task, if that task still holds it.
 
-        If ``keeps_period`` is set, the key is released only when its period ends.
+        If ``keeps_period`` is set, the key stays reserved until the task's unique_for period is over.
         """
         ns_prefix, suffix = id_key[:-SUFFIX_BYTES], id_key[-SUFFIX_BYTES:]
         key = UNIQUE + ns_prefix + name

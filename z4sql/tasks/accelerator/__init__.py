@@ -1,17 +1,18 @@
-"""Loads the optional C versions (``loops.c``) of the functions that run for every task.
+"""Loads the optional C implementations (``loops.c``) of the functions that run for every task.
 
-The Python functions are the reference. A C function returns the same bytes or *declines* by returning None,
-and the caller then uses the Python function. It declines invalid input, and any request field, record flag or
-`Extra` that it does not know. Adding one of those therefore needs no change in C. Changing what a reference
-does with existing fields does, and ``tests/tasks/test_accelerator.py`` fails until both agree.
+The Python implementations define the correct behavior. Each C function either returns the same bytes or
+returns None, in which case the caller falls back to Python. A C function returns None for invalid input, and
+for any request field, record flag or `Extra` that it does not know. You can therefore add fields without
+changing the C code. If you change how the Python code handles an existing field, you must change the C code
+too, and ``tests/tasks/test_accelerator.py`` fails until you do.
 
-A library is not used if it was compiled from another source, or if its record layout or limits differ from
-the Python definitions.
+The compiled library is ignored if it was built from a different version of ``loops.c``, or if its record
+layout or limits differ from the Python definitions.
 
 Attributes:
-    loops: The C functions, or None if they are not in use. Read it as ``accelerator.loops``, so that tests
+    loops: The C functions, or None if they are not in use. Access it as ``accelerator.loops``, so that tests
         can switch between the implementations.
-    status: The implementation in use, with the reason if it is Python.
+    status: A description of the implementation in use. For Python, it says why the C code is not used.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ class Loops(Protocol):
     """The functions of ``loops.c``."""
 
     def encode_new_tasks(self, batch: bytes, stamp_us: int, offset_us: int, /) -> list[EncodedTask] | None:
-        """Encode the tasks of a CreateTasksRequest that protobuf has accepted, or decline all of them."""
+        """Encode the tasks of a well-formed, serialized CreateTasksRequest for storage.
+
+        Return None if any task is invalid or unsupported, in which case the caller must use the Python code.
+        """
 
     def apply_lease(  # noqa: PLR0917 - keyword arguments would double the cost of the call
         self,
@@ -76,11 +80,19 @@ class Loops(Protocol):
         """Encode an unsigned 64-bit number as a protobuf varint."""
 
     def describe_format(self) -> tuple[str, list[tuple[str, int, int]], dict[str, int]]:
-        """Return the digest of the source, each header field's name, offset and size, and the constants."""
+        """Describe what this library was compiled for, so that the loader can check its compatibility.
+
+        Returns:
+            The hash of the C source file, the name, offset and size of each record header field, and the
+            constants that the C code uses.
+        """
 
 
 def load(path: Path) -> tuple[Loops | None, str]:
-    """Load the library at ``path`` if it matches this program, and return `loops` and `status`."""
+    """Load the C library at ``path``, provided that it is compatible with the Python code.
+
+    Return the library, or None if it cannot be used, together with a status message.
+    """
     if not path.exists():
         return None, "Python (the C accelerator is not built)"
     spec = spec_from_file_location("_loops", path)

@@ -24,7 +24,7 @@ class BuildError(Exception):
 
 
 def digest_source() -> str:
-    """Return the digest that ties a library to the source from which it was compiled."""
+    """Return the SHA-256 hash of ``loops.c``, which is used to detect an outdated compiled library."""
     return hashlib.sha256(SOURCE.read_bytes()).hexdigest()
 
 

@@ -1,4 +1,4 @@
-"""Tests that a write that the leader may have applied is never reported as "nothing was done"."""
+"""Tests that a write that the leader may have applied is never reported as "not executed"."""
 
 from __future__ import annotations
 

@@ -193,7 +193,7 @@ def test_settings_change_is_idempotent_with_request_id(tmp_path: Path) -> None:
     first = change("r", max_attempts=5, paused=True)
     change("", max_attempts=7)
     assert change("r", max_attempts=5, paused=True) == first, "a retry must return the same result"
-    assert TaskReader(machine.store).settings("n") == replace(first, max_attempts=7), "nothing was done"
+    assert TaskReader(machine.store).settings("n") == replace(first, max_attempts=7), "not executed"
     for settings in ({"max_attempts": 6}, {"max_attempts": 5}, {"max_attempts": 5, "paused": False}):
         with pytest.raises(RequestIdReused):
             change("r", **settings)

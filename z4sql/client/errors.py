@@ -10,9 +10,9 @@
     ├── AccessDenied        the token lacks the required role for the namespace
     │   └── UnknownToken    the token is missing or unknown to the cluster
     ├── PreconditionFailed  the task's state or etag does not allow the change: read it again
-    ├── Unavailable         nothing was done within the timeout: safe to retry
-    ├── Overloaded          nothing was done because the cluster is busy: retry after a delay
-    ├── QuotaExceeded       nothing was done, and a retry fails until tasks are deleted or the quota is raised
+    ├── Unavailable         not executed within the timeout: safe to retry
+    ├── Overloaded          not executed because the cluster is busy: retry after a delay
+    ├── QuotaExceeded       not executed, and a retry fails until tasks are deleted or the quota is raised
     ├── WaitTimeout         the awaited task has not finished yet: wait again
     ├── TaskFailed          the awaited task finished in a state other than done: see `state`
     ├── ClusterMismatch     the endpoints belong to different clusters
@@ -102,11 +102,11 @@ class PreconditionFailed(Z4Error):
 
 
 class Unavailable(Z4Error):
-    """The cluster did not process the call within the timeout. Nothing was done, so a retry is safe."""
+    """The cluster did not execute the request within the timeout, so a retry is safe."""
 
 
 class Overloaded(Z4Error):
-    """The cluster or the client's queue is at capacity. Nothing was done, so retry after a delay."""
+    """The cluster or the client's queue is full. The request was not executed; retry after a delay."""
 
 
 class QuotaExceeded(Z4Error):

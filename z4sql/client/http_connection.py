@@ -52,7 +52,10 @@ _UNSUPPORTED_STATUSES: Final = (404, 415, 421)
 
 
 class HttpUnsupported(Z4Error):
-    """The peers run release 0.2.0, which accepts binary messages only over gRPC. Nothing was done."""
+    """The peers run release 0.2.0, which accepts binary messages only over gRPC.
+
+    The request was not executed.
+    """
 
 
 class _Pool:

@@ -5,11 +5,12 @@ The status codes have these meanings:
 - INVALID_ARGUMENT: The request is invalid. The message names the field and the remedy.
 - NOT_FOUND: The task or member does not exist.
 - ALREADY_EXISTS: The request ID was used for different content, or another task holds the unique key.
-- UNAVAILABLE: Nothing was done, for example because there is no leader or the peer is stopping. Retry.
-- RESOURCE_EXHAUSTED: A bounded queue is full and nothing was done. Retry after the specified delay. If the
-  reason is QUOTA_EXCEEDED, retries fail until tasks are deleted.
+- UNAVAILABLE: The request was not executed, for example because there is no leader or the peer is
+  stopping. Retry.
+- RESOURCE_EXHAUSTED: A bounded queue is full and the request was not executed. Retry after the specified
+  delay. If the reason is QUOTA_EXCEEDED, retries fail until tasks are deleted.
 - DEADLINE_EXCEEDED: The outcome is unknown. Retry with the same request ID.
-- FAILED_PRECONDITION: The state of the cluster does not allow the operation. Nothing was done.
+- FAILED_PRECONDITION: The state of the cluster does not allow the operation. The request was not executed.
 - INTERNAL: The server has a bug. Its log contains the details.
 """
 
@@ -266,7 +267,7 @@ def no_leader() -> CallError:
     """Return the error for a call that was not executed because there is no leader."""
     return CallError(
         StatusCode.UNAVAILABLE,
-        "the cluster has no leader. Nothing was done; it is safe to retry",
+        "the cluster has no leader. The request was not executed; it is safe to retry",
         reason=NO_LEADER,
         retry_ms=_RETRY_PAUSE_MS,
     )
@@ -280,7 +281,7 @@ def from_raft(error: RaftError) -> CallError:
         case Busy():
             return CallError(
                 StatusCode.RESOURCE_EXHAUSTED,
-                "too many writes are queued. Nothing was done; retry later",
+                "too many writes are queued. The request was not executed; retry later",
                 reason="BUSY",
                 retry_ms=_RETRY_PAUSE_MS,
             )
@@ -293,7 +294,7 @@ def from_raft(error: RaftError) -> CallError:
         case NotAccepted():
             return CallError(
                 StatusCode.UNAVAILABLE,
-                f"{error}. Nothing was done; it is safe to retry",
+                f"{error}. The request was not executed; it is safe to retry",
                 reason="NOT_ACCEPTED",
                 retry_ms=_RETRY_PAUSE_MS,
             )
@@ -331,7 +332,7 @@ def buffer_full() -> CallError:
     """Return the retryable error for a request that is rejected because the request buffers are full."""
     return CallError(
         StatusCode.RESOURCE_EXHAUSTED,
-        "too many large requests are in flight. Nothing was done; retry later",
+        "too many large requests are in flight. The request was not executed; retry later",
         reason="BUSY",
         retry_ms=500,
     )

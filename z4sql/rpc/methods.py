@@ -77,7 +77,7 @@ def peer_starting() -> CallError:
     """Return the retryable error for a call that arrives while the peer is still opening its state."""
     return CallError(
         StatusCode.UNAVAILABLE,
-        "this peer is still starting. Nothing was done; retry later or use another peer",
+        "this peer is still starting. The request was not executed; retry later or use another peer",
         reason="STARTING",
         retry_ms=_OPENING_RETRY_MS,
     )
@@ -87,7 +87,7 @@ def removed(absence: str) -> CallError:
     """Return the error for a call to a peer that was removed from its cluster. `absence` explains why."""
     return CallError(
         StatusCode.UNAVAILABLE,
-        f"{absence}. Nothing was done; use another peer",
+        f"{absence}. The request was not executed; use another peer",
         reason=REMOVED,
         retry_ms=_REMOVED_RETRY_MS,
     )
@@ -186,7 +186,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 raise self.find_rejection() or CallError(
                     StatusCode.UNAVAILABLE,
                     f"the call is for cluster {value[:64]!r}, but this peer belongs to "
-                    f"{f'cluster {own!r}' if own else 'no cluster'}. Nothing was done; check the address.",
+                    f"{f'cluster {own!r}' if own else 'no cluster'}. The request was not executed; "
+                    "check the address.",
                     reason="WRONG_CLUSTER",
                     field=CLUSTER_ID,
                 )
@@ -351,7 +352,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             raise CallError(
                 StatusCode.RESOURCE_EXHAUSTED,
                 f"user {user.name!r} has exhausted its share of the {MAX_OPEN_CALLS} concurrent calls and "
-                "streams of this peer. Nothing was done; close some streams, or retry on another peer",
+                "streams of this peer. The request was not executed; close some streams, or retry on "
+                "another peer",
                 reason="TOO_MANY_CALLS",
                 retry_ms=_SHARE_RETRY_MS,
             )

@@ -327,7 +327,7 @@ def _convert_store_error(error: RaftError) -> CallError:
         case Unavailable():
             return CallError(
                 StatusCode.UNAVAILABLE,
-                f"{error}. Nothing was done; it is safe to retry",
+                f"{error}. The request was not executed; it is safe to retry",
                 reason="UNAVAILABLE",
                 retry_ms=50,
             )

@@ -241,7 +241,7 @@ class Namespaces:
         deadline_s = time.monotonic() + min(_MEASURING_S, time_left_s(context) / 2)
         execute = self._forwarding.execute
         result = await execute(lambda: self._builder.set_quota(name, **limits), time_left_s(context))
-        # The limits are in force now, so a failure to measure must not be reported as "nothing was done".
+        # The limits are in force now, so a failure to measure must not be reported as "not executed".
         with suppress(CallError):
             while result == b"\1" and time.monotonic() < deadline_s:
                 result = await execute(lambda: self._builder.set_quota(name), time_left_s(context))

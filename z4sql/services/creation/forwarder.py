@@ -102,7 +102,8 @@ class Forwarder:
         if len(self._queue) >= _MAX_QUEUED_TASKS or self._queued_bytes >= _MAX_QUEUED_BYTES:
             raise CallError(
                 StatusCode.RESOURCE_EXHAUSTED,
-                "too many writes are waiting to be forwarded to the leader. Nothing was done; retry later",
+                "too many writes are waiting to be forwarded to the leader. The request was not executed; "
+                "retry later",
                 reason="BUSY",
                 retry_ms=50,
             )

@@ -148,7 +148,7 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
     _, out, _ = run("limit", "list", "keyed")
     assert [line.split() for line in out.splitlines()[1:]] == [
         ["b", "concurrency", "3", "each", "key", "0", "1"],
-        ["acme", "concurrency", "3,", "rate", "10/s", "this", "key", "0", "0"],
+        ["acme", "concurrency", "3,", "rate", "10", "per", "second", "this", "key", "0", "0"],
         ["busy", "concurrency", "3", "each", "key", "0", "1"],
         ["account", "concurrency", "0", "this", "key", "0", "0"],
     ]

@@ -61,7 +61,7 @@ async def test_oversized_list_error_names_the_limit(front: Front) -> None:
     with pytest.raises(SqlError) as refused:
         await rows(front, f"SELECT 1 IN ({', '.join(['1'] * 30_000)})")
     assert refused.value.code == 3170
-    assert "50000 words" in refused.value.message
+    assert "50000 tokens" in refused.value.message
 
 
 async def test_conversions_between_zones_may_be_nested(front: Front) -> None:

@@ -280,8 +280,8 @@ class Settings:
     db_data_dir: Path = _setting(
         _parse_path,
         "z4data",
-        "directory for the task store and the SQL process's copy of it",
-        details="The copy uses hard links, so the whole directory must be on one file system.",
+        "directory for the task store and the SQL replica",
+        details="The SQL replica uses hard links, so the whole directory must be on one file system.",
     )
     peer_data_dir: Path = _setting(_parse_path, "z4peer", "directory for the Raft log")
     service_port: int = _setting(

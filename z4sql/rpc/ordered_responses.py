@@ -12,7 +12,7 @@ from z4sql.rpc.methods import Context
 from z4sql.rpc.request_memory import Reservation
 
 STREAM_SHARE: Final = 4
-"""Number of requests that each stream may always have in flight, even if the limit for all streams is
+"""Number of requests that each stream may have in flight, even if the limit for all streams is
 reached.
 """
 _STREAM_BYTES: Final = 4 << 20

@@ -15,20 +15,30 @@ from typing import Any, Final, NamedTuple, TextIO, cast
 from urllib.parse import unquote
 
 _PUBLIC_PARAMETERS: Final = ("endpoint_override", "region", "scheme")
-"""The query parameters that identify an object store. Every other one may be a secret."""
+"""The query parameters that identify an object store and are safe to show.
+
+All other parameters are treated as secrets.
+"""
 _CONTAINER_SCHEMES: Final = ("abfs", "abfss")
-"""In Azure's URLs, the user name is the name of the container."""
+"""The Azure URL schemes, in which the user name is a container name and not a credential."""
 _MIN_SECRET_LENGTH: Final = 4
-"""A shorter part of a credential is hidden only in its context, because it may occur anywhere by chance."""
+"""The minimum length of a credential fragment that is redacted wherever it appears.
+
+A shorter fragment could match unrelated text, so it is redacted only together with the text around it in the
+URL.
+"""
 _MIN_SECRET_SEGMENT_LENGTH: Final = 16
-"""A shorter segment of a secret path is probably an ordinary word, and is hidden only as part of the path."""
+"""The minimum length of a path segment that is redacted wherever it appears.
+
+A shorter segment is probably an ordinary word, so it is redacted only as part of the whole path.
+"""
 
 
 class _Parts(NamedTuple):
     public: str
     userinfo: str
     parameters: list[str]
-    """The removed query parameters and fragment."""
+    """The query parameters and the fragment that were removed from the URL because they may be secret."""
     is_ambiguous: bool
 
 
@@ -136,7 +146,7 @@ class Redactor:
 
 
 def _build_pattern(secret: str) -> str:
-    """Match ``secret`` even if `repr` or `pathlib` has changed its punctuation."""
+    """Return a regex that matches ``secret`` even if `repr` or `pathlib` has changed its punctuation."""
     words = re.findall(r"[^\W_]+", secret)
     return rf"(?<![^\W_]){'[^a-z0-9]+'.join(words)}(?![^\W_])" if words else ""
 

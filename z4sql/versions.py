@@ -43,11 +43,14 @@ NEWEST: Final = RELEASES[-1].cluster_version
 OLDEST: Final = RELEASES[-2].cluster_version
 """The oldest cluster version that this release can open or write."""
 OLDEST_REPLAYED: Final = RELEASES[0].cluster_version
-"""The oldest command version that this release applies. A log can hold entries from before an upgrade."""
+"""The oldest command format version that this release can apply.
+
+It is older than `OLDEST` because the Raft log can hold entries from before an upgrade.
+"""
 
 
 def describe_required_release(cluster_version: int) -> str:
-    """Return the part of an error message that names the release to use for an unsupported version."""
+    """Return advice on which release to use for data with an unsupported `cluster_version`."""
     if cluster_version > NEWEST:
         return f"it was written by a release newer than this one ({RELEASE}); use that release"
     if cluster_version < RELEASES[0].cluster_version:

@@ -118,7 +118,7 @@ class App:
 
     @property
     def client(self) -> Client:
-        """The `Client` that enqueues tasks. Use it for any other call to the cluster."""
+        """The `Client` that enqueues this application's tasks. It can also be used directly."""
         return self._cluster.client
 
     @overload

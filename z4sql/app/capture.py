@@ -58,7 +58,7 @@ class CapturedTask:
             return self._finish(copy_context().run(self._handler, task))
 
     async def run_async(self) -> Any:
-        """Return the result of one attempt. This is the async form of `run`."""
+        """Run one attempt asynchronously, and return the function's return value. See `run`."""
         with self._attempt() as task:
             context = copy_context()
             result = context.run(self._handler, task)
@@ -67,7 +67,7 @@ class CapturedTask:
             return self._finish(result)
 
     def to_task(self) -> Task:
-        """Return the task as `TaskHandle.get` and `current_attempt` provide it."""
+        """Convert this captured task to the `Task` that `TaskHandle.get` and `current_attempt` expose."""
         options = self.options
         message = pb.Task(
             id=self.id, namespace=options.namespace, metadata=options.metadata, state=self.state
@@ -115,7 +115,7 @@ class CapturedTasks(list[CapturedTask]):
 
 
 class MemoryStore:
-    """A `TaskStore` that records its tasks in `tasks`."""
+    """A `TaskStore` for tests, which records tasks in memory instead of sending them to a cluster."""
 
     def __init__(self, middleware: Sequence[Middleware]) -> None:
         self.tasks = CapturedTasks()

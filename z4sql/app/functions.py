@@ -18,7 +18,7 @@ from z4sql.client import Dead, NewTask, Retry, Task
 
 P = ParamSpec("P")
 CallT = TypeVar("CallT")
-"""The type that a direct call returns. For an async function, it is a coroutine."""
+"""The return type of calling a task function directly. For an async function, this is a coroutine type."""
 ResultT = TypeVar("ResultT")
 
 
@@ -41,10 +41,13 @@ class EnqueueOptions(TypedDict, total=False):
 
 
 class TaskStore(Protocol):
-    """The place where an application's tasks are created: a cluster, or memory during a test."""
+    """The interface through which an application creates and reads tasks.
+
+    It is backed by a cluster, or by memory during a test.
+    """
 
     def create(self, function: TaskFunction[..., Any, Any], task: NewTask) -> str:
-        """Create a task of `function`, and return its ID."""
+        """Create a task that calls `function`, and return the task's ID."""
 
     def get(self, namespace: str, task_id: str) -> Task:
         """Return the current state of a task."""
@@ -53,14 +56,14 @@ class TaskStore(Protocol):
         """Cancel a task."""
 
     def wait(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
-        """Return the encoded result of a task once it is done."""
+        """Wait until a task is done, and return its encoded result."""
 
     async def wait_async(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
         """Wait asynchronously until a task is done, and return its encoded result."""
 
 
 class StoreOwner(Protocol):
-    """The part of an `App` that its functions use."""
+    """The interface through which a `TaskFunction` accesses its `App`."""
 
     store: TaskStore
 
@@ -163,7 +166,10 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
     @cached_property
     def serializer(self) -> Serializer:
-        """The JSON format of the function. It is built on first use, when forward references resolve."""
+        """The converter between JSON and the function's arguments and result.
+
+        It is created on first use, so that forward references in the annotations can be resolved.
+        """
         return Serializer(self._function)
 
     def using(self, **options: Unpack[EnqueueOptions]) -> Self:
@@ -202,7 +208,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         return self.get_handle(self._app.store.create(self, task))
 
     async def enqueue_async(self, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[ResultT]:
-        """Return the handle of a new task that calls the function. This is the async form of `enqueue`."""
+        """Enqueue a call of the function, and return its handle. This is the async form of `enqueue`."""
         return await asyncio.to_thread(self.enqueue, *args, **kwargs)
 
     def get_handle(self, task_id: str) -> TaskHandle[ResultT]:

@@ -21,7 +21,7 @@ from z4sql.client import Client, NotFound, PreconditionFailed
 CHECK_INTERVAL_S = 15.0
 """How often a worker reports which policies its code declares, and checks whether it must apply them."""
 _MISSED_CHECKS: Final = 4
-"""The number of intervals without a report after which a worker is assumed to have stopped."""
+"""The number of check intervals without a report after which a worker is assumed to have stopped."""
 _MAX_GENERATIONS: Final = 100
 _OWNER_KEY: Final = "declared_by"
 """The metadata key that distinguishes an application's schedules from those created by other means."""
@@ -39,7 +39,7 @@ class TaskPolicy(TypedDict, total=False):
         max_backoff: The maximum delay before a retry (default: 1 hour).
         backoff_multiplier: The factor by which the delay grows with each attempt (default: 2).
         timeout: The time after which an attempt fails (default: none). An async function is canceled, a
-            process is killed, and a thread sees `Attempt.is_canceled`.
+            process is killed, and a function in a thread must check `Attempt.is_canceled`.
         retention: How long finished tasks and their results are retained (default: 1 day).
         max_concurrency: The maximum number of these tasks that run on all workers together (default: none).
         rate_limit: The maximum rate of starts, per second or as in ``"100 per minute"`` (default: none).
@@ -76,7 +76,7 @@ _DEFAULT_SETTINGS: Final[Mapping[str, Any]] = {
 
 @dataclass(frozen=True)
 class _State:
-    """The stored state of an application's declarations.
+    """The record in the key-value store of which policy declarations an application's workers have applied.
 
     Attributes:
         generations: The hash of each set of declarations that a worker has reported, oldest first.
@@ -91,10 +91,10 @@ class _State:
 
 
 class PolicyReconciler:
-    """Makes the cluster's settings and schedules match the declarations of one worker's code."""
+    """Updates the cluster's namespace settings and schedules to match the policies in a worker's code."""
 
     def __init__(self, client: Client, app_name: str, policies: Mapping[str, TaskPolicy]) -> None:
-        """Prepare to apply `policies`, which are the declarations of the application by namespace."""
+        """Prepare to apply `policies`, which maps each namespace to its declared policy."""
         self._client = client
         self._app_name = app_name
         self._policies: dict[str, Mapping[str, Any]] = {name: item for name, item in policies.items() if item}
@@ -156,7 +156,10 @@ class PolicyReconciler:
         return self._client.keys.set(self._state_key, json.dumps(asdict(state)), expected_version=version)
 
     def _invalidate(self) -> None:
-        """Make the newest worker apply its policies again, after two workers wrote theirs concurrently."""
+        """Mark the policies as not applied, so that the newest worker applies its policies again.
+
+        This is necessary if two workers have written different policies concurrently.
+        """
         while (stored := self._client.keys.get(self._state_key)) is not None:
             state = _State(**json.loads(stored.value))
             with suppress(PreconditionFailed):

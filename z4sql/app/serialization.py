@@ -42,7 +42,10 @@ class _PydanticConverter(_PlainConverter):
 
 
 class Serializer:
-    """The JSON format of one function: an object of arguments by parameter name, and a result."""
+    """Converts one task function's arguments and result to and from JSON.
+
+    The arguments are encoded as a JSON object whose keys are the parameter names.
+    """
 
     def __init__(self, function: Callable[..., object]) -> None:
         """Prepare the converters for the annotations of `function`.
@@ -116,7 +119,7 @@ class Serializer:
         return b"" if value is None else _to_json(value)
 
     def decode_result(self, data: bytes) -> Any:
-        """Return the result that `encode_result` encoded as `data`."""
+        """Decode the JSON result of a task, and return it as the function's return type."""
         return self._converters["return"].load(json.loads(data or b"null"))
 
 

@@ -47,7 +47,7 @@ _TOPICS: Final = {
 
 
 class _PrintServerVersion(argparse.Action):
-    """The action of ``--version``, which also prints the implementation that a peer would use."""
+    """The argparse action for ``--version``. It also prints which implementation a peer would run."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
         from z4sql.tasks import accelerator
@@ -346,9 +346,10 @@ def _add_user(options: argparse.Namespace) -> int:
 
 
 def _find_redirected_access_file(name: str) -> str:
-    """Return the path of the access file that stdout is redirected to if it already has user `name`.
+    """Return the path of the file that stdout is redirected to, if that file already defines user `name`.
 
-    Return "" otherwise. Appending a second table for the same user would make the file invalid.
+    Otherwise, return an empty string. Appending a second table for the same user would make the access file
+    invalid.
     """
     try:
         file = Path(f"/proc/self/fd/{sys.stdout.fileno()}")

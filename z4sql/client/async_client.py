@@ -42,7 +42,10 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 _LONG_POLL_S: Final = 2.0
-"""The duration of one long poll in `wait`. It is shorter than the timeout for an unresponsive peer."""
+"""The duration of one long poll in `wait`, in seconds.
+
+It is shorter than the timeout after which the client considers a peer unresponsive.
+"""
 ALL: Final = "all"
 """The value of `states` and `task_ids` that selects all tasks."""
 
@@ -90,13 +93,13 @@ class AsyncClient:
         self._sender = BatchSender(self._connection, timeout_s)
         self._batcher = Batcher(self._sender)
         self.namespaces = AsyncNamespaces(self._connection, timeout_s)
-        """The calls for namespace settings and limits."""
+        """The methods that manage namespace settings and limits."""
         self.quotas = AsyncQuotas(self._connection, timeout_s)
-        """The calls for quotas of namespaces and patterns."""
+        """The methods that manage the quotas of namespaces and namespace patterns."""
         self.schedules = AsyncSchedules(self._connection, timeout_s)
-        """The calls for existing schedules. Use `schedule` to create one."""
+        """The methods that manage existing schedules. Use `schedule` to create a schedule."""
         self.keys = AsyncKeys(self._connection, timeout_s)
-        """The calls for the key-value store."""
+        """The methods that access the key-value store."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -110,7 +113,7 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Send the queued creates, then close the channels."""
+        """Send the tasks that are queued for creation, and then close the connections."""
         await self._batcher.drain()
         await self._connection.close()
 
@@ -672,7 +675,7 @@ class AsyncClient:
 def _build_change(
     namespace: str, task_id: str, unique_key: str, etag: str, request_id: str
 ) -> pb.ChangeTaskRequest:
-    """Return a request with a request ID, so that a retry does not apply the change twice."""
+    """Build a request to change a task. It always has a request ID, so that a retry is not applied twice."""
     return build_message(
         pb.ChangeTaskRequest,
         request_id=request_id or uuid.uuid4().hex,
@@ -684,7 +687,7 @@ def _build_change(
 
 
 def _encode_selection(field: str, value: Sequence[str]) -> Sequence[str]:
-    """Convert a selection to its form in a request, in which an empty list selects all tasks."""
+    """Convert a list of states or task IDs for use in a request. `ALL` becomes an empty list."""
     if isinstance(value, str) and value == ALL:
         return ()
     if not isinstance(value, Sequence) or isinstance(value, str | bytes):

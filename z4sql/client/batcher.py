@@ -1,4 +1,4 @@
-"""Combines concurrent creates into batches, and splits batches that are too large for one call."""
+"""Combines concurrent task creation requests into batches, and splits batches that are too large."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 Created = list[str | Z4Error]
-"""The ID or the error of each task of a batch."""
+"""The result of creating a batch of tasks: for each task, either its ID or an error."""
 _QueuedRequest = tuple[pb.CreateTaskRequest, int, asyncio.Future[str]]
-"""A queued request, its size in bytes and the future of its task's ID."""
+"""A queued request, its size in bytes, and the future that receives the new task's ID."""
 
 MAX_BATCH_TASKS = 500
 MAX_BATCH_BYTES = 4 << 20
-"""The size at which a batch is full. The cluster accepts commands of up to 8 MiB."""
+"""The size at which a batch of tasks is full, in bytes. The cluster accepts up to 8 MiB per batch."""
 MAX_COMMAND_TASKS = 1_000
 """The maximum number of tasks that the cluster accepts in one command."""
 MAX_BATCHES_IN_FLIGHT = 2
@@ -43,7 +43,7 @@ _INTERRUPTED = "the thread that sent this task's batch was interrupted, so the t
 
 
 def split_requests(requests: Sequence[pb.CreateTaskRequest]) -> Iterator[Sequence[pb.CreateTaskRequest]]:
-    """Split `requests` into groups that each fit into one command. An empty input gives one empty group."""
+    """Yield `requests` in groups that each fit into one call. An empty input yields one empty group."""
     start = size = 0
     for index, request in enumerate(requests):
         task_bytes = request.ByteSize()
@@ -55,7 +55,10 @@ def split_requests(requests: Sequence[pb.CreateTaskRequest]) -> Iterator[Sequenc
 
 
 def _find_size_error(request: pb.CreateTaskRequest, size: int) -> InvalidArgument | None:
-    """Return the error for a task that is too large to send. A peer might misreport it as overload."""
+    """Return an error if a task of `size` bytes is too large to send, or None otherwise.
+
+    The client checks this itself because a peer might report an oversized request as overload.
+    """
     if size <= MAX_BATCH_BYTES:
         return None
     name = "payload" if len(request.payload) > size // 2 else "metadata"
@@ -66,7 +69,7 @@ class BatchSender:
     """Sends batches of tasks to the cluster."""
 
     def __init__(self, connection: ClusterConnection, timeout_s: float) -> None:
-        """Send calls through `connection`, each with a timeout of `timeout_s`."""
+        """Create a sender that uses `connection`, with a timeout of `timeout_s` for each call."""
         self._connection = connection
         self._timeout_s = timeout_s
 
@@ -142,7 +145,10 @@ def _decode_error(result: pb.CreateTaskResult) -> Z4Error:
 
 
 class Batcher:
-    """Sends a task immediately if few batches are in flight, and otherwise queues it for the next batch."""
+    """Combines the tasks that an asyncio client creates concurrently into batches.
+
+    A task is sent immediately if few batches are in flight. Otherwise it is queued for the next batch.
+    """
 
     def __init__(self, sender: BatchSender) -> None:
         """Create an empty queue whose batches are sent by `sender`."""
@@ -181,7 +187,10 @@ class Batcher:
             await asyncio.wait(self._in_flight)
 
     def _bind_loop(self) -> None:
-        """Discard the work of a previous event loop, because it can never finish."""
+        """Bind the batcher to the running event loop.
+
+        Requests queued on a previous loop are discarded, because they can never finish.
+        """
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._loop = loop
@@ -240,18 +249,26 @@ class _SendQueue:
 
 
 class ThreadBatcher:
-    """The `Batcher` of the blocking client. The thread whose task is first in the queue sends the batch.
+    """Combines the tasks that the threads of a blocking client create concurrently into batches.
 
-    Its coroutines block instead of suspending.
+    The thread whose task is first in the queue sends the batch. The coroutines of this class block instead of
+    suspending.
     """
 
     def __init__(self, sender: BatchSender) -> None:
         self._sender = sender
         self._queues: dict[int, _SendQueue] = {}
-        """The queue by process ID. The child of a fork must not send its parent's tasks."""
+        """One queue per process ID, so that a forked child does not send its parent's tasks."""
 
     async def add(self, request: pb.CreateTaskRequest) -> str:
-        """Create a task together with those of other threads. Return its ID, or raise its `Z4Error`."""
+        """Create a task, in one batch with the tasks of other threads.
+
+        Returns:
+            The ID of the task.
+
+        Raises:
+            Z4Error: The task was not created.
+        """
         task = _WaitingTask(request, request.ByteSize())
         if (size_error := _find_size_error(request, task.size)) is not None:
             raise size_error
@@ -291,7 +308,11 @@ class ThreadBatcher:
 
 
 def _wait_for_turn(queue: _SendQueue, task: _WaitingTask) -> list[_WaitingTask]:
-    """Queue `task`. Return the batch that the caller must send, or nothing once another thread sent it."""
+    """Queue `task`, and block until it has been sent or the calling thread must send it.
+
+    Returns:
+        The batch that the calling thread must send, or an empty list if another thread sent the task.
+    """
     batch: list[_WaitingTask] = []
     with queue.changed:
         queue.tasks.append(task)

@@ -43,14 +43,16 @@ T = TypeVar("T")
 
 
 _GRPC_FALLBACK_S: Final = 30.0
-"""How long unary calls use gRPC after the peers turned out to be too old for HTTP."""
+"""How long the client uses gRPC for unary calls after it finds that the peers are too old to accept them
+over HTTP, in seconds.
+"""
 
 
 class _Runner:
     """Runs coroutines that never suspend, in the caller's thread."""
 
     def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Return the result of `coroutine`."""
+        """Run `coroutine` to completion, and return its result."""
         try:
             coroutine.send(None)
         except StopIteration as stop:
@@ -81,11 +83,11 @@ class _LoopThread(_Runner):
         finalize(self, _abandon, self._loop, self._pid).atexit = False
 
     def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Return the result of running the coroutine `coroutine` on the loop. An interrupt cancels it.
+        """Return the result of running `coroutine` on the loop. A keyboard interrupt cancels it.
 
         Raises:
-            Closed: The loop is stopped or belongs to the parent of a fork, or the interpreter is shutting
-                down.
+            Closed: The loop is stopped or was inherited from the parent process, or the interpreter is
+                shutting down.
             RuntimeError: The caller is the loop's own thread, which would deadlock.
         """
         if self._pid != os.getpid():
@@ -141,13 +143,18 @@ class _LoopThread(_Runner):
 
 
 class _BlockingConnection(AdaptiveConnection):
-    """A connection whose `call` blocks instead of suspending. It also owns the client for streams."""
+    """A connection whose `call` method blocks instead of suspending.
+
+    It also owns the asyncio client that opens gRPC streams.
+    """
 
     def __init__(self, endpoints: Sequence[str], access: Access, timeout_s: float) -> None:
         super().__init__(endpoints, access)
         self._timeout_s = timeout_s
         self._streaming: dict[int, tuple[AsyncClient, _LoopThread]] = {}
-        """The gRPC client and its loop by process ID. The child of a fork must not close its parent's."""
+        """The gRPC client and its event loop thread for each process ID, so that a forked child does not
+        close its parent's client.
+        """
         self._grpc_until_s = 0.0
 
     async def call(
@@ -285,13 +292,13 @@ class Client(_Blocking[AsyncClient]):
         super().__init__(inner, runner)
         self._connection = inner._connection
         self.namespaces = BlockingNamespaces(self._inner.namespaces, runner)
-        """The calls for namespace settings and limits."""
+        """The methods that manage namespace settings and limits."""
         self.quotas = BlockingQuotas(self._inner.quotas, runner)
-        """The calls for quotas of namespaces and patterns."""
+        """The methods that manage the quotas of namespaces and namespace patterns."""
         self.schedules = BlockingSchedules(self._inner.schedules, runner)
-        """The calls for existing schedules. Use `schedule` to create one."""
+        """The methods that manage existing schedules. Use `schedule` to create a schedule."""
         self.keys = BlockingKeys(self._inner.keys, self._connection)
-        """The calls for the key-value store."""
+        """The methods that access the key-value store."""
 
     def __enter__(self) -> Self:
         return self
@@ -305,7 +312,10 @@ class Client(_Blocking[AsyncClient]):
         self.close()
 
     def close(self) -> None:
-        """Send the queued creates, then close the client. Calls waiting in other threads raise `Z4Error`."""
+        """Send the tasks that are queued for creation, and then close the client.
+
+        Calls that are waiting in other threads raise `Z4Error`.
+        """
         self._runner.wait(self._inner.close())
 
     create = _blocking_call(AsyncClient.create)
@@ -430,7 +440,7 @@ class BlockingKeys(_Blocking[AsyncKeys]):
         return thread.iterate(keys.watch(prefix))
 
     def in_shard(self, name: str) -> BlockingKeys:
-        """Return the calls for a separate key-value store.
+        """Return an object with the same methods that accesses the key-value store in another shard.
 
         Args:
             name: The name of a shard that was created with ``z4t shard create``.
@@ -477,7 +487,7 @@ class BlockingKeys(_Blocking[AsyncKeys]):
     def _enter_context(
         self, create_inner: Callable[[AsyncKeys], AbstractAsyncContextManager[T]]
     ) -> Iterator[T]:
-        """Enter a new async context manager on the loop, and yield its value to the calling thread."""
+        """Enter an async context manager on the background event loop, and yield its value."""
         keys, thread = self._get_streaming()
 
         async def enter() -> tuple[AbstractAsyncContextManager[T], T]:
@@ -499,7 +509,10 @@ class BlockingDelivery(_Blocking[Delivery]):
         super().__init__(delivery, thread)
         self.task = delivery.task
         self.lost = delivery.lost
-        """See `Delivery.lost`. Use `lost.is_set()`; `lost.wait()` is for asyncio only."""
+        """An event that is set while the lease has ended or may have ended.
+
+        Check it with `lost.is_set()`, because `lost.wait()` requires asyncio.
+        """
 
     @property
     def revocation(self) -> str:
@@ -540,7 +553,10 @@ class BlockingConsumer:
             yield BlockingDelivery(delivery, self._thread)
 
     def drain(self) -> None:
-        """Stop receiving new tasks. Open deliveries can still be settled. Any thread may call this."""
+        """Stop receiving new tasks.
+
+        Tasks already received can still be acked or nacked. This method is thread-safe.
+        """
         self._thread.wait(self._consumer.drain())
 
     def close(self) -> None:
@@ -559,14 +575,21 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
 def _schedule_shutdown(
     loop: asyncio.AbstractEventLoop, cleanup: Callable[[], Coroutine[Any, Any, None]] | None
 ) -> Future[None]:
-    """Schedule `cleanup` on `loop`, then cancel its other tasks and stop it. Return the future."""
+    """Schedule `loop` to run `cleanup`, cancel its remaining asyncio tasks and stop.
+
+    Returns:
+        A future that completes when the cleanup and the cancellations are done.
+    """
     shutdown = asyncio.run_coroutine_threadsafe(_shut_down(cleanup), loop)
     shutdown.add_done_callback(lambda _: loop.call_soon_threadsafe(loop.stop))
     return shutdown
 
 
 def _abandon(loop: asyncio.AbstractEventLoop, pid: int) -> None:
-    """Stop the loop of an unclosed, garbage-collected client if `pid` is this process's ID."""
+    """Stop the event loop of a client that was garbage-collected without being closed.
+
+    `pid` is the process that created the loop. In any other process, this function does nothing.
+    """
     if pid == os.getpid() and loop.is_running() and not sys.is_finalizing():
         _schedule_shutdown(loop, None)
 

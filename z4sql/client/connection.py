@@ -81,13 +81,18 @@ _OUTCOME_UNKNOWN = (
 )
 _PROBE_TIMEOUT_S = 10.0
 _PROBE_GRACE_S = 1.0
-"""How long a search waits for further endpoints and verified addresses after its first probe has ended."""
+"""How long a search for the leader waits for other trusted addresses to respond after the first probe has
+finished, in seconds.
+"""
 _FIRST_ATTEMPT_TIMEOUT_S = 3.0
 _INITIAL_BACKOFF_S = 0.02
 _MAX_BACKOFF_S = 0.5
 _DEFAULT_ENDPOINT = "127.0.0.1:6355"
 _inherited: list[object] = []
-"""The gRPC objects that this process inherited from a fork. Destroying them could hang."""
+"""The gRPC objects inherited from the parent process.
+
+They are kept alive because destroying them in a forked child could hang.
+"""
 
 
 @dataclass(eq=False)
@@ -135,7 +140,7 @@ class AttemptFailed(Exception):
         return error_from_status(self.code.value[0], self.message, self.reason, self.field)
 
     def to_probe_error(self) -> Z4Error:
-        """Return the value for `Discovery.probe_error`."""
+        """Convert this failure of a leader discovery request to the exception for `Discovery.probe_error`."""
         return Unavailable(self.message, reason=self.reason) if self.reason else Z4Error(self.message)
 
 
@@ -155,7 +160,7 @@ class Retries:
 
     def __init__(self, discovery: Discovery, path: str, timeout_s: float, *, is_long_running: bool) -> None:
         self.is_uncertain = False
-        """True if a peer may have executed the write."""
+        """True if the call is a write that a peer may have executed during a failed attempt."""
         self._discovery = discovery
         self._is_write = path in _WRITES
         self._is_long_running = is_long_running
@@ -171,7 +176,7 @@ class Retries:
         return max(0.0, self._deadline_s - time.monotonic())
 
     def attempt_timeout_s(self, wait_s: float = 0.0) -> float:
-        """Return the timeout of the next attempt, which the peer may hold for `wait_s` on purpose."""
+        """Return the timeout of the next attempt, extended by `wait_s` for a long poll."""
         return min(self.remaining_s, self._attempt_timeout_s + wait_s)
 
     def next_backoff_s(self) -> float:
@@ -180,7 +185,7 @@ class Retries:
         return min(self._backoff_s, self.remaining_s)
 
     def on_no_peer(self) -> None:
-        """Record that the search for a peer found none."""
+        """Record that no usable peer was found for this attempt."""
         self._error = self._discovery.search_error(self._timeout_s)
 
     def on_failure(self, failure: AttemptFailed) -> None:
@@ -196,7 +201,7 @@ class Retries:
             self._error = self._discovery.timeout_error(self._timeout_s, failure.message)
 
     def error(self, cause: Z4Error | None = None) -> Z4Error:
-        """Return the error of a call that timed out, or that `cause` aborted."""
+        """Return the exception to raise when the call has timed out or was aborted by the error `cause`."""
         if self.is_uncertain:
             return OutcomeUnknown(
                 _OUTCOME_UNKNOWN + (f" ({cause})" if cause else ""), reason="OUTCOME_UNKNOWN"
@@ -205,17 +210,26 @@ class Retries:
 
 
 class BulkCall:
-    """The deadline of a bulk change, and the number of tasks that its parts have changed so far."""
+    """Tracks the deadline and the number of changed tasks of a bulk operation, such as a purge.
+
+    The client performs a bulk operation as a series of calls, each of which changes some of the tasks.
+    """
 
     def __init__(self, part_timeout_s: float, total_timeout_s: float | None) -> None:
-        """Give each part `part_timeout_s`, unless there is a `total_timeout_s` for all parts together."""
+        """Start tracking a bulk operation.
+
+        Args:
+            part_timeout_s: The timeout of each call of the operation. It applies only if `total_timeout_s` is
+                None.
+            total_timeout_s: The timeout of the whole operation, or None for no limit.
+        """
         self.count = 0
         self._part_timeout_s = total_timeout_s or part_timeout_s
         self._deadline_s = time.monotonic() + (total_timeout_s or math.inf)
 
     @contextmanager
     def next_part(self) -> Iterator[float]:
-        """Yield the timeout for the call of the next part, in seconds.
+        """Yield the timeout for the next call of the bulk operation, in seconds.
 
         Raises:
             OutcomeUnknown: Time ran out or the cluster became unavailable, and tasks may have been changed.
@@ -255,7 +269,10 @@ def _check_endpoint(endpoint: str) -> None:
 
 
 def resolve_endpoints(endpoints: str | Sequence[str] | None) -> Sequence[str]:
-    """Return the given addresses, or else those in ``Z4_ENDPOINT``, or else that of a local server."""
+    """Return `endpoints` as a sequence.
+
+    If it is None, use ``Z4_ENDPOINT``, or else the default local address.
+    """
     if endpoints is None:
         text = os.environ.get("Z4_ENDPOINT") or _DEFAULT_ENDPOINT
         return [item.strip() for item in text.split(",") if item.strip()]
@@ -283,9 +300,14 @@ class ClusterConnection:
         self._pems = None if access.tls is None else access.tls.read_files()
         self._discovery = Discovery(endpoints)
         self._probes: dict[str, asyncio.Task[ProbeResult | Z4Error]] = {}
-        """The probes in flight by address. A slow probe outlives the search that started it."""
+        """The leader discovery requests in flight, by address.
+
+        A slow request may continue after the search that sent it has finished.
+        """
         self._mismatch = ""
-        """The error message while the endpoints belong to different clusters."""
+        """The error message to report if the endpoints belong to different clusters. Otherwise it is
+        empty.
+        """
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._streams: WeakSet[grpc.aio.StreamStreamCall] = WeakSet()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -293,7 +315,10 @@ class ClusterConnection:
         self._current: str | None = None
         self._search_task: asyncio.Task[None] | None = None
         self._search_done = asyncio.Event()
-        """Set when the current search has a result. The search then continues in the background."""
+        """An event that is set when the search for the leader has chosen an address.
+
+        The search then continues in the background.
+        """
         self._is_closed = False
         self._pid = os.getpid()
 
@@ -304,7 +329,7 @@ class ClusterConnection:
 
     @property
     def current(self) -> str | None:
-        """Return the address that calls are sent to, or None if the next call has to search for one."""
+        """Return the address that calls are sent to, or None if a peer must be found first."""
         self._leave_parent()
         channel = self._channels.get(self._current or "")
         # gRPC reconnects silently, and another cluster may be listening at the address by then.
@@ -314,12 +339,12 @@ class ClusterConnection:
 
     @property
     def verified_leader(self) -> str | None:
-        """Return the current address if it is the leader's, otherwise None."""
+        """Return the address that calls are sent to if it is known to be the leader's, or None otherwise."""
         return self.current if self._current == self._discovery.leader else None
 
     @property
     def search_failure(self) -> str:
-        """Return why the most recent search found no address."""
+        """Return the reason why the most recent search for a peer failed."""
         return self._discovery.problem or str(self._discovery.probe_error or "")
 
     async def close(self) -> None:
@@ -442,11 +467,14 @@ class ClusterConnection:
         return self._discovery.timeout_error(timeout_s, cause)
 
     async def leader(self, timeout_s: float) -> str | None:
-        """Return the current address, or search for one for at most `timeout_s`. See `_find_leader`."""
+        """Return the address to send calls to.
+
+        If there is none, search for the leader for at most `timeout_s`, as `_find_leader` does.
+        """
         return self.current or await self._find_leader(timeout_s)
 
     async def refresh_leader(self) -> str | None:
-        """Search for the leader even if the current address has not failed. See `_find_leader`."""
+        """Search for the leader again and return its address, even if the address in use still works."""
         return await self._find_leader(2 * _PROBE_GRACE_S)
 
     async def ping(self, endpoint: str) -> bool:
@@ -533,10 +561,10 @@ class ClusterConnection:
         return self._current
 
     async def _search(self, found: asyncio.Event) -> None:
-        """Probe all addresses, and set `found` as soon as `_current` holds the result.
+        """Probe all known addresses for the leader, and set `found` once the chosen address is in `_current`.
 
-        The search never waits for an advertised address that is not verified. If the leader responds at such
-        an address later, subsequent calls go there.
+        The search does not wait for an address that a peer advertised unless the client's cluster has
+        responded there before. If the leader responds at such an address later, subsequent calls go there.
         """
         await self._reload_credentials()
         loop, discovery = asyncio.get_running_loop(), self._discovery
@@ -581,10 +609,13 @@ class ClusterConnection:
                 self._discovery.on_probe_failed(address, result)
 
     async def _probe(self, address: str) -> ProbeResult | Z4Error:
-        """Query the cluster at `address`. An advertised address receives the token only once it is verified.
+        """Request the cluster ID and the cluster information from the peer at `address`.
+
+        If the address was advertised by a peer instead of being configured, the token is sent only after the
+        address has reported the expected cluster ID.
 
         Returns:
-            The response. Otherwise, `Unavailable` with the peer's reason or `Z4Error` with gRPC's reason.
+            The response. On failure, `Unavailable` if the peer gave a reason, or `Z4Error` if gRPC did.
         """
         try:
             identity = await self._query(address, Rpc.GET_CLUSTER_ID, pb.ClusterId, None)
@@ -602,7 +633,9 @@ class ClusterConnection:
         return ProbeResult(info.cluster_id or identity.cluster_id, identity.former_cluster_ids, info)
 
     async def _query(self, address: str, path: str, response: type[R], metadata: Metadata | None) -> R:
-        """Return the response to one probe, or an empty message if the call is unknown or denied.
+        """Return the response of the peer at `address` to an empty request for the RPC `path`.
+
+        The result is an empty message if the peer does not support the RPC or denies access.
 
         Raises:
             grpc.aio.AioRpcError: The peer is unreachable or unavailable.
@@ -659,7 +692,7 @@ class Tls:
         return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in found)
 
     def ssl_context(self) -> ssl.SSLContext:
-        """Return an `ssl` context with the contents of the files. The errors are those of `credentials`."""
+        """Build an `ssl` context from the TLS files. This raises the same errors as `credentials`."""
         ca, _, _ = self.read_files()
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if ca is None:
@@ -680,7 +713,10 @@ class Tls:
         return grpc.ssl_channel_credentials(*self.read_files())
 
     def read_files(self) -> tuple[bytes | None, bytes | None, bytes | None]:
-        """Return the CA certificates, the key and the certificate. The errors are those of `credentials`."""
+        """Return the CA certificates, the private key and the client certificate from their files.
+
+        This method raises the same errors as `credentials`.
+        """
         if (self.certificate_file is None) != (self.key_file is None):
             raise ValueError("certificate_file and key_file must be set together")
         return (
@@ -735,7 +771,7 @@ class Access:
 
     @classmethod
     def resolve(cls, token: str | TokenFile | None, tls: Tls | Literal[False] | None) -> Access:
-        """Return the given settings. Take each one that is None from the environment, as ``z4t`` does."""
+        """Return the access settings, reading `token` or `tls` from the environment if it is None."""
         if token is None:
             token = os.environ.get("Z4_TOKEN", "")
             if not token and (token_file := os.environ.get("Z4_TOKEN_FILE")):
@@ -745,7 +781,12 @@ class Access:
         return cls(token, tls or None)
 
     def check_all(self, endpoints: Sequence[str]) -> None:
-        """Raise `ValueError` unless there are endpoints, and all are valid and may receive the token."""
+        """Validate the endpoints.
+
+        Raises:
+            ValueError: `endpoints` is empty, an endpoint is invalid, or the token cannot be sent safely to an
+                endpoint.
+        """
         if not endpoints:
             raise ValueError("endpoints: must contain at least one HOST:PORT address")
         for endpoint in endpoints:
@@ -767,7 +808,10 @@ class Access:
             )
 
     def metadata(self, endpoint: str, cluster_id: str = "") -> Metadata | None:
-        """Return the headers for a call to `endpoint`. Peers outside `cluster_id`, if given, reject it."""
+        """Return the request headers for a call to `endpoint`.
+
+        If `cluster_id` is given, the headers make peers of any other cluster reject the call.
+        """
         headers: Metadata = (("z4-cluster-id", cluster_id),) if cluster_id else ()
         token = str(self.token)
         if token and (self.tls is not None or _is_loopback(endpoint)):

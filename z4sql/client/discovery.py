@@ -16,19 +16,28 @@ from z4sql.client.errors import ClusterMismatch, Unavailable, Z4Error
 from z4sql.proto import z4_pb2 as pb
 
 _REJECTING_S: Final = 3.0
-"""Longer than an election. A leader that rejects calls for this long is called through a follower."""
+"""How long a leader may reject calls before the client sends them through a follower instead, in seconds.
+
+This is longer than an election takes.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class ProbeResult:
-    """The response from one address."""
+    """The information that a peer returns when the client probes its address to find the leader."""
 
     cluster_id: str
-    """Empty if the peer belongs to no cluster, or runs release 0.2.0 and rejected the caller."""
+    """The ID of the peer's cluster.
+
+    It is empty if the peer belongs to no cluster, or if the peer runs release 0.2.0 and rejected the caller.
+    """
     former_cluster_ids: Sequence[str]
-    """The clusters that this cluster was restored or recovered from."""
+    """The IDs of the earlier clusters from which the peer's cluster was restored or recovered."""
     info: pb.ClusterInfo
-    """Empty if the address belongs to another cluster or the caller lacks the `read` role."""
+    """The members and the leader of the cluster.
+
+    The message is empty if the address belongs to another cluster or the caller lacks the `read` role.
+    """
 
 
 def check_one_cluster(cluster_ids: Mapping[str, str]) -> None:
@@ -58,20 +67,22 @@ class Discovery:
         self.endpoints = tuple(dict.fromkeys(endpoints))
         """The addresses that the user gave."""
         self.cluster_id = ""
-        """The client's cluster. Empty until an endpoint has reported one."""
+        """The ID of the client's cluster. It is empty until an endpoint has reported one."""
         self.problem = ""
         """Why the last call of `choose` rejected a peer that responded. Empty if it rejected none."""
         self.probe_error: Z4Error | None = None
         """Why the most recent probe of an endpoint failed. It is `Unavailable` if a peer gave the reason."""
         self.leader = ""
-        """The address at which a leader was chosen most recently."""
+        """The leader's address, as of the most recent search that chose the leader."""
         self._advertised: set[str] = set()
         self._verified: set[str] = set()
         """Addresses at which the client's cluster responded to the most recent probe."""
         self._avoided: set[str] = set()
         """Addresses that respond to probes but reject other calls."""
         self._rejecting = "", 0.0
-        """The address that rejected the most recent call, and since when, by `time.monotonic`."""
+        """The address that rejected the most recent call, and the `time.monotonic` time at which it
+        started to reject calls.
+        """
 
     @property
     def addresses(self) -> list[str]:
@@ -79,17 +90,23 @@ class Discovery:
         return [*self.endpoints, *self._advertised.difference(self.endpoints)]
 
     def trusted(self, addresses: Iterable[str]) -> set[str]:
-        """Return the subset of `addresses` that is worth waiting for: endpoints and verified addresses."""
+        """Return the `addresses` that the user configured or at which the client's cluster has responded."""
         return {item for item in addresses if item in self.endpoints or item in self._verified}
 
     def on_probe_failed(self, address: str, error: Z4Error) -> None:
-        """Stop waiting for an advertised address until it has responded again."""
+        """Record that a probe of `address` failed.
+
+        Unless the user configured the address, searches no longer wait for it until it responds again.
+        """
         self._verified.discard(address)
         if address in self.endpoints:
             self.probe_error = error
 
     def search_error(self, timeout_s: float) -> Z4Error:
-        """Return the error for a call that found no address. A peer's own explanation takes precedence."""
+        """Return the error for a call that found no usable peer.
+
+        If a peer gave a reason, the error repeats it.
+        """
         if isinstance(self.probe_error, Unavailable) and not self.problem:
             return Unavailable(str(self.probe_error), reason=self.probe_error.reason)
         return self.timeout_error(timeout_s, self.problem or str(self.probe_error or ""))
@@ -103,11 +120,15 @@ class Discovery:
         )
 
     def on_call_succeeded(self) -> None:
-        """Reset the time for which calls have been rejected."""
+        """Record that a call succeeded, which ends any series of rejected calls."""
         self._rejecting = "", 0.0
 
     def on_call_rejected(self, address: str) -> None:
-        """Avoid a leader that keeps rejecting calls. A brief rejection is normal during an election."""
+        """Record that the peer at `address` rejected a call, and avoid the address if necessary.
+
+        An address that the user did not configure is avoided immediately. A configured address of the leader
+        is avoided only if the rejections persist, because brief rejections are normal during an election.
+        """
         if address != self._rejecting[0]:
             self._rejecting = address, time.monotonic()
         is_persistent = address == self.leader and time.monotonic() - self._rejecting[1] > _REJECTING_S
@@ -154,7 +175,11 @@ class Discovery:
         }
 
     def _adopt(self, endpoint_results: Mapping[str, ProbeResult]) -> None:
-        """Adopt the endpoints' cluster, unless it may be an unrelated one that took over some of them."""
+        """Set the client's cluster ID from the responses of the configured endpoints.
+
+        An existing ID is replaced only if the new cluster was restored from the old one, or if all endpoints
+        have responded. Otherwise, an unrelated cluster may have taken over some of the addresses.
+        """
         for address, result in endpoint_results.items():
             if not result.cluster_id:
                 continue

@@ -38,7 +38,7 @@ _MAX_ERROR_CHARACTERS: Final = 2_000
 
 
 class _PicklableError(Exception):
-    """An exception that process pools can pickle, regardless of its constructor's signature."""
+    """A base class for exceptions that can be pickled regardless of their constructor's signature."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _unpickle, (type(self), self.args), self.__dict__
@@ -110,7 +110,7 @@ class Overloaded(Z4Error):
 
 
 class QuotaExceeded(Z4Error):
-    """A write does not fit into a quota. The message names the quota, its limit and its usage."""
+    """A write would exceed a quota. The message names the quota, its limit and its usage."""
 
 
 class WaitTimeout(Z4Error):
@@ -232,7 +232,7 @@ def error_from_status(code: int, message: str, reason: str = "", field: str = ""
 
 
 def invalid(field: str, problem: str) -> InvalidArgument:
-    """Return the error for an invalid field that the client detects, in the form that a peer would use."""
+    """Return an `InvalidArgument` for `field`, formatted like the equivalent error from a peer."""
     return InvalidArgument(f"{field}: {problem}", reason="INVALID_FIELD", field=field)
 
 

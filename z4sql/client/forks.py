@@ -20,7 +20,9 @@ from typing import Final
 from z4sql.client.errors import Closed
 
 _POLLER_THREAD_NAME: Final = "_poll_wrapper"
-"""The function that gRPC's asyncio polling thread runs. The thread exists as long as any channel does."""
+"""The text that identifies gRPC's asyncio polling thread by name. The thread runs while any channel
+exists.
+"""
 _NATIVE_THREAD_NAMES: Final = frozenset(
     {
         "default-executo",
@@ -32,7 +34,10 @@ _NATIVE_THREAD_NAMES: Final = frozenset(
         "timer_manager",
     }
 )
-"""The names of gRPC's native threads, cut to Linux's 15 characters. They exit soon after the last channel."""
+"""The names of gRPC's native threads, truncated to Linux's limit of 15 characters.
+
+These threads exit soon after the last channel is closed.
+"""
 _THREADS_DIRECTORY: Final = Path("/proc/self/task")
 _THREAD_EXIT_TIMEOUT_S: Final = 1.0
 _GC_TIMEOUT_S: Final = 0.1
@@ -58,11 +63,14 @@ class _ForkHooks:
 
     def __init__(self) -> None:
         self.grpc_pid = 0
-        """The process that has used gRPC, or 0 if there is none. A fork that runs no hooks preserves it."""
+        """The ID of the process that has used gRPC, or 0 if none has.
+
+        A child that is forked without running Python's fork hooks inherits the value.
+        """
         self._child_grpc_pid: int | None = None
 
     def before_fork(self) -> None:
-        """Record whether the child will inherit a running gRPC."""
+        """Record whether gRPC's threads are running at the time of the fork."""
         if self.grpc_pid in (0, os.getpid()):
             self._child_grpc_pid = os.getpid() if self._is_grpc_still_running() else 0
 
@@ -92,7 +100,10 @@ class _ForkHooks:
         self._child_grpc_pid = None
 
     def after_fork_in_child(self) -> None:
-        """Adopt the result of `before_fork`. Some servers run this hook without that one."""
+        """Record in the child whether gRPC was running at the time of the fork.
+
+        Some servers call this hook without having called `before_fork`.
+        """
         if self._child_grpc_pid is not None:
             self.grpc_pid, self._child_grpc_pid = self._child_grpc_pid, None
 

@@ -38,17 +38,25 @@ R = TypeVar("R", bound=Message)
 _HEADERS: Final = {"content-type": "application/proto", "sec-z4-client": "python"}
 _CODES: Final = {code.name.lower(): code for code in StatusCode} | {"canceled": StatusCode.CANCELLED}
 _PROBE_TIMEOUT_S: Final = 1.0
-"""The timeout of a probe in the first search of a call. It doubles with each further search."""
+"""The initial timeout for probing an address during a search for the leader, in seconds.
+
+It doubles each time that a call repeats the search.
+"""
 _SHORTCUT_TIMEOUT_S: Final = 0.25
 """The timeout for probing the leader's advertised address if another peer is already known to respond."""
 _WATCH_IDLE_S: Final = 15.0
 """The time without any data after which a watch reconnects."""
 _MAX_IDLE_CONNECTIONS: Final = 16
 _MAX_TIMEOUT_S: Final = 1_000_000.0
-"""The limit that keeps an infinite timeout within the range of sockets and of ``connect-timeout-ms``."""
+"""The maximum timeout, in seconds.
+
+Larger values would exceed the range of socket timeouts and of the ``connect-timeout-ms`` header.
+"""
 _UNSUPPORTED: Final = "UPGRADE_INCOMPLETE"
 _UNSUPPORTED_STATUSES: Final = (404, 415, 421)
-"""The responses of release 0.2.0 to an unknown call, to a binary message and to an unknown host name."""
+"""The HTTP statuses with which release 0.2.0 rejects an unknown RPC, a binary message and an unknown host
+name.
+"""
 
 
 class HttpUnsupported(Z4Error):
@@ -59,17 +67,20 @@ class HttpUnsupported(Z4Error):
 
 
 class _Pool:
-    """The sockets and the search state of one process."""
+    """The HTTP connections and the leader discovery state of one process."""
 
     def __init__(self, endpoints: Sequence[str], cluster_id: str = "") -> None:
         self.pid = os.getpid()
         self.lock = threading.RLock()
-        """Guards `discovery`. It is never held during I/O, so it need not be a lock that gevent patched."""
+        """The lock for `discovery`.
+
+        It is never held during I/O, so it is safe under gevent even if it is not monkey-patched.
+        """
         self.discovery = Discovery(endpoints)
         self.discovery.cluster_id = cluster_id
         self.current: str | None = None
         self.failed = ""
-        """The address that failed most recently, which a search probes last."""
+        """The address that failed most recently. A search for the leader tries this address last."""
         self.idle: dict[tuple[str | None, int], list[HTTPConnection]] = {}
         """The connections that can be reused, by `_pool_key`."""
         self.busy: set[HTTPConnection] = set()
@@ -77,7 +88,10 @@ class _Pool:
         """The fingerprint of the TLS files, and the context that was built from them."""
 
     def close_idle(self) -> None:
-        """Close the idle connections. This sends nothing if another process shares their sockets."""
+        """Close the idle connections.
+
+        A socket that another process shares after a fork stays connected there.
+        """
         idle, self.idle = self.idle, {}
         for connections in list(idle.values()):
             for connection in connections:
@@ -183,7 +197,7 @@ class HttpConnection:
                 raise retries.error()
 
     def _find_peers(self, retries: Retries) -> Iterator[str]:
-        """Yield the address for each attempt of a call until it times out, with a backoff in between."""
+        """Yield the address for each attempt of a call until its timeout, backing off in between."""
         pool, probe_timeout_s = self._pool, _PROBE_TIMEOUT_S
         while retries.remaining_s and not self._is_closed:
             try:
@@ -201,7 +215,11 @@ class HttpConnection:
             raise retries.error(Closed())
 
     def _check_current(self) -> str | None:
-        """Return the current address, unless its peer has disconnected and another may have its port."""
+        """Return the address in use, or None if the peer there has closed its connection.
+
+        After a disconnection, the address must be verified again, because another server may now use the
+        port.
+        """
         pool = self._pool
         endpoint = pool.current
         with suppress(KeyError, IndexError):
@@ -222,7 +240,7 @@ class HttpConnection:
                 pool.discovery.on_call_rejected(endpoint)
 
     def _search(self, retries: Retries, probe_timeout_s: float) -> str | None:
-        """Probe one address after another, and return the leader's or, failing that, another peer's.
+        """Probe the known addresses in turn. Return the leader's address if possible, or else another peer's.
 
         Returns:
             The address, or None if no peer of the cluster responded.
@@ -264,7 +282,11 @@ class HttpConnection:
         return choice
 
     def _probe(self, address: str, timeout_s: float) -> ProbeResult:
-        """Query the cluster at `address`. An advertised address receives the token only once verified."""
+        """Return the cluster ID and the cluster information that the peer at `address` reports.
+
+        If the address was advertised by a peer instead of being configured, the token is sent only after the
+        address has reported the expected cluster ID.
+        """
         discovery, info = self._pool.discovery, pb.ClusterInfo()
         identity = self._post(address, Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, timeout_s)
         if address in discovery.endpoints or identity.cluster_id == discovery.cluster_id:
@@ -352,7 +374,10 @@ class HttpConnection:
 
 
 class AdaptiveConnection(ClusterConnection):
-    """An asyncio connection that makes its unary calls over HTTP, in threads, if gRPC cannot run."""
+    """An asyncio connection that uses gRPC if possible.
+
+    If gRPC cannot run in this process, unary calls are sent over HTTP from threads.
+    """
 
     def __init__(self, endpoints: Sequence[str], access: Access) -> None:
         super().__init__(endpoints, access)
@@ -386,12 +411,15 @@ def has_cooperative_sockets() -> bool:
 
 
 def _pool_key(endpoint: str | None) -> tuple[str | None, int]:
-    """Return the key of the idle connections that the caller may use. gevent ties a socket to its thread."""
+    """Return the key under which idle connections to `endpoint` are pooled.
+
+    Under gevent, the key includes the thread ID, because a socket works only in the thread that created it.
+    """
     return endpoint, threading.get_native_id() if has_cooperative_sockets() else 0
 
 
 def _is_open(connection: HTTPConnection) -> bool:
-    """Return True if an idle connection has received neither data nor an end of file."""
+    """Return True if the server has neither closed an idle connection nor sent unexpected data on it."""
     try:
         if connection.sock is not None:
             connection.sock.settimeout(0)
@@ -402,7 +430,10 @@ def _is_open(connection: HTTPConnection) -> bool:
 
 
 def _decode_failure(path: str, reply: HTTPResponse) -> AttemptFailed:
-    """Convert an error response. If a proxy generated it, the request may have reached a peer."""
+    """Return the `AttemptFailed` exception for an HTTP error response.
+
+    If the error came from a proxy, the result records that the request may have reached a peer.
+    """
     body, status = reply.read(), f"HTTP status {reply.status} {reply.reason}"
     try:
         error = json.loads(body)

@@ -93,13 +93,13 @@ class AsyncKeys:
     """
 
     def __init__(self, connection: ClusterConnection, timeout_s: float, shard: str = "") -> None:
-        """Send calls through `connection` to the store `shard`, or to the default store if it is empty."""
+        """Create a client for the key-value store in `shard`. An empty name selects the default store."""
         self._connection = connection
         self._timeout_s = timeout_s
         self._shard = shard
 
     def in_shard(self, name: str) -> AsyncKeys:
-        """Return the calls for a separate key-value store.
+        """Return an object with the same methods that accesses the key-value store in another shard.
 
         Args:
             name: The name of a shard that was created with ``z4t shard create``.
@@ -370,7 +370,10 @@ class AsyncKeys:
             await asyncio.sleep(backoff_s)
 
     async def _find_peer(self, deadline_s: float | None) -> str:
-        """Wait for an address of the cluster until `deadline_s` on the loop's clock, or forever if None."""
+        """Return the address of a reachable peer.
+
+        Keep searching until the event loop time `deadline_s`, or indefinitely if it is None.
+        """
         try:
             async with asyncio.timeout_at(deadline_s):
                 while True:
@@ -401,9 +404,12 @@ class KeyLease:
         self._keys = keys
         self._ttl = ttl
         self._identity = "", 0
-        """The cluster ID and the lease's number. Both stay the same for as long as the lease lasts."""
+        """The cluster ID and the number that the cluster assigned to the lease.
+
+        A change in either means that the original lease has ended.
+        """
         self._sent_s = 0.0
-        """When the last confirmed renewal was sent, by `lease_clock_s`."""
+        """The time at which the last confirmed renewal was sent, measured by `lease_clock_s`."""
         self._renewal_task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
@@ -447,7 +453,7 @@ class KeyLease:
                 await asyncio.sleep(min(interval_s, _MAX_BACKOFF_S))
 
     async def _renew(self) -> None:
-        """Renew the lease once and move the deadline of `lost`.
+        """Renew the lease once, and postpone the time at which the `lost` event is set.
 
         Raises:
             Z4Error: The renewal was not confirmed.

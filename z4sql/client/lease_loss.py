@@ -10,13 +10,20 @@ from functools import partial
 from typing import Final, Literal
 
 SAFE_FRACTION: Final = 0.9
-"""The part of a lease that its holder relies on. The rest covers clock drift and the time to react."""
+"""The fraction of a lease's duration that its holder relies on.
+
+The remainder allows for clock drift and for the time that the holder needs to stop.
+"""
 _POLL_S: Final = 0.1
-"""Timers stop while the machine is suspended, and a deadline can move closer, so waiters check this often."""
+"""The interval at which `LeaseLoss.wait` checks the deadline, in seconds.
+
+A single timer is not enough, because timers stop while the machine is suspended and the deadline can move
+earlier.
+"""
 
 if sys.platform == "linux":
     lease_clock_s = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
-    """Return monotonic seconds that include the time for which the machine was suspended."""
+    """Return the time in seconds on a monotonic clock that keeps running while the machine is suspended."""
 elif sys.platform == "darwin":
     lease_clock_s = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
 else:
@@ -41,7 +48,10 @@ class LeaseLoss(asyncio.Event):
         self._session = session
 
     def remaining_s(self) -> float:
-        """Return the seconds until the deadline, which are negative once it has passed."""
+        """Return the number of seconds until the lease may expire.
+
+        The result is negative after that deadline.
+        """
         if self._session is None:
             return self.deadline_s - lease_clock_s()
         return min(self.deadline_s, self._session.deadline_s) - lease_clock_s()

@@ -446,7 +446,10 @@ def to_ms(duration: timedelta, field_name: str, limit_ms: int = _MAX_MS) -> int:
 
 
 def encode_limit(limit: int | EllipsisType | None, field_name: str) -> int | None:
-    """Return the field value of an integer limit, or None if it was omitted. The value -1 removes the limit.
+    """Return the value to send in a request for an integer limit argument.
+
+    An omitted argument (``...``) becomes None, which leaves the limit unchanged. None becomes -1, which
+    removes the limit.
 
     Raises:
         InvalidArgument: `limit` is negative.
@@ -522,7 +525,10 @@ def build_message(kind: type[M], names: Mapping[str, str] | None = None, **field
 
 
 def _check_field(name: str, field: FieldDescriptor, value: object) -> None:
-    """Raise `TypeError` or `InvalidArgument`, naming `name`, if `value` cannot be stored in `field`."""
+    """Raise `TypeError` or `InvalidArgument` if `value` cannot be stored in `field`.
+
+    The error message refers to the field as `name`.
+    """
     entry = field.message_type
     if entry is not None and entry.GetOptions().map_entry:
         if not isinstance(value, Mapping):

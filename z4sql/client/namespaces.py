@@ -40,7 +40,7 @@ class AsyncNamespaces:
     """The namespace calls of a client, available as ``client.namespaces``."""
 
     def __init__(self, connection: ClusterConnection, timeout_s: float) -> None:
-        """Send calls through `connection`, each with a timeout of `timeout_s`."""
+        """Create the namespace API on `connection`, with a timeout of `timeout_s` for each call."""
         self._connection = connection
         self._timeout_s = timeout_s
 
@@ -336,14 +336,18 @@ class AsyncNamespaces:
 
 
 def _encode_number(value: float | EllipsisType | None, name: str) -> float | None:
-    """Return the field value of a setting that cannot be removed, or None if it was omitted."""
+    """Return a numeric argument unchanged, or None if the argument was omitted (``...``).
+
+    Raises:
+        TypeError: `value` is None, which is not valid for the setting `name`.
+    """
     if value is None:
         raise TypeError(f"{name}: must be a number, got None; omit it to leave the setting unchanged")
     return None if value is ... else value
 
 
 def _encode_seconds(duration: timedelta | EllipsisType, name: str) -> int | None:
-    """Return `duration` in seconds, or None if it was omitted."""
+    """Return `duration` in whole seconds, or None if the argument was omitted (``...``)."""
     if duration is ...:
         return None
     seconds, fraction_ms = divmod(to_ms(duration, name), 1_000)
@@ -355,7 +359,11 @@ def _encode_seconds(duration: timedelta | EllipsisType, name: str) -> int | None
 def _encode_rate_limit(
     rate: float | str | EllipsisType | None, burst: int | EllipsisType | None, suffix: str = ""
 ) -> dict[str, Any]:
-    """Return the request fields for the given parts of a rate limit. The value 0 removes a part."""
+    """Return the request fields that set a rate limit and its burst size.
+
+    An omitted argument (``...``) produces no field. None is sent as 0, which removes the setting. `suffix` is
+    appended to the field names.
+    """
     fields = {}
     for name, value in ((f"rate_limit{suffix}", rate), (f"burst{suffix}", burst)):
         if value == "" or (isinstance(value, int | float) and not value > 0):

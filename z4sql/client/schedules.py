@@ -1,4 +1,4 @@
-"""Schedules as clients read them, and the calls that pause, resume, run or delete them."""
+"""The `Schedule` data class, and the client methods that read, pause, resume, run and delete schedules."""
 
 from __future__ import annotations
 

@@ -88,7 +88,7 @@ class HandlerSpan:
 
 @contextmanager
 def _suppress_errors() -> Iterator[None]:
-    """Log and suppress any exception, because samplers, processors, exporters and `__str__` are user code."""
+    """Log and suppress any exception from tracing, which runs user code such as samplers and exporters."""
     try:
         yield
     except BaseException as error:

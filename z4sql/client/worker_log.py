@@ -32,7 +32,10 @@ class _WorkerLog(logging.LoggerAdapter[logging.Logger]):
     def _reset(self) -> None:
         self._queue: deque[Callable[[], object]] = deque()
         self._changed = threading.Condition()
-        """Guards `_queue`. A standard queue would not work across threads once gevent has patched it."""
+        """The lock for `_queue`.
+
+        `queue.Queue` is not used, because it fails across threads once gevent has patched it.
+        """
         self._is_started = False
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:

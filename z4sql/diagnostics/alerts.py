@@ -11,26 +11,36 @@ from typing import Final
 from z4sql.times import format_duration, format_timestamp
 
 MIN_OVERDUE_TIME: Final = timedelta(seconds=60)
-"""Time by which a task must be overdue to trigger an alert. Newer ones are about to be delivered."""
+"""How long a task must be overdue to trigger an alert. A shorter delay is considered normal."""
 MIN_FAILING_TASKS: Final = 10
-"""Minimum number of tasks with the same error, retrying or dead in the last hour, for an alert."""
+"""The minimum number of tasks that must share an error to trigger an alert.
+
+It applies to tasks that are being retried and to tasks that became dead in the last hour.
+"""
 _CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=14)
 _MAX_CLOCK_SKEW: Final = timedelta(seconds=1)
-"""Minimum clock skew, in either direction, that triggers an alert.
+"""The clock skew of a peer, in either direction, at which an alert is triggered.
 
-Tasks use the median of all clocks. Only SQL's `NOW()` uses a single peer's clock, so less skew is harmless.
+A smaller skew is harmless, because tasks are scheduled by the median of all peers' clocks. Only the SQL
+function `NOW()` uses a single peer's clock.
 """
 _MIN_SEARCH_LENGTH: Final = 3
-"""Minimum length of the substring used to search for similar errors. Shorter ones match too much."""
+"""The minimum length of the substring that is used to search for similar errors.
+
+A shorter substring would match unrelated errors.
+"""
 _ATTEMPTS_DIVISOR: Final = 5
-"""Divisor for the alert threshold: failing tasks must reach one fifth of the recent attempts."""
+"""An error triggers an alert only if the number of failing tasks is at least the number of recent attempts
+divided by this value.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class Alert:
     """An alert for the operator.
 
-    `about` is the subject, and `text` completes the sentence. Timestamps in it use `format_timestamp`.
+    The message consists of `about`, which names the affected object such as a namespace, followed by `text`,
+    such as "has overdue tasks". Timestamps in `text` are formatted with `format_timestamp`.
     """
 
     kind: str
@@ -117,13 +127,15 @@ class PeerHealth:
     disk_low: bool = False
     certificate_expires_at: datetime | None = None
     clock_ahead: timedelta = timedelta(0)
-    """The offset of the peer's clock from cluster time. It is positive if the peer is ahead."""
+    """The offset of the peer's clock from cluster time. It is positive if the peer's clock is ahead."""
     faults: Sequence[str] = ()
     """Descriptions of the faults that were injected into the peer."""
     disk_error: str = ""
-    """The reason for `disk_low`, if it is something other than the number of free bytes."""
+    """The disk error that caused `disk_low` to be set. It is empty if the cause is only a lack of free
+    space.
+    """
     state_damage: str = ""
-    """The damaged shards and the first error. Empty if its state is intact."""
+    """A description of the peer's damaged shards and the first error. It is empty if no shard is damaged."""
 
 
 def _quote_phrase(text: str) -> str:
@@ -188,21 +200,25 @@ def check_blocked_lanes(lanes: Iterable[BlockedLane]) -> list[Alert]:
 
 
 def create_long_attempt_alert(namespace: str, consumer: str, age: timedelta) -> Alert:
-    """Return the alert for an attempt that has run unusually long, and may hang."""
+    """Return the alert for an attempt that has been running unusually long and may be stuck."""
     text = f"has a task that has been running for {format_duration(age)} on {consumer}. It may need a timeout"
     search = {"ns": _join_namespaces([namespace]), "from": "-30d", "to": "+0s", "state": "leased"}
     return Alert("late", namespace, text, 1, [namespace], search=search)
 
 
 def create_late_schedule_alert(namespace: str, name: str, lateness: timedelta, error: str) -> Alert:
-    """Return the alert for a late schedule. `error` is empty if the schedule only has a backlog."""
+    """Return the alert for a schedule that is behind in creating its tasks.
+
+    `error` is the reason why the schedule cannot create tasks. It is empty if the schedule is only catching
+    up.
+    """
     text = f"has a late schedule: {name!r} is {format_duration(lateness)} behind"
     search = {"ns": _join_namespaces([namespace]), "from": "-6h", "to": "+0s"}
     return Alert("late", namespace, text, 0, [namespace], error, search)
 
 
 def create_skipping_schedule_alert(namespace: str, name: str, cause: str, count: int, task_id: str) -> Alert:
-    """Return the alert for a schedule whose last `count` skipped occurrences had the same cause."""
+    """Return the alert for a schedule that has skipped `count` runs for the reason `cause`."""
     skipped = f"skipped {count:,} {'run' if count == 1 else 'runs'}"
     detail = {
         "running": f"{skipped} while task {task_id} was still running",

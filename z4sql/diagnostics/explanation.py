@@ -15,7 +15,10 @@ _LATE_THRESHOLD: Final = timedelta(seconds=1)
 
 
 class Explanation(NamedTuple):
-    """Sentences that explain a task's state, conclusion first. Timestamps use `format_timestamp`."""
+    """An explanation of a task's state, as sentences that start with the conclusion.
+
+    Timestamps in the sentences are formatted with `format_timestamp`.
+    """
 
     lines: list[str]
     remedy: str = ""
@@ -131,7 +134,10 @@ def _explain_paused(namespace: Namespace, now: datetime) -> str:
 
 
 def _explain_last_failure(task: Task, namespace: Namespace | None, now: datetime) -> list[str]:
-    """Return a sentence on why the task's latest attempt failed, or an empty list if it has had none."""
+    """Return the sentences that explain why the task's latest attempt failed.
+
+    The list is empty if the task has never been attempted.
+    """
     if not task.attempts:
         return []
     of_max = f" of at most {namespace.max_attempts}" if namespace is not None else ""

@@ -1,4 +1,4 @@
-"""A test clock that two processes share, and that one of them can advance."""
+"""An adjustable clock that a test process shares with the peer process under test."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ _STOP_TIMEOUT_S: Final = 10.0
 class ClusterFailed(Exception):
     """A peer failed to start or exited unexpectedly.
 
-    The message includes the cause, its log or the log's path.
+    The message includes the cause, the peer's log or the path of that log.
     """
 
 
@@ -190,7 +190,7 @@ class TestCluster:
             self._log = None
 
     def _on_advance(self) -> None:
-        """Send an empty update for each namespace, which makes the leader check for due tasks immediately."""
+        """Make the leader check for due tasks immediately, by sending an empty update to each namespace."""
         if self._process is None:
             return
         for namespace in self.client.namespaces.list():

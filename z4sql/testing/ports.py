@@ -75,7 +75,11 @@ def _read_ephemeral_range() -> range:
 
 
 def _choose_candidates(ephemeral: range) -> range:
-    """Return the ports below the ephemeral range, or else above it. If both are too few, ignore the range."""
+    """Return the range of ports from which to choose, avoiding the kernel's ephemeral range if possible.
+
+    The ports below the ephemeral range are preferred to those above it. If neither range is large enough, the
+    result includes the ephemeral ports.
+    """
     below, above = range(_MIN_PORT, ephemeral.start), range(max(_MIN_PORT, ephemeral.stop), 1 << 16)
     return next(
         (ports for ports in (below, above) if len(ports) >= _MIN_CANDIDATES), range(_MIN_PORT, 1 << 16)
@@ -84,13 +88,16 @@ def _choose_candidates(ephemeral: range) -> range:
 
 @cache
 def _open_lock_file(_process: int) -> int:
-    """Open the lock file, which has one byte per port. Closing it would release all locks."""
+    """Return the descriptor of the file whose byte locks reserve ports.
+
+    The file must stay open, because closing it would release all of this process's reservations.
+    """
     path = Path(tempfile.gettempdir(), f"z4-test-ports-{os.getuid()}")
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
 
 
 def lock_port(port: int) -> bool:
-    """Reserve `port` against other processes that use this module. Return False if one of them holds it."""
+    """Reserve `port` for this process. Return False if another process has already reserved it."""
     file = _open_lock_file(os.getpid())
     try:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)

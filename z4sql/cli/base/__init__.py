@@ -1,4 +1,4 @@
 """Argument parsing, connections, error reporting and output formatting that all commands share.
 
-It imports none of the other subpackages of `z4sql.cli`.
+This package imports none of the other subpackages of `z4sql.cli`.
 """

@@ -11,7 +11,7 @@ SHELLS = ("bash", "zsh", "fish")
 
 
 def add(commands: Commands) -> None:
-    """Register ``completion``."""
+    """Register the ``completion`` command."""
     parser = add_command(
         commands,
         "completion",
@@ -28,7 +28,7 @@ class Completion:
 
     path: tuple[str, ...]
     commands: tuple[tuple[str, str], ...]
-    """The name and help text of each subcommand or positional choice."""
+    """The name and help text of each subcommand, or of each allowed value of a positional argument."""
     flags: tuple[tuple[str, str, bool], ...]
     """The name and help text of each flag, and whether it takes a value."""
 

@@ -36,7 +36,7 @@ RESPONSE_TIMEOUT_S: Final = 3.0
 _PROBE_TIMEOUT_S: Final = 1.0
 _RETRY_INTERVAL_S: Final = 0.2
 _ELECTION_WAIT_S: Final = 2.0
-"""Default time to wait for the election of a new leader."""
+"""Default time to wait for the election of a new leader, in seconds."""
 _MAX_CLOCK_SKEW: Final = timedelta(seconds=5)
 _MAX_PORT: Final = 65_535
 _CERTIFICATE_ERROR_PREFIX: Final = "CERTIFICATE_VERIFY_FAILED: "
@@ -50,7 +50,7 @@ _report_once = cache(report)
 def connect(
     options: argparse.Namespace, *, needs_leader: bool = False, shard: str = TASK_SHARD
 ) -> Iterator[Client]:
-    """Open a client for the cluster. The arguments and errors are those of `order_endpoints`."""
+    """Open a client for the cluster. See `order_endpoints` for the arguments and errors."""
     # Skip the endpoints that just timed out, or the client would wait for them again.
     found = [
         one
@@ -170,13 +170,14 @@ def _is_leaderless(info: pb.ClusterInfo, shard: str) -> bool:
 
 
 def probe_endpoints(options: argparse.Namespace) -> tuple[str, pb.ClusterInfo | None]:
-    """Query all endpoints, and choose the best one according to `_rank`.
+    """Query all endpoints, and choose the best one, preferring a peer that knows the leader.
 
-    The first call waits for all endpoints, checks that they belong to one cluster, and stores its ID in
-    `options.cluster_id`. Later calls accept only that cluster.
+    The first call waits for all endpoints, checks that they belong to one cluster, and stores the cluster's
+    ID in `options.cluster_id`. Later calls accept only that cluster.
 
     Returns:
-        The endpoint and its view of the cluster. The view is None if the user may not read it.
+        The endpoint and the cluster information that it reported. The information is None if the user may not
+        read it.
 
     Raises:
         CommandError: No endpoint responds, or the endpoints belong to different clusters.
@@ -212,17 +213,21 @@ def probe_endpoints(options: argparse.Namespace) -> tuple[str, pb.ClusterInfo | 
 
 
 def _rank(info: pb.ClusterInfo | None) -> tuple[bool, bool, int]:
-    """Prefer a peer that knows a leader, then the leader itself, then the peer that knows more members."""
+    """Return a sort key for choosing the peer to connect to, given the cluster information that it reported.
+
+    A peer that knows a leader ranks highest. Ties go to the leader itself, and then to the peer that knows
+    the most members.
+    """
     if info is None:
         return False, False, 0
     return bool(info.leader_address), info.leader_id == info.server_id, len(info.members)
 
 
 def _pin_cluster(options: argparse.Namespace, views: Mapping[str, pb.ClusterInfo | None]) -> None:
-    """Store the ID of the endpoints' cluster in `options`.
+    """Store the endpoints' cluster ID in `options`, so that later calls accept only that cluster.
 
     Raises:
-        CommandError: The endpoints belong to different clusters, or no longer to the stored one.
+        CommandError: The endpoints belong to different clusters, or their cluster has changed.
     """
     from z4sql.client.discovery import check_one_cluster
     from z4sql.client.errors import ClusterMismatch
@@ -300,7 +305,10 @@ def call_each(
 
 
 def _check_own_certificate(options: argparse.Namespace) -> Iterator[str]:
-    """Yield the defect of the client certificate, if any, because a peer rejects it without a reason."""
+    """Yield a message if the client certificate is expired or not yet valid.
+
+    A peer rejects such a certificate without reporting why, so the client has to check it.
+    """
     if options.certificate_file:
         from h2rpc.certificates import describe_validity_problem
 

@@ -107,7 +107,7 @@ def task_row(task: Task, now: datetime) -> tuple[str, ...]:
 
 
 def _format_due_time(task: Task, now: datetime) -> str:
-    """Format the delivery time relative to `now`, or the next attempt's time if the task waits for that."""
+    """Format a task's due time relative to `now`. For a retry, format the time of the next attempt."""
     due_at = task.next_attempt_at
     if task.state != "scheduled" or due_at is None or due_at == task.deliver_at:
         return format_relative(task.deliver_at, now)

@@ -71,7 +71,7 @@ class Parser(argparse.ArgumentParser):
 
 
 class PrintVersion(argparse.Action):
-    """The action of ``--version``."""
+    """The argparse action that prints the version for ``--version``."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
         print(f"{parser.prog} {RELEASE}")
@@ -263,7 +263,7 @@ def _parse_states(text: str) -> tuple[str, ...]:
 
 
 def read_namespace(options: argparse.Namespace, given: str | None = None) -> str:
-    """Return the positional namespace `given`, or else the value of ``-ns``.
+    """Return the namespace from the positional argument `given`, or else from the ``-ns`` flag.
 
     Raises:
         CommandError: The command line has no namespace.

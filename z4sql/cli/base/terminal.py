@@ -1,4 +1,4 @@
-"""Prevents stored data, such as a payload or an error text, from sending commands to the user's terminal."""
+"""Escapes control characters in output, so that stored data cannot send commands to the user's terminal."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e
 
 
 def escape_controls(text: str) -> str:
-    """Replace control characters with escapes such as `\\u001b`. JSON text keeps its meaning."""
+    r"""Replace control characters with escapes such as `\u001b`, which are also valid in JSON strings."""
     return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
@@ -53,10 +53,13 @@ def escaped_output() -> Iterator[None]:
 
 
 def unescaped_stdout() -> TextIO:
-    """Return stdout for a command that draws with control sequences and escapes its data itself."""
+    """Return stdout without escaping, for commands that print terminal control sequences.
+
+    The caller must escape any stored data that it prints.
+    """
     return getattr(sys.stdout, "unescaped", sys.stdout)
 
 
 def data_stdout() -> BinaryIO:
-    """Return stdout for stored bytes. They are escaped for a terminal, and unchanged for a file or a pipe."""
+    """Return a binary stdout for payloads and values. It escapes control characters only on a terminal."""
     return cast("BinaryIO", _EscapingBytes()) if sys.stdout.isatty() else sys.stdout.buffer

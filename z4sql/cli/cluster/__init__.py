@@ -1,4 +1,4 @@
 """Commands that inspect and administer a cluster: members, shards, keys and backups.
 
-It may import `z4sql.cli.base`.
+Of the other `z4sql.cli` subpackages, this package may import only `z4sql.cli.base`.
 """

@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 
 
 _MAX_ATTEMPTS: Final = 5
-"""Maximum number of backup attempts. A peer may be stopping or still receiving its state."""
+"""Maximum number of attempts to download a backup.
+
+An attempt can fail because the peer is stopping or is still receiving a snapshot.
+"""
 _RETRY_INTERVAL_S: Final = 1.0
 
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _TIMEOUT_S = 60.0
 _RETRY_PERIOD_S = 3.0
-"""Time during which `call_admin` retries after a peer becomes unavailable, in seconds."""
+"""How long `call_admin` keeps retrying after a peer becomes unavailable, in seconds."""
 
 
 def add(commands: Commands) -> None:
@@ -292,7 +292,7 @@ def call_admin(
 
 @dataclass(slots=True, frozen=True)
 class _Peer:
-    """An address, and the cluster that must respond there. An empty `cluster_id` accepts any cluster."""
+    """A peer's address and the ID of the cluster that it must belong to. An empty ID accepts any cluster."""
 
     address: str
     cluster_id: str
@@ -327,7 +327,10 @@ class MemberState:
     shard: str = ""
     """The name of the shard, or "" for the task shard."""
     absent: frozenset[str] = frozenset()
-    """Shards that are placed only on other members, so that this member is not expected to have them."""
+    """The shards that are assigned only to other members.
+
+    This member is not expected to have replicas of them.
+    """
 
 
 def check(target: str, timeout_s: float, access: Access | None = None) -> int:
@@ -456,7 +459,7 @@ def _fetch_all_states(target: str, deadline: float, access: Access) -> list[Memb
 
 
 def _verify_and_fetch_states(member: str, peer: _Peer, request: bytes, deadline: float) -> list[MemberState]:
-    """Verify that the member's advertised address leads to its cluster, then request its state hashes."""
+    """Return a member's state hashes, after checking that its address belongs to the expected cluster."""
     if not peer.address:
         return [MemberState(member, problem=f"{member} has not registered its address")]
     timeout_s = max(0.1, min(RESPONSE_TIMEOUT_S, deadline - time.monotonic()))

@@ -127,7 +127,9 @@ def _voters(options: argparse.Namespace) -> None:
 
 
 def submit_placement_change(options: argparse.Namespace, rpc: Rpc, request: Message) -> None:
-    """Send an idempotent change of the desired placement, retrying across leader changes.
+    """Send a request that changes where voters or replicas are placed, retrying across leader changes.
+
+    The request must be idempotent.
 
     Raises:
         CommandError: If there is no leader, or the change was not confirmed before the timeout.
@@ -158,7 +160,7 @@ def submit_placement_change(options: argparse.Namespace, rpc: Rpc, request: Mess
 
 
 def _wait_for_plan(options: argparse.Namespace) -> pb.Plan:
-    """Poll the plan until it has no pending steps or the wait times out, and return the latest plan.
+    """Return the cluster's placement plan once it has no pending steps, or when the wait times out.
 
     A leader change during the wait is tolerated.
     """
@@ -177,7 +179,7 @@ def _wait_for_plan(options: argparse.Namespace) -> pb.Plan:
 
 
 def fetch_plan(options: argparse.Namespace) -> pb.Plan:
-    """Fetch the cluster's placement plan, which lists its next steps and their obstacles."""
+    """Fetch the cluster's pending changes to voters and replicas, and the reasons why any are blocked."""
     from z4sql.proto import z4_pb2 as pb
 
     plan = pb.Plan()

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _PLACEMENT_TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.1
 _PROPAGATION_S: Final = 2.0
-"""Time allowed for a shard's placement to propagate to all peers, in seconds."""
+"""How long to wait for all peers to learn where a shard's replicas are, in seconds."""
 _ANY: Final = "any"
 
 

@@ -131,7 +131,10 @@ def _fetch_cluster_info(options: argparse.Namespace, client: Client) -> pb.Clust
 
 
 def _fetch_leader_view(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.ClusterInfo:
-    """Request the leader's view through an endpoint. If the leader fails, return `info` without a leader."""
+    """Return the cluster information as reported by the leader.
+
+    If the leader cannot be reached, return `info`, changed to show that there is no leader.
+    """
     import grpc
 
     from z4sql.proto import z4_pb2 as pb
@@ -285,7 +288,10 @@ def _format_role(info: pb.ClusterInfo, member: pb.Server) -> str:
 
 
 def _is_known(info: pb.ClusterInfo, member: pb.Server) -> bool:
-    """Return True if `info` has the member's current state. Without a leader, a peer knows only its own."""
+    """Return True if `info` contains the current state of `member`.
+
+    When there is no leader, the responding peer knows only its own state.
+    """
     return bool(info.leader_id) or member.id == info.server_id
 
 

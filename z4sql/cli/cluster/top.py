@@ -31,7 +31,7 @@ _REFRESH_INTERVAL_S: Final = 5.0
 _RETRY_S: Final = 0.5
 _CONNECT_TIMEOUT_S: Final = 2.0
 _READY_TIMEOUT_S: Final = 30.0
-"""Time to wait for a reachable peer that has no overview yet, in seconds."""
+"""How long to wait for a reachable peer to compute its first overview, in seconds."""
 _CHART_ROWS: Final = 6
 _MAX_NAME_LENGTH: Final = 40
 _TIMESTAMP: Final = re.compile(r"\d{4}-\d\d-\d\dT[0-9:.]+Z")
@@ -44,7 +44,7 @@ Overview = Mapping[str, Any]
 
 
 class _OverviewNotReady(CommandError):
-    """A peer was reached, but its SQL process is starting, or it is busy."""
+    """A peer cannot return the overview yet because it is busy or its SQL process is still starting."""
 
 
 def add(commands: Commands) -> None:

@@ -14,7 +14,9 @@ from z4sql.cli.dev.demo_flights import flight, flight_rows
 from z4sql.client import Client, Dead, NewTask, Task, Worker
 
 _WEEK: Final = range(1, 8)
-"""Days of July whose flights are replayed together, which gives a departure every few seconds."""
+"""The days of July whose flights the demo replays simultaneously, so that a flight departs every few
+seconds.
+"""
 _FIRST_HOUR: Final = 8
 _DAY_OFFSET: Final = timedelta(minutes=67)
 _TRAFFIC_WINDOW: Final = timedelta(hours=8)

@@ -67,7 +67,7 @@ def _serve(directory: Path, *, is_temporary: bool) -> int:
 
 
 def _choose_ports() -> PeerPorts:
-    """Return the usual ports, with a free port in place of each one that is taken."""
+    """Return the default ports, replacing any that is in use with a free port."""
     (usual,) = default_ports(1)
     if not (taken := reserve_ports([usual])):
         return usual
@@ -91,7 +91,7 @@ def _print_when_ready(ports: PeerPorts, banner: str) -> None:
 
 @contextmanager
 def _redirect_stderr(log: Path) -> Iterator[None]:
-    """Append standard error to `log`, including that of the SQL process."""
+    """Redirect the standard error of this process and its SQL child process to the file `log`."""
     with log.open("ab") as file, os.fdopen(os.dup(2), "wb") as original:
         os.dup2(file.fileno(), 2)
         try:

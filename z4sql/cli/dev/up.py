@@ -42,7 +42,7 @@ _DIRECT_OPENER: Final = build_opener(ProxyHandler({}))
 """A URL opener that ignores proxy environment variables, because a proxy cannot reach loopback."""
 _PROBE_TIMEOUT_S: Final = 1.0
 _QUIET_STARTUP_S: Final = 10.0
-"""Startup time after which the reasons for the delay are printed, in seconds."""
+"""How long the cluster may take to start before ``z4 up`` prints what it is waiting for, in seconds."""
 _RESTART_DELAY_S: Final = 1.0
 """Delay before restarting a peer that has exited, in seconds."""
 
@@ -53,7 +53,10 @@ class FileError(Exception):
 
 @dataclass(slots=True, frozen=True)
 class PeerPlan:
-    """One peer's configuration. `line` locates it in the file, and `settings` holds unparsed values."""
+    """One peer's configuration from the cluster file.
+
+    `line` is the line number of the peer's entry, and `settings` holds the unparsed values of its settings.
+    """
 
     line: int
     ports: PeerPorts

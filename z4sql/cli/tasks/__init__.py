@@ -1,4 +1,4 @@
 """Commands that work with tasks, namespaces, quotas, schedules and archives.
 
-It may import `z4sql.cli.base`.
+Of the other `z4sql.cli` subpackages, this package may import only `z4sql.cli.base`.
 """

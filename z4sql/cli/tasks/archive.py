@@ -109,9 +109,13 @@ async def _run(options: argparse.Namespace) -> int:
 
 
 async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: asyncio.Event) -> int:
-    """Run one round, in which the namespaces take turns, and return the exit code of the first failure.
+    """Archive the finished tasks of each namespace, in round-robin order.
 
-    A namespace that fails is reported and skipped. A backlog is left to the next round once that is due.
+    A namespace that fails is reported and skipped. If the next periodic run becomes due first, the remaining
+    tasks are left for that run.
+
+    Returns:
+        The exit code of the first failure, or 0 if there was none.
 
     Raises:
         Z4Error: The namespaces cannot be listed.
@@ -136,9 +140,9 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
 
 
 async def _archive_periodically(options: argparse.Namespace, connection: ClusterConnection) -> None:
-    """Archive periodically until SIGTERM or SIGINT, retrying failures in the next round.
+    """Archive finished tasks periodically until the process receives SIGTERM or SIGINT.
 
-    Each round reloads the object store's credentials.
+    Each run reloads the object store's credentials and retries the namespaces that failed.
     """
     from z4sql.archive.archiver import ArchiveError, Archiver, Destination
     from z4sql.client import Z4Error

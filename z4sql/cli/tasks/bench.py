@@ -28,7 +28,7 @@ QUANTILES: Final = (0.5, 0.9, 0.99, 0.999, 1.0)
 
 
 def add(commands: Commands) -> None:
-    """Register ``bench``."""
+    """Register the ``bench`` command."""
     parser = add_command(
         commands,
         "bench",
@@ -144,7 +144,7 @@ async def _measure(options: argparse.Namespace, client: AsyncClient, namespace: 
 
 
 class _BenchConsumer:
-    """A consumer that acknowledges tasks and records their lateness until it has seen `count` of them."""
+    """A consumer that acknowledges `count` tasks and records how late each one was delivered."""
 
     def __init__(self, client: AsyncClient, namespace: str, count: int) -> None:
         self.seen: set[str] = set()

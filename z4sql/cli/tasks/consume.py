@@ -31,7 +31,7 @@ _POLL_S = 1.0
 
 
 def add(commands: Commands) -> None:
-    """Register ``consume``."""
+    """Register the ``consume`` command."""
     parser = add_command(
         commands,
         "consume",
@@ -155,7 +155,7 @@ async def _run(options: argparse.Namespace, namespaces: list[str], endpoints: li
 async def _handle_deliveries(
     options: argparse.Namespace, namespaces: list[str], client: AsyncClient, stopping: asyncio.Event
 ) -> None:
-    """Handle deliveries concurrently. The consumer's credit limits how many are in progress."""
+    """Receive tasks and handle them concurrently, up to the consumer's prefetch limit."""
     import asyncio
 
     from z4sql.cli.tasks.programs import Programs
@@ -212,7 +212,7 @@ async def _handle_deliveries(
 
 
 async def _warn_if_new_namespace(client: AsyncClient, namespace: str) -> None:
-    """Warn if the namespace does not exist, because a misspelled name would wait indefinitely."""
+    """Warn if the namespace does not exist, because the command would wait forever on a misspelled name."""
     from z4sql.client import NotFound, Z4Error
 
     if namespace.endswith("*"):
@@ -229,7 +229,7 @@ async def _warn_if_new_namespace(client: AsyncClient, namespace: str) -> None:
 def _is_stdout_closed() -> bool:
     """Return True if standard output is a pipe whose reader has closed it.
 
-    Every program would then fail and use up one of its task's attempts.
+    In that case, every ``--exec`` program that writes output would fail and waste an attempt of its task.
     """
     import select
 

@@ -30,7 +30,10 @@ _CSV_COLUMNS: Final = (
 )
 """The CSV columns, which are the keys that `task_json` produces."""
 _FORMULA: Final = re.compile(r"[\t\r\n]|\s*[=+@]|\s*-(?!\d*\.?\d+\Z)", re.ASCII)
-"""The start of a cell that a spreadsheet would evaluate. The console's CSV download uses the same rule."""
+"""Matches the start of a CSV cell that a spreadsheet would evaluate as a formula.
+
+The console's CSV download uses the same rule.
+"""
 
 
 class TaskWriter(Protocol):
@@ -43,7 +46,7 @@ class TaskWriter(Protocol):
 
 
 def add(commands: Commands) -> None:
-    """Register ``export``."""
+    """Register the ``export`` command."""
     parser = add_command(
         commands,
         "export",

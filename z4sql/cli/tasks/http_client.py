@@ -24,7 +24,7 @@ _MAX_REDIRECTS: Final = 5
 
 
 class Response(NamedTuple):
-    """An HTTP response. `body` is decompressed, and `is_complete` is False if it is only the beginning."""
+    """An HTTP response with a decompressed `body`. `is_complete` is False if the body was truncated."""
 
     status: int
     headers: Mapping[str, str]
@@ -47,12 +47,14 @@ class HttpClient:
         logging.getLogger("urllib3").setLevel(logging.ERROR)
         self._url, self._headers = _split_credentials(options.to, "authorization")
         self.credentials = list(self._headers.values())
-        """The encoded credentials of the URL, if it has any."""
+        """The ``Authorization`` header value built from the URL's user name and password, or an empty
+        list.
+        """
         self._headers |= {"user-agent": f"z4-push/{RELEASE}", "accept-encoding": "gzip, deflate"}
         self._timeout_s = options.request_timeout.total_seconds()
         proxy = _find_proxy(self._url)
         self.redactor = Redactor([options.to, proxy], hide_paths=True)
-        """Hides the credentials of the URL and of the proxy."""
+        """The redactor that removes the credentials of the URL and of the proxy from error messages."""
         settings = {"maxsize": options.concurrency, "retries": False, "ssl_context": _load_tls(options)}
         try:
             proxy, proxy_headers = _split_credentials(proxy, "proxy-authorization")
@@ -98,7 +100,11 @@ class HttpClient:
 
 
 def _read_response(raw: urllib3.BaseHTTPResponse, max_bytes: int, deadline_s: float) -> Response:
-    """Read a response. A large, slow or corrupt body is no error, because the status decides the outcome."""
+    """Return an HTTP response with at most `max_bytes` of its body.
+
+    A body that is too large, too slow or corrupt is marked as incomplete instead of raising an error, because
+    only the status code determines the outcome of the task.
+    """
     body, is_complete = b"", False
     with suppress(HTTPError):
         while not is_complete and len(body) <= max_bytes and time.monotonic() < deadline_s:
@@ -111,7 +117,10 @@ def _read_response(raw: urllib3.BaseHTTPResponse, max_bytes: int, deadline_s: fl
 
 
 def _split_credentials(url: str, header: str) -> tuple[str, dict[str, str]]:
-    """Return `url` without its user name and password, and the header that carries them instead, if any."""
+    """Return `url` without its user name and password, and a Basic authentication header for them.
+
+    The header is named `header`. If the URL has no user name, the dictionary is empty.
+    """
     parts = urlsplit(url)
     if parts.username is None:
         return url, {}

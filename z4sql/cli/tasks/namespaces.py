@@ -424,7 +424,7 @@ def _change(options: argparse.Namespace, client: Client, change: Callable[[str],
 
 @contextmanager
 def _warn_if_created(client: Client, name: str) -> Iterator[None]:
-    """Warn after the block if the namespace did not exist before it, because the name may be misspelled."""
+    """Warn if the enclosed code creates the namespace `name`, because the name may be misspelled."""
     from z4sql.client import NotFound
 
     is_known = True

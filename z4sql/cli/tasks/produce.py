@@ -69,7 +69,7 @@ _OUTPUT_ONLY_FIELDS: Final = frozenset(
 
 
 def add(commands: Commands) -> None:
-    """Register ``produce``."""
+    """Register the ``produce`` command."""
     parser = add_command(
         commands,
         "produce",
@@ -252,7 +252,10 @@ class _Producer:
         self._namespace = options.namespace or options.queue
         self._created = 0
         self._too_late = 0
-        """Number of tasks that expire before delivery. They are valid, because validation uses no clock."""
+        """The number of tasks that will expire before they can be delivered.
+
+        The server accepts such tasks, because its validation does not depend on the current time.
+        """
         self.failed = 0
 
     async def run(self, file: IO[bytes], endpoints: list[str]) -> None:

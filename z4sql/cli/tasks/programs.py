@@ -21,12 +21,15 @@ _KILL_AFTER_S: Final = 2.0
 _MAX_THREADS: Final = 10_000
 _POLL_INTERVAL_S: Final = 0.1
 _STDERR_GRACE_S: Final = 0.2
-"""Time to wait for a program's last stderr output if its children outlive it, in seconds."""
+"""How long to keep reading a program's stderr after it exits, in seconds.
+
+The program's subprocesses may keep the pipe open.
+"""
 _LAST_LINE_BYTES: Final = 1_000
 
 
 class _ProgramRun(NamedTuple):
-    """A running program, which is stopped as soon as its lease may have expired."""
+    """A running ``--exec`` program, which is stopped as soon as its task's lease may have expired."""
 
     task: asyncio.Task[tuple[int, str]]
 
@@ -52,8 +55,9 @@ class Programs:
         """Threads that write to stderr, so that a full pipe cannot block lease renewals."""
 
     async def handle(self, delivery: Delivery) -> None:
-        """Run the command for one task, renewing its lease, and settle the task according to the exit
-        code.
+        """Run the command for one task, and report the task's outcome according to the exit code.
+
+        The task's lease is renewed while the command runs.
         """
         if delivery.revocation:
             await delivery.release()

@@ -1,4 +1,4 @@
-"""``z4 push``: posts each due task to an HTTP endpoint, and settles it according to the response.
+"""``z4 push``: posts each due task to an HTTP endpoint, and acks or fails the task based on the response.
 
 Requests are signed as the Standard Webhooks specification describes in "Webhook headers (sending metadata to
 consumers)" and "Signature scheme".
@@ -42,9 +42,15 @@ _DEFAULT_REQUEST_TIMEOUT: Final = timedelta(seconds=30)
 _MAX_METADATA_BYTES: Final = 4096
 """Maximum size of the metadata header, in bytes. Many servers reject more than 8 KiB of headers."""
 _MAX_WAIT_S: Final = 1.0
-"""The longest that a task waits for the throttle before it is snoozed, so that shutdown stays prompt."""
+"""How long a task may wait while requests are throttled, in seconds.
+
+After that the task is snoozed, so that it cannot delay a shutdown.
+"""
 _MIN_TOKEN_LENGTH: Final = 6
-"""A shorter header value is not hidden in errors, because it may occur anywhere by chance."""
+"""The minimum length of a header value that is redacted from error messages.
+
+A shorter value could match unrelated text.
+"""
 _HEADER: Final = re.compile(r"([\w!#$%&'*+.^`|~-]+):([\t -~]*)", re.ASCII)
 _MAX_ERROR_LENGTH: Final = 200
 
@@ -199,7 +205,11 @@ class Endpoint:
             _report(f"{reason}; pausing for {self._throttle.delay_s:.0f} s")
 
     def _describe(self, response: Response, given: Mapping[str, str]) -> str:
-        """Return the error for a response, without the credentials or `given` headers that it may echo."""
+        """Return the error message for a failed HTTP response.
+
+        Credentials and the values of the request headers `given` are redacted, in case the response echoes
+        them.
+        """
         text = response.body.decode(errors="replace")
         if 300 <= response.status < 400:
             # The target may be relative, and may be signed with other secrets.
@@ -326,8 +336,10 @@ def load_secrets(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
 def _watch(file: Path, parse: Callable[[Sequence[str], str], T], noun: str) -> Callable[[], T]:
     """Return a function that provides the parsed lines of `file`, and reloads them when the file changes.
 
+    If a later reload fails, the function keeps returning the last valid content.
+
     Raises:
-        CommandError: If the file is unreadable or invalid now. Later errors leave the last content in use.
+        CommandError: If the file is unreadable or invalid when it is first loaded.
     """
     fingerprint, latest = _fingerprint(file), parse(_read_lines(file), str(file))
 

@@ -148,7 +148,7 @@ def _parse_date(text: str) -> date:
 
 
 def _read_reference(options: argparse.Namespace) -> tuple[str, str]:
-    """Return the namespace and schedule name from the arguments. ``-ns`` replaces the first argument."""
+    """Return the namespace and schedule name from the command line. The namespace may come from ``-ns``."""
     given = list(options.references)
     namespace = read_namespace(options, None if options.namespace or not given else given.pop(0))
     if len(given) > 1:
@@ -244,7 +244,7 @@ def _format_row(schedule: Schedule) -> tuple[str, ...]:
 
 
 def _format_outcome(outcome: ScheduleOutcome) -> str:
-    """Describe an outcome on one line, with its task and the current state of that task."""
+    """Describe one run of a schedule on one line, including the ID and current state of its task."""
     text = outcome.kind if outcome.kind == "created" else f"{outcome.count} skipped ({outcome.kind})"
     task = f", task {outcome.task_id} is {outcome.task_state or 'deleted'}" if outcome.task_id else ""
     return f"{format_timestamp(outcome.at)} {text}{task}"

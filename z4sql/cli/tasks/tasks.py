@@ -176,7 +176,7 @@ def _add_task_commands(commands: Commands) -> None:
 def add_content_flags(parser: argparse.ArgumentParser) -> None:
     """Add the flags for a task's payload, metadata, priority, group and limit key.
 
-    Use `parse_metadata_arguments` and `read_payload_argument` to read the first two.
+    Read the payload with `read_payload_argument`, and the metadata with `parse_metadata_arguments`.
     """
     content = parser.add_mutually_exclusive_group()
     content.add_argument("--payload", metavar="TEXT", help="payload of the task (default: empty)")

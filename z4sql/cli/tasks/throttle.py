@@ -8,9 +8,12 @@ from typing import Final
 
 _MAX_BACKOFF_S: Final = 60.0
 _MAX_PAUSE_S: Final = 3_600.0
-"""The limit on the pause that a Retry-After header can cause, so that one wrong header does limited harm."""
+"""The maximum pause that a Retry-After header can cause, in seconds.
+
+This limits the effect of an incorrect header.
+"""
 _FIRST_GAP_S: Final = 0.5
-"""The time between the first two requests after a pause."""
+"""The interval between the first two requests after a pause, in seconds."""
 _GAP_FACTOR: Final = 0.8
 _MIN_GAP_S: Final = 0.001
 
@@ -51,7 +54,10 @@ class Throttle:
             return started_s
 
     def release(self, started_s: float) -> None:
-        """End a request, and speed up unless there has been a sign of overload since it started."""
+        """Record that a request has finished, and raise the request rate if the endpoint seems healthy.
+
+        `started_s` is the result of `acquire`. The rate is not raised if `pause` was called after that time.
+        """
         with self._changed:
             self._in_flight -= 1
             if started_s > self._paused_at_s:

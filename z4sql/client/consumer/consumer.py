@@ -49,7 +49,10 @@ class Consumer:
 
     @property
     def name(self) -> str:
-        """Return the lease owner that tasks show. If it was empty, the leader assigns one on connecting."""
+        """Return the consumer's name, which is recorded as the owner of its leases.
+
+        If no name was given, the leader assigns one when the consumer connects.
+        """
         return self._stream.start.consumer
 
     async def __aenter__(self) -> Self:
@@ -86,7 +89,10 @@ class Consumer:
         return self
 
     async def _wait_until_started(self) -> bool:
-        """Return True if the stream starts within the timeout, not counting stalls of this process."""
+        """Return True if the leader accepts the stream within the timeout.
+
+        Time during which this process is paused does not count.
+        """
         remaining_s, started = self._timeout_s, self._stream.started
         while remaining_s > 0 and not started.is_set():
             with contextlib.suppress(TimeoutError):
@@ -121,9 +127,10 @@ class Consumer:
             await self._leases.changed.wait()
 
     async def drain(self) -> None:
-        """Stop receiving new tasks. Open deliveries can still be settled.
+        """Stop receiving new tasks. Tasks that were already received can still be acked or nacked.
 
-        Iteration first returns the tasks that have already arrived, because their attempts already count.
+        Iteration still returns the buffered tasks before it stops, because the cluster has already counted an
+        attempt for each of them.
         """
         self._outbox.is_draining = True
         self._outbox.wake.set()

@@ -8,7 +8,7 @@ MAX_PREFETCH: Final = 10_000
 
 
 class Credit:
-    """Computes how much credit a consumer sends to the leader."""
+    """Computes a consumer's credit: the number of further tasks that the leader may deliver to it."""
 
     def __init__(self, size: int, limit: int | None) -> None:
         """Allow at most `size` open leases, and at most `limit` deliveries in total unless it is None.
@@ -23,17 +23,17 @@ class Credit:
         self.remaining = float("inf") if limit is None else limit
         """The number of tasks that may still be received."""
         self.freed = 0
-        """The credit that has become free since the last call of `grant`."""
+        """The number of prefetch slots that have become free since the last call of `grant`."""
         self._size = size
         self._unused = 0
-        """The credit that the leader has received and not used yet."""
+        """The number of tasks that were requested from the leader but not yet delivered."""
 
     def reset(self, open_leases: int) -> None:
-        """Prepare for a new stream, on which the leader starts without credit."""
+        """Reset the counters for a new stream, on which the consumer has not yet requested any tasks."""
         self.freed, self._unused = self._size - open_leases, 0
 
     def grant(self) -> int:
-        """Return the credit to send now."""
+        """Return the number of additional tasks to request from the leader, and record them as requested."""
         granted = int(max(0, min(self.freed, self.remaining - self._unused)))
         self.freed, self._unused = 0, self._unused + granted
         return granted

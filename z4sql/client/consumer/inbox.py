@@ -16,18 +16,21 @@ from z4sql.proto import z4_pb2 as pb
 
 
 class Inbox:
-    """Returns deliveries round-robin by namespace, and withholds those whose leases may have ended."""
+    """A buffer of received tasks, which returns them round-robin by namespace.
+
+    A task whose lease may have expired is withheld until the leader confirms the lease.
+    """
 
     def __init__(self, leases: LeaseTable) -> None:
         """Create an empty inbox that records new deliveries in `leases`."""
         self.queues: dict[str, deque[Delivery]] = {}
         """The buffered deliveries by namespace. The first namespace is served next."""
         self.verifications: set[asyncio.Task[None]] = set()
-        """The lease extensions in flight for the withheld deliveries."""
+        """The in-flight lease extensions that check whether the leases of buffered tasks are still valid."""
         self._leases = leases
 
     def receive(self, messages: Sequence[pb.Delivery]) -> None:
-        """Add the deliveries of one response."""
+        """Buffer the tasks from one response of the leader, and start tracking their leases."""
         leases, now_s = self._leases, asyncio.get_running_loop().time()
         leases.outbox.credit.use(len(messages))
         for message in messages:
@@ -50,7 +53,10 @@ class Inbox:
         return None
 
     def revoke(self, revocations: Sequence[pb.Revocation]) -> None:
-        """Mark deliveries as revoked, and release those that are still buffered."""
+        """Mark the deliveries in `revocations` as revoked.
+
+        Any of them that are still buffered are released to the cluster.
+        """
         for revocation in revocations:
             self._leases.revoke(revocation.lease_token, revocation.reason)
         queues, self.queues = self.queues, {}
@@ -58,7 +64,7 @@ class Inbox:
             self._append(delivery)
 
     def verify_all(self) -> None:
-        """Withhold all buffered deliveries until an extension has confirmed their leases."""
+        """Withhold each buffered task until the leader has confirmed an extension of its lease."""
         while self.queues:
             self._start_verification(self._pop())
 

@@ -19,17 +19,22 @@ from z4sql.proto import z4_pb2 as pb
 MAX_RESULT_BYTES: Final = 64 << 10
 MAX_PROGRESS_BYTES: Final = 1024
 INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
-"""The reason with which a worker snoozes such a task."""
+"""The reason that a worker reports when it snoozes a task because the task's lease could not be confirmed."""
 _MAX_TRACEBACK_BYTES: Final = 4096
 _ENDED: Final = "the lease has ended"
 _FIRST_SAFE_FRACTION: Final = 0.8
-"""Replaces `SAFE_FRACTION` until the first extension, because a lease starts before its task is received."""
+"""The fraction of a lease's duration that the consumer relies on before the first extension.
+
+It is lower than `SAFE_FRACTION` because the lease starts before the consumer receives the task.
+"""
 _EXTEND_AT: Final = 1 / 3
-"""The fraction of a lease after which it is extended. This leaves time for two retries."""
+"""The fraction of a lease's duration after which the lease is extended. This leaves time for two retries."""
 _MAX_TIMER_S: Final = 86_400.0
 _RETRY_S: Final = 0.05
 _TIMER_SLACK_S: Final = 0.002
-"""Some event loops round timers down to a millisecond."""
+"""The extra delay added to timers, in seconds, because some event loops round timers down to a
+millisecond.
+"""
 
 
 class Delivery:
@@ -44,7 +49,7 @@ class Delivery:
     )
 
     def __init__(self, leases: LeaseTable, task: Task, token: int, received_s: float) -> None:
-        """Wrap a task that the consumer with the table `leases` has received."""
+        """Create the delivery of a received task. `leases` is the lease table of the receiving consumer."""
         self.leases = leases
         self.task = task
         self.token = token
@@ -58,20 +63,21 @@ class Delivery:
         self.received_s = received_s
         """When the lease was received or last extended, on the event loop's clock."""
         self.is_settled = False
-        """Whether the task has been settled."""
+        """True once the task has been acked, nacked or otherwise returned to the cluster."""
         self.lost = LeaseLoss(lease_clock_s() + self.lease_s * _FIRST_SAFE_FRACTION, leases.session_loss)
-        """Set while the lease has ended or may have ended, before another consumer can receive the task.
+        """An event that is set while the lease has ended or may have ended.
 
-        A confirmed `extend` clears it.
+        The event is set before another consumer can receive the task. A confirmed `extend` clears it.
         """
         self.revocation = ""
-        """Why the task was taken from this consumer, such as a cancellation or a timeout. Otherwise empty.
+        """The reason why the leader revoked the lease, such as a cancellation or a timeout, or an empty
+        string.
 
-        Stop the work, and then settle the delivery. The outcome is `Outcome.STALE`, but the settlement frees
-        the task's slot in its group and its limits.
+        After a revocation, stop the work and then ack or nack the task. That call returns `Outcome.STALE`,
+        but it frees the task's slot in its group and its concurrency limits.
         """
         self.extension_sent_s = math.inf
-        """When the oldest extension without a response was sent, by `lease_clock_s`."""
+        """The time at which the oldest unconfirmed lease extension was sent, measured by `lease_clock_s`."""
         self.renewer: LeaseRenewer | None = None
         """The object that extends the lease automatically, if there is one."""
 
@@ -251,7 +257,7 @@ class Delivery:
 
 
 def format_timeout(timeout: timedelta) -> str:
-    """Return the error of an attempt that exceeded `timeout`. The leader uses the same text."""
+    """Return the error message for an attempt that exceeded `timeout`. The leader uses the same text."""
     return f"the attempt timed out after {timeout.total_seconds():g} s"
 
 
@@ -286,7 +292,7 @@ def encode_progress(progress: object) -> str:
 
 
 class LeaseTable:
-    """The deliveries that a consumer has received and not settled."""
+    """The tasks that a consumer has received and has not yet acked, nacked or released."""
 
     def __init__(self, outbox: Outbox) -> None:
         """Create an empty table whose deliveries send their requests through `outbox`."""
@@ -295,7 +301,9 @@ class LeaseTable:
         """The deliveries by lease token."""
         self.stalls = StallDetector()
         self.session_loss = LeaseLoss(-math.inf)
-        """Set while the leader may have released this consumer's tasks because it lost contact with it."""
+        """An event that is set while the connection has been lost for so long that the leader may have
+        released this consumer's tasks.
+        """
         self.changed = asyncio.Event()
         """Set when the consumer's iterator may have a delivery to return or a reason to stop."""
 
@@ -304,7 +312,7 @@ class LeaseTable:
         return self.open.get(delivery.token) is delivery
 
     def remove(self, delivery: Delivery) -> bool:
-        """Mark `delivery` as settled and free its credit. Return False if it was not in the table."""
+        """Mark `delivery` as settled and free its prefetch slot. Return False if it is not tracked."""
         delivery.is_settled = True
         if not self.is_open(delivery):
             return False
@@ -315,7 +323,10 @@ class LeaseTable:
         return True
 
     def drop(self, delivery: Delivery) -> None:
-        """Remove a delivery whose lease ended before work started. It does not count toward the limit."""
+        """Remove a delivery whose lease ended before work started.
+
+        The delivery does not count toward the consumer's limit on received tasks.
+        """
         self.outbox.credit.remaining += 1
         if self.remove(delivery) and delivery.revocation:
             self.outbox.submit(pb.Nack(lease_token=delivery.token, release=True))
@@ -330,13 +341,16 @@ class LeaseTable:
                 delivery.renewer.end()
 
     def check(self) -> None:
-        """Report the automatically renewed leases that may be lost."""
+        """Check each automatically renewed lease, and notify its holder if the lease may have expired."""
         for delivery in self.open.values():
             if delivery.renewer is not None:
                 delivery.renewer.check()
 
     def abandon(self) -> None:
-        """Drop the leases of a previous cluster. In the new one, their tokens may name other tasks."""
+        """Discard all leases after the client has switched to another cluster.
+
+        In the new cluster, the same lease tokens may identify other tasks.
+        """
         for delivery in self.open.values():
             delivery.lost.set()
         self.check()
@@ -346,7 +360,7 @@ class LeaseTable:
 
 
 class LeaseHolder(Protocol):
-    """The work that depends on a lease."""
+    """An object, such as a running handler, that must stop its work when a task's lease is lost."""
 
     def on_lease_lost(self, reason: str) -> None:
         """Stop the work, because the lease has ended or may have ended. This may be called repeatedly."""
@@ -363,9 +377,12 @@ class LeaseRenewer:
         self._extending: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
         self._timer = self._schedule_extension()
-        """The next extension or, while an extension is in flight, the lease's deadline."""
+        """The timer for the next lease extension.
+
+        While an extension is in flight, it fires at the lease's deadline instead.
+        """
         self._late_s = -math.inf
-        """When an extension was last sent too late because the loop was stalled, by the loop's clock."""
+        """The event loop time at which a blocked loop last caused a lease extension to be sent late."""
         delivery.renewer = self
 
     def stop(self) -> None:
@@ -374,14 +391,14 @@ class LeaseRenewer:
         self._timer.cancel()
 
     def end(self) -> None:
-        """Stop extending the lease, and report that it has certainly ended."""
+        """Stop extending the lease, and notify the holder that the lease has definitely ended."""
         self.stop()
         reason = self._delivery.revocation or _ENDED
         log.warning("lease_lost task=%s: %s", self._delivery.task.id, reason)
         self._holder.on_lease_lost(reason)
 
     def check(self) -> None:
-        """Report the loss if the deadline has passed. The consumer also calls this periodically."""
+        """Notify the holder if the lease may have expired. The consumer also calls this periodically."""
         if self._delivery.renewer is not self:
             return
         if not self._delivery.lost.is_set():

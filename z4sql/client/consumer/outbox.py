@@ -22,7 +22,7 @@ from z4sql.proto import z4_pb2 as pb
 
 _MAX_ITEMS_PER_MESSAGE: Final = 1_000
 _RESULT_BYTES_PER_MESSAGE: Final = 1 << 20
-"""The total size of results at which a message ends."""
+"""The total size of task results, in bytes, after which no more acks are added to an outgoing message."""
 _FAILED_PRECONDITION: Final = 9
 
 
@@ -63,7 +63,10 @@ class _Request:
 
 
 class Outbox:
-    """The state that a consumer sends to the leader. It outlives each individual stream."""
+    """The queue of acks, nacks, lease extensions and flow-control credit that a consumer sends to the leader.
+
+    Its contents survive reconnections.
+    """
 
     def __init__(self, credit: Credit, timeout_s: float) -> None:
         """Create an empty outbox whose requests time out after `timeout_s`."""
@@ -77,15 +80,18 @@ class Outbox:
         self.pending: dict[int, deque[_Request]] = {}
         """The requests without a response, by lease token. Only the first one of each lease is in flight."""
         self.started_tokens: set[int] = set()
-        """The lease tokens of the tasks on which work has started."""
+        """The lease tokens of the tasks that the application has started to process."""
         self._timeout_s = timeout_s
         self._unsent: deque[_Request] = deque()
         self._unsent_starts: list[int] = []
         self._starts_sent: asyncio.Event | None = None
-        """Set once `_unsent_starts` has been sent. It is None while there is no stream."""
+        """An event that is set once the start reports in `_unsent_starts` have been sent.
+
+        It is None while no stream is open.
+        """
 
     def submit(self, message: pb.Ack | pb.Nack | pb.Extension) -> asyncio.Future[Outcome]:
-        """Queue `message` after the earlier requests for its lease, and return the future of its outcome."""
+        """Queue `message` after earlier requests for the same lease. Return a future of the outcome."""
         loop = asyncio.get_running_loop()
         request = _Request(message, isinstance(message, pb.Extension), loop.create_future(), loop.time())
         if self.is_closed:
@@ -147,7 +153,7 @@ class Outbox:
             await self.wake.wait()
 
     def _add_unsent(self, request: pb.ConsumeRequest) -> None:
-        """Move the unsent requests that fit into one message to `request`."""
+        """Move as many queued acks, nacks and extensions into `request` as fit into one message."""
         size = 0
         for _ in range(min(len(self._unsent), _MAX_ITEMS_PER_MESSAGE)):
             (unsent := self._unsent.popleft()).add_to(request)
@@ -163,7 +169,7 @@ class Outbox:
             self._starts_sent = None
 
     def on_settlement(self, settlement: pb.Settlement) -> None:
-        """Resolve the request to which the leader has responded."""
+        """Complete the pending ack, nack or extension to which `settlement` is the leader's response."""
         requests = self.pending.get(settlement.lease_token)
         if not requests or not (request := requests[0]).is_sent:
             return
@@ -198,7 +204,7 @@ class Outbox:
         self.pending.clear()
 
     def _advance(self, token: int) -> None:
-        """Remove the first request of a lease, and send the next one."""
+        """Remove the oldest pending request for the lease `token`, and queue the next one for sending."""
         requests = self.pending[token]
         requests.popleft()
         if requests:

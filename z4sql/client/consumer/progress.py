@@ -12,18 +12,21 @@ from z4sql.client.errors import Z4Error
 from z4sql.client.worker_log import log
 
 _INTERVAL_S: Final = 0.2
-"""The minimum time between two writes for one task. Only the newest report of that period is sent."""
+"""The minimum time between two progress updates of a task, in seconds.
+
+If the handler reports more often, only the newest value is sent.
+"""
 
 
 class ProgressSink(Protocol):
-    """The destination of an attempt's progress."""
+    """An object that receives the progress that a handler reports."""
 
     def report(self, progress: str) -> None:
-        """Pass on `progress` without waiting for the cluster. Any thread may call this method."""
+        """Forward `progress` without waiting for the cluster. This method is thread-safe."""
 
 
 class ProgressReporter:
-    """Sends the newest progress of one delivery. Create it on the event loop of that delivery."""
+    """Sends a task's most recent progress to the cluster. Create it on the consumer's event loop."""
 
     def __init__(self, delivery: Delivery) -> None:
         self._delivery = delivery

@@ -6,15 +6,20 @@ import math
 from typing import Final
 
 POLL_S: Final = 0.25
-"""The interval of a consumer's periodic checks."""
+"""The interval at which a consumer checks its timeouts and lease deadlines, in seconds."""
 STALL_S: Final = 2.5 * POLL_S
-"""A longer gap between two periodic checks is a stall."""
+"""The gap between two of a consumer's periodic checks, in seconds, above which the process is considered
+to have been paused or blocked.
+"""
 SUSPECT_S: Final = 1.5
-"""A leader that has not responded within this time may have failed."""
+"""The time without a response, in seconds, after which a consumer suspects that the leader has failed."""
 
 
 class StallDetector:
-    """Records when the periodic checks ran. All times are on the event loop's clock."""
+    """Detects that the process was paused or its event loop was blocked, from gaps between periodic checks.
+
+    All times are on the event loop's clock.
+    """
 
     def __init__(self) -> None:
         self.previous_tick_s = self.last_tick_s = math.inf
@@ -27,5 +32,8 @@ class StallDetector:
         self.previous_tick_s, self.last_tick_s = min(self.last_tick_s, now_s), now_s
 
     def is_recovering(self, now_s: float, stall_end_s: float) -> bool:
-        """Return True shortly after a stall, including one that the caller saw end at `stall_end_s`."""
+        """Return True if the event loop was recently blocked, so that responses may still be unread.
+
+        `stall_end_s` is the time at which the caller itself last saw the loop resume.
+        """
         return now_s - max(stall_end_s, self._stall_end_s) < SUSPECT_S or now_s - self.last_tick_s > STALL_S

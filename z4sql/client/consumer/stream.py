@@ -26,19 +26,34 @@ _OUTAGE_S: Final = 5.0
 """How long the cluster must be unreachable before a warning is logged. An election takes less time."""
 _WARNING_INTERVAL_S: Final = 60.0
 _RECONNECT_S: Final = 2.5
-"""The leader releases a consumer's tasks 3 s after its stream breaks (`z4sql.delivery.sessions`)."""
+"""How long a consumer assumes that its leases survive a broken stream, in seconds.
+
+The leader releases the tasks after 3 s (see `z4sql.delivery.sessions`).
+"""
 _CONTACT_S: Final = 12.0
-"""A peer closes a connection after 12.5 s without data at the earliest (`h2rpc.connection`)."""
+"""How long a consumer assumes that its connection stays open after the last confirmed contact, in seconds.
+
+A peer waits at least 12.5 s before it closes a connection that sends no data (see `h2rpc.connection`).
+"""
 _FIRST_CONTACT_S: Final = 7.0
-"""Replaces `_CONTACT_S` after an idle period, when the peer may already be waiting 5 s for a ping's reply."""
+"""The shorter value of `_CONTACT_S` that applies after an idle period, in seconds.
+
+At that point, the peer may already have been waiting 5 s for the reply to a ping.
+"""
 _PING_S: Final = 2.0
 _SESSION_BYTES: Final = 16
 _PROGRAM_ID: Final = os.urandom(16)
-"""The part of a consumer's process ID that distinguishes machines. Forked processes share it."""
+"""Random bytes that are prepended to the process ID to make it unique across machines.
+
+Forked processes share them.
+"""
 
 
 class ConsumeStream:
-    """A sequence of ``Consume`` calls that the leader recognizes as one session."""
+    """A consumer's stream to the leader.
+
+    After a failure it opens a new ``Consume`` call, which the leader recognizes as the same session.
+    """
 
     def __init__(self, connection: ClusterConnection, start: pb.ConsumeStart, leases: LeaseTable) -> None:
         """Prepare the stream. `run` opens it, and `monitor` must run concurrently with `run`.
@@ -53,23 +68,25 @@ class ConsumeStream:
         self.start = start
         self.inbox = Inbox(leases)
         self.started = asyncio.Event()
-        """Set once the leader has accepted the first call."""
+        """An event that is set once the leader has accepted the consumer for the first time."""
         self.problem = ""
         """Why the last call failed or could not be opened."""
         self._connection = connection
         self._leases = leases
         self._outbox = leases.outbox
         self._current: tuple[str, grpc.aio.StreamStreamCall] | None = None
-        """The address of the peer and the open call to it."""
+        """The address of the connected peer and the open ``Consume`` call, or None while disconnected."""
         self._has_response = False
         """Whether the current call has received a response."""
         self._cluster_id = ""
-        """The cluster that granted the open leases."""
+        """The ID of the cluster that granted the leases that the consumer holds."""
         self._opened_s = 0.0
-        """When the current call was opened, by `lease_clock_s`."""
+        """The time at which the current ``Consume`` call was opened, measured by `lease_clock_s`."""
         self._ping_task: asyncio.Task[None] | None = None
         self._pinged_s = self._outage_start_s = self._warned_s = 0.0
-        """Times on the event loop's clock."""
+        """The event loop times of the last ping, the start of the current outage and the last outage
+        warning.
+        """
         self._is_outage_logged = False
 
     async def run(self, timeout_s: float) -> None:
@@ -96,7 +113,7 @@ class ConsumeStream:
             await asyncio.sleep(backoff_s)
 
     async def _run_call(self, endpoint: str) -> None:
-        """Open a call to `endpoint` and serve it until it closes."""
+        """Open a ``Consume`` call to `endpoint`, and exchange messages until the call closes."""
         if self._cluster_id not in ("", self._connection.cluster_id):
             self.inbox.drop_all()
             self._leases.abandon()
@@ -124,7 +141,7 @@ class ConsumeStream:
             session_loss.deadline_s = min(session_loss.deadline_s, deadline_s)
 
     def _log_outage(self) -> None:
-        """Warn periodically while no call receives a response."""
+        """Log a warning periodically while the consumer cannot reach the cluster."""
         now_s = asyncio.get_running_loop().time()
         if self._has_response:
             self._outage_start_s, self._warned_s = now_s, now_s + _OUTAGE_S - _WARNING_INTERVAL_S
@@ -187,7 +204,7 @@ class ConsumeStream:
             self.inbox.revoke(response.revoked)
 
     async def monitor(self) -> None:
-        """Enforce timeouts and lease deadlines, and search for another leader if this one is unresponsive."""
+        """Enforce timeouts and lease deadlines, and find a new leader if the leader is unresponsive."""
         loop = asyncio.get_running_loop()
         responsive_s = loop.time()
         # The search runs in its own task so that it cannot delay the report of a lost lease.
@@ -213,7 +230,7 @@ class ConsumeStream:
                     task.cancel()
 
     def _ping_if_due(self, now_s: float) -> None:
-        """Confirm the connection periodically while there are open leases."""
+        """Ping the peer if the consumer holds leases and the ping interval has elapsed."""
         is_due = now_s - self._pinged_s >= _PING_S and (self._ping_task is None or self._ping_task.done())
         if is_due and self._leases.open and self._has_response and self._current is not None:
             self._pinged_s = now_s
@@ -233,14 +250,20 @@ class ConsumeStream:
         return any(now_s - requests[0].submitted_s > SUSPECT_S for requests in self._outbox.pending.values())
 
     def _move_to_leader(self) -> None:
-        """Close an idle call through a follower once the leader's own address is verified."""
+        """Close an idle stream that goes through a follower if the leader is now directly reachable.
+
+        The consumer then reconnects to the leader.
+        """
         leader = self._connection.verified_leader
         is_idle = not (self._outbox.pending or self.inbox.queues or self._outbox.is_draining)
         if is_idle and self._current is not None and leader not in (None, self._current[0]):
             self._current[1].cancel()
 
     async def _leave_former_leader(self) -> None:
-        """Close the call if another peer has become the leader. An unreachable peer cannot report that."""
+        """Search for the leader, and close the stream if another peer has become the leader.
+
+        The consumer must check this itself, because an unreachable former leader cannot report the change.
+        """
         current = self._current
         if current is None:
             return

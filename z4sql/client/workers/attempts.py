@@ -1,4 +1,4 @@
-"""The running attempt of a task as its handler sees it, and the middleware that wraps each attempt."""
+"""Describes the running attempt to a task's handler, and runs middleware around each attempt."""
 
 from __future__ import annotations
 
@@ -49,15 +49,18 @@ class Attempt:
         self._progress_sink = progress_sink
         self.cancel_reason = ""
         self.has_seen_cancellation = False
-        """Whether the handler knows that it was canceled, so that a normal return does not prove success."""
+        """True if the handler has noticed that it was canceled.
+
+        It may then return early, so a normal return does not mean that the task succeeded.
+        """
         self._canceled = threading.Event()
 
     @property
     def is_canceled(self) -> bool:
-        """True if the handler must stop, for the reason in `cancel_reason`.
+        """True if the handler must stop. `cancel_reason` gives the reason.
 
-        A thread cannot be interrupted, so it should check this between steps. It may then return or raise,
-        and the task is not acknowledged in either case.
+        A handler that runs in a thread cannot be interrupted, so it should check this property between steps.
+        If the property is True, the handler may return or raise. The task is not acknowledged in either case.
         """
         return self.wait_canceled(0)
 
@@ -136,7 +139,7 @@ class WrappedHandler:
         middleware: Sequence[Middleware],
         timeout: timedelta | None,
     ) -> None:
-        """Wrap `function` in `middleware`, of which the first item is the outermost."""
+        """Wrap `function` in `middleware`. The first middleware in the sequence is the outermost."""
         self.timeout = timeout
         self.is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
             getattr(function, "__call__", None)  # noqa: B004 - inspects the method, not its existence
@@ -145,7 +148,7 @@ class WrappedHandler:
         self._middleware = middleware
 
     def __call__(self, task: Task) -> object:
-        """Run one attempt, and return the handler's result or an awaitable of it."""
+        """Run the handler for `task` and return its result. For an async handler, return an awaitable."""
         attempt = running_attempt.get()
         if attempt is None or attempt.task is not task:
             running_attempt.set(attempt := Attempt(task, self.timeout))
@@ -185,7 +188,7 @@ async def _await_within(stack: ExitStack, result: Awaitable[object]) -> object:
 
 
 class _FailureLog:
-    """Logs the exception that leaves the middleware, with the context variables that the handler had."""
+    """Logs an exception that the middleware did not catch, using the handler's context variables."""
 
     def __init__(self, task: Task) -> None:
         self._task = task
@@ -218,6 +221,6 @@ def flatten_errors(error: BaseException) -> list[BaseException]:
 
 
 def _is_unexpected(error: BaseException) -> bool:
-    """Return True if `error` contains an exception that is neither a verdict nor a cancellation."""
+    """Return True if `error` includes anything but a cancellation, `Retry`, `Snooze` or `Dead`."""
     expected = HandlerVerdict | asyncio.CancelledError | GeneratorExit
     return not all(isinstance(item, expected) for item in flatten_errors(error))

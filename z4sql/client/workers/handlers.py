@@ -35,13 +35,13 @@ T = TypeVar("T")
 
 _IDLE_TIMEOUT_S: Final = 10.0
 _EXIT_TIMEOUT_S: Final = 1.0
-"""How long a stopping worker waits for the tasks that handlers left on their loop, in seconds."""
+"""How long a stopping worker waits for background asyncio tasks that handlers started, in seconds."""
 _MAX_TRACEBACK_CHARACTERS: Final = 10_000
 _MAX_EXECUTOR_THREADS: Final = 32
 
 
 class Killable(Protocol):
-    """A call of a handler in a separate process."""
+    """A handler call that runs in a separate process and can be stopped by killing that process."""
 
     def kill(self) -> None:
         """Kill the process."""
@@ -71,7 +71,10 @@ class HandlerRun:
             process: The call to kill on cancellation, if the handler runs in a separate process.
         """
         self.ended: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
-        """A future of the handler's exception, or of None on success. It stays pending on a hang."""
+        """A future that resolves to the handler's exception, or to None if the handler succeeded.
+
+        It never resolves if the handler hangs.
+        """
         self.returned: object = None
         """The handler's return value, which is valid once `ended` is done."""
         self.attempt = attempt
@@ -99,7 +102,11 @@ class HandlerRun:
                 self._report_outcome(error)
 
     def cancel(self, reason: str) -> None:
-        """Cancel an async handler, kill a process, or set the cancellation flag of a thread."""
+        """Stop the handler.
+
+        An async handler is canceled, a handler process is killed, and a handler in a thread has its
+        cancellation flag set.
+        """
         self.attempt.cancel(reason)
         if self._running is not None:
             with suppress(RuntimeError):  # The loop is closed.
@@ -121,9 +128,10 @@ class HandlerRun:
 
     @property
     def is_interrupted(self) -> bool:
-        """True if the handler, which has ended, stopped because it was canceled.
+        """True if the finished handler stopped early because it was canceled.
 
-        A thread that never checked its flag ran to its end, so its outcome is valid.
+        A handler in a thread that never checked its cancellation flag ran to completion, so it does not count
+        as interrupted.
         """
         is_thread = self._running is None and self._child is None
         has_failed = self.ended.result() is not None
@@ -190,7 +198,7 @@ class HandlerRun:
 
 
 def format_traceback(error: BaseException) -> str:
-    """Return the end of the traceback of `error`, or an empty string if user code makes that impossible."""
+    """Return the last part of the traceback of `error`, or an empty string if formatting it fails."""
     try:
         text = "".join(traceback.format_exception(error))
     except BaseException:

@@ -86,9 +86,12 @@ class HandlerProcesses:
 
     def __init__(self, functions: Collection[Callable[[Task], Any]]) -> None:
         self.is_lost = False
-        """Whether the template process was killed, so that no more processes can be started."""
+        """True if the template process, which forks the handler processes, has died.
+
+        No more can be started then.
+        """
         self._idle: dict[int, list[_Process]] = {id(function): [] for function in functions}
-        """The idle processes by the `id` of their function, which is the same in all forked processes."""
+        """The idle processes, keyed by the `id` of their handler function. A fork preserves these IDs."""
         self._numbers = count(1)
         self._control, child_end = socket.socketpair()
         _controls.add(self._control)
@@ -126,7 +129,10 @@ class HandlerProcesses:
             os.waitpid(self._template, 0)
 
     def watch(self, on_lost: Callable[[], object]) -> None:
-        """Set `is_lost` and call `on_lost` on the running loop if the template process dies."""
+        """Monitor the template process, which forks the handler processes.
+
+        If it dies, set `is_lost` and call `on_lost` on the running loop.
+        """
         loop = asyncio.get_running_loop()
 
         def on_readable() -> None:
@@ -164,7 +170,7 @@ class HandlerProcesses:
         self._idle[id(function)].append(process)
 
     def kill(self, process: _Process) -> None:
-        """Request that the template kill `process` and its process group."""
+        """Kill the handler process `process` and its process group, by sending a request to its parent."""
         with suppress(OSError):  # The template process has died.
             self._control.sendall(process.number.to_bytes(_NUMBER_BYTES))
 
@@ -237,7 +243,10 @@ class ProcessCall:
 
 
 _controls: WeakSet[socket.socket] = WeakSet()
-"""The sockets to template processes. A template detects the worker's exit when all copies are closed."""
+"""The worker's sockets to its template processes, which fork the handler processes.
+
+A template detects that the worker has exited only when every inherited copy of its socket is closed.
+"""
 
 
 def _close_controls() -> None:
@@ -282,10 +291,16 @@ class _Template:
         self._functions = functions
         self._mask = mask
         self._children: dict[int, _Process] = {}
-        """The children by process ID, each with the child's end of its connection, which outlives it."""
+        """The handler processes by process ID. Each entry holds a copy of the child's socket, so that the
+        child's exit can be reported to the worker.
+        """
 
     def run(self) -> None:
-        """Serve the worker until it disconnects, or until it has announced its exit and no child remains."""
+        """Fork and kill handler processes as the worker requests.
+
+        This method returns when the worker disconnects, or when the worker has announced its shutdown and all
+        handler processes have exited.
+        """
         os.setsid()
         _adopt_orphans()
         wakeup_reader, wakeup_writer = os.pipe()
@@ -329,7 +344,7 @@ class _Template:
         self._children[child] = process
 
     def _run_child(self, connection: Connection) -> None:
-        """Undo the template's signal and socket setup in a new child, and then handle tasks."""
+        """Reset the inherited signal handlers and sockets in a forked child, and then handle tasks."""
         os.setpgid(0, 0)
         self._control.close()
         for other in self._children.values():
@@ -364,7 +379,7 @@ class _Template:
 
 
 def _adopt_orphans() -> None:
-    """Make this process reap the orphans of handlers, because a container may have no init process."""
+    """Make this process reap handlers' orphaned subprocesses, since a container may have no init process."""
     with suppress(Exception):  # This works only on Linux, and some hosts forbid ctypes.
         import ctypes
 
@@ -378,7 +393,10 @@ def _kill_group(leader: int) -> None:
 
 
 def _send_final_error(connection: Connection, error: BaseException) -> None:
-    """Send `error` on behalf of a dead or unstarted process, and shut down all copies of its socket."""
+    """Report `error` to the worker for a handler process that died or failed to start.
+
+    The socket of that process is then shut down.
+    """
     with suppress(OSError), connection, socket.socket(fileno=os.dup(connection.fileno())) as end:
         connection.send((b"", error))
         end.shutdown(socket.SHUT_RDWR)
@@ -408,7 +426,10 @@ class _ProgressPipe:
                 self._connection.send(progress)
 
     def close(self) -> None:
-        """Ignore reports from threads that outlive the attempt. They would reach the next task."""
+        """Stop forwarding progress.
+
+        Otherwise, a report from a thread that outlives the attempt would be stored with the next task.
+        """
         with self._lock:
             self._connection = None
 
@@ -440,7 +461,11 @@ def _handle_tasks(connection: Connection, functions: Mapping[int, Callable[[Task
 def _handle(
     function: Callable[[Task], Any], task: Task, trace: dict[str, str], loop: asyncio.AbstractEventLoop
 ) -> tuple[bytes, BaseException | None]:
-    """Run a handler, and return its result and a picklable copy of its exception, or None if it succeeded."""
+    """Run a handler for `task`.
+
+    Returns:
+        The encoded result, and a picklable copy of the handler's exception or None on success.
+    """
     try:
         continue_trace(task, trace)
         returned = function(task)

@@ -136,14 +136,15 @@ class Worker:
             namespace: A namespace, a pattern such as ``mail.*``, or a list of them that share `concurrency`.
             concurrency: The maximum number of tasks that run concurrently, from 1 to 10,000 (default: 10).
             timeout: The time after which an attempt fails (default: none). An async handler is canceled, a
-                process is killed, and a thread sees `Attempt.is_canceled`. If the namespace has a timeout
-                too, the shorter one applies.
+                handler process is killed, and a handler in a thread must check `Attempt.is_canceled`. If
+                the namespace also has a timeout, the shorter one applies.
             lease: The lease duration, which the worker renews while the handler runs (default: the
                 namespace's ack deadline).
             process: Whether to run the handler in child processes, which can crash or be killed without
                 affecting the worker (default: False). They are forked with the program's state at the time
                 the worker starts running.
-            middleware: Middleware for this handler, which runs inside the worker's (default: none).
+            middleware: Middleware for this handler only, which runs inside the worker-wide middleware
+                (default: none).
 
         Returns:
             A decorator that returns the function unchanged.
@@ -271,7 +272,7 @@ class Worker:
             running.interrupt()
 
     def _processes(self) -> AbstractContextManager[HandlerProcesses | None]:
-        """Return the process pool for handlers with ``process=True``, forked now, or a null context."""
+        """Return a new pool of handler processes, or a null context if no handler needs one."""
         functions = [item.function for item in self._registrations if item.process]
         return HandlerProcesses(functions) if functions else nullcontext()
 
@@ -387,7 +388,7 @@ class _Shutdown:
         self._loop.call_soon_threadsafe(self.requested.set)
 
     def interrupt(self) -> None:
-        """Start a graceful shutdown or, if one is already in progress, cut its grace period short."""
+        """Start a graceful shutdown. If a shutdown is already in progress, end its grace period now."""
         self._loop.call_soon_threadsafe(self._interrupt)
 
     def _interrupt(self) -> None:
@@ -412,7 +413,7 @@ def _handle_signals(on_signal: Callable[[], None]) -> Iterator[None]:
 
 
 class _HandlerRunner:
-    """The consumer of one registered handler, and the handler's runs that are in progress."""
+    """Receives the tasks for one registered handler, and runs the handler for each of them."""
 
     def __init__(
         self,
@@ -436,9 +437,9 @@ class _HandlerRunner:
         )
 
     async def consume(self) -> None:
-        """Start the handler for each delivery. The consumer's credit limits the concurrency.
+        """Start the handler for each received task. The prefetch limit bounds the concurrency.
 
-        While the consumer is draining, this returns once no delivery is buffered, and it may be called again.
+        During a shutdown, this method returns as soon as no task is buffered. It may then be called again.
         """
         async for delivery in self._consumer:
             running = asyncio.create_task(self._run(delivery))
@@ -446,7 +447,10 @@ class _HandlerRunner:
             running.add_done_callback(self._running.discard)
 
     async def finish(self, grace_s: float, forced: asyncio.Event) -> None:
-        """Drain the consumer, wait for running handlers until `grace_s` or `forced`, and cancel the rest."""
+        """Stop receiving tasks, and wait for the running handlers.
+
+        Handlers that are still running after `grace_s` seconds, or when `forced` is set, are canceled.
+        """
         await self._consumer.drain()
         forced_wait = asyncio.create_task(forced.wait())
         deadline = asyncio.get_running_loop().time() + grace_s

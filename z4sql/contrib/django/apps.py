@@ -4,7 +4,7 @@ from django.apps import AppConfig
 
 
 class Z4Config(AppConfig):
-    """Gives the application the label ``z4``. Its default label would be ``django``."""
+    """The Django app configuration. It sets the app label to ``z4``, which would otherwise be ``django``."""
 
     name = "z4sql.contrib.django"
     label = "z4"

@@ -54,11 +54,13 @@ _MAX_PAYLOAD_BYTES: Final = 1 << 20
 _EXCEPTION_PATH: Final = re.compile(r"(\w+(?:\.\w+)+): ")
 _log = logging.getLogger("z4.django")
 _get_client = cache(Client)
-"""Returns one client for each configuration, although Django creates a backend in every thread."""
+"""Return a cached `Client` for the given settings, so that the backends that Django creates for each
+thread share one client.
+"""
 
 
 def convert_priority(priority: int) -> int:
-    """Map Django's priorities, from -100 to 100, to z4's ten. Small values are the most common ones."""
+    """Convert a Django priority (-100 to 100) to a z4 priority (0 to 9), with finer steps near zero."""
     steps = sum(abs(priority) >= bound for bound in (1, 3, 10, 30, 100))
     return 4 + steps if priority > 0 else max(4 - steps, 0)
 
@@ -93,7 +95,7 @@ class Z4Backend(BaseTaskBackend):
 
     @property
     def client(self) -> Client:
-        """The client of this backend's cluster."""
+        """The `Client` that is connected to this backend's cluster."""
         return _get_client(**self.connection)
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
@@ -245,7 +247,7 @@ class Z4Backend(BaseTaskBackend):
 
 
 def _list_errors(stored: StoredTask) -> list[TaskError]:
-    """Return the errors of the recent attempts. Only the last one has its traceback."""
+    """Return the errors of a task's recent attempts. Only the last error includes a traceback."""
     texts = [event.detail for event in stored.events if event.kind in ("nacked", "dead")]
     errors = [(text, text) for text in texts[:-1]]
     if stored.last_error or texts:
@@ -265,12 +267,12 @@ def _list_errors(stored: StoredTask) -> list[TaskError]:
 
 
 def _localize(at: datetime | None) -> datetime | None:
-    """Return a time in the form that ``timezone.now`` has, which is naive if ``USE_TZ`` is off."""
+    """Return `at` as a naive datetime if ``USE_TZ`` is off, to match Django's ``timezone.now``."""
     return timezone.make_naive(at) if at is not None and not settings.USE_TZ else at
 
 
 def _update(result: TaskResult, **values: object) -> None:
-    """Set fields of a result. It is a frozen dataclass, which Django's own backends also change."""
+    """Set fields of a `TaskResult` although it is a frozen dataclass, as Django's own backends do."""
     for name, value in values.items():
         object.__setattr__(result, name, value)
 

@@ -62,10 +62,16 @@ from raftcore.core.types import (
 _LEADER = Role.LEADER
 
 Done = Callable[[bytes | RaftError], None]
-"""A callback that is called exactly once per command, with its result, `NotAccepted` or `OutcomeUnknown`."""
+"""A callback that receives a command's result, or a `NotAccepted` or `OutcomeUnknown` error.
+
+It is called exactly once.
+"""
 
 ReadDone = Callable[[Index | RaftError], None]
-"""A callback that is called exactly once per read, with a locally applied read index or an error."""
+"""A callback that is called exactly once per linearizable read.
+
+It receives the applied index at which the read is safe, or an error.
+"""
 
 ChangeDone = Callable[[Index | RaftError], None]
 """A callback that is called exactly once per membership change, with its committed log index or an error."""
@@ -150,20 +156,22 @@ class ReplicaLimits:
     max_group_bytes: int = 1 << 20
     max_group_commands: int = 10_000
     max_group_cost_us: int = 50_000
-    """The limit on the estimated time to apply one entry, which cannot be interrupted.
+    """The maximum estimated time to apply all commands of one log entry, in microseconds.
 
-    A single command may exceed it.
+    The limit exists because applying an entry cannot be interrupted. A single command may exceed it.
     """
     max_rounds_in_flight: int = 1
     max_unapplied_bytes: int = 64 << 20
-    """The total size of this leader's unapplied entries at which it stops proposing queued commands."""
+    """The total size of proposed but unapplied entries, in bytes, at which the leader stops proposing
+    queued commands.
+    """
     max_apply_bytes: int = 8 << 20
     """The soft limit on the bytes that were passed to the state machine and are not yet applied."""
     max_reads: int = 100_000
     undecided_wait_us: int = 1_800_000
-    """How long a call waits for its outcome after leadership is lost. Also the timeout of a read.
+    """How long a proposed command waits for its outcome after leadership is lost, in microseconds.
 
-    The default is three election timeouts.
+    This is also the timeout of a linearizable read. The default is three election timeouts.
     """
 
     def __post_init__(self) -> None:
@@ -348,7 +356,10 @@ class Replica:
         self._skip_applying(meta.index)
 
     def state_restored(self, index: Index) -> None:
-        """Continue after the state was replaced by one at ``index``, which is committed in the local log."""
+        """Record that the state machine's data was replaced by a copy whose applied index is ``index``.
+
+        The entry at ``index`` must be committed and durable in the local log.
+        """
         require(
             self.state.applied <= index <= min(self.state.commit, self.state.durable),
             "a restored state must be covered by the log and must not be older than the state that it "
@@ -421,7 +432,10 @@ class Replica:
         self._reads.fail_all()
 
     def _skip_applied(self, entries: Sequence[Entry]) -> Sequence[Entry]:
-        """Return ``entries`` without those that the state machine applied before the log lost them."""
+        """Return ``entries`` without those that the state machine had already applied at startup.
+
+        Such entries are received again when a log that lost entries is repaired.
+        """
         skipped = entries[: self.state.recovered_applied - entries[0].index + 1]
         self.applied(skipped[-1].index, ())
         return entries[len(skipped) :]
@@ -493,9 +507,9 @@ class Replica:
 class Applier:
     """A cursor that passes committed entries to the state machine and tracks which of them are applied.
 
-    Entries are passed in order and exactly once, with about ``max_bytes`` bytes outstanding at most. Entries
-    that are no longer in memory are first read from the log store, through a `LoadEntries` request whose
-    ``peer`` is this replica.
+    Entries are passed in order and exactly once. No more are passed while ``max_bytes`` bytes are waiting to
+    be applied. Entries that are no longer in memory are first read from the log store, through a
+    `LoadEntries` request whose ``peer`` is this replica.
     """
 
     def __init__(self, raft: RaftState, max_bytes: int) -> None:
@@ -610,7 +624,11 @@ class PendingEntry:
     """The time at which the callbacks fail with `OutcomeUnknown`. None until leadership is lost."""
 
     def succeed(self, results: Sequence[bytes]) -> None:
-        """Call each command's callback with its result, or a membership change's callback with the index."""
+        """Report success to the callbacks that wait for this entry.
+
+        Each command's callback receives its result. The callback of a membership change receives the entry's
+        index.
+        """
         if self.change_done is not None:
             self.change_done(self.index)
         require(
@@ -663,7 +681,11 @@ class CommandQueue:
         self._costs_us.append(cost_us)
 
     def peek_group(self, max_bytes: int, max_commands: int, max_cost_us: int) -> list[bytes]:
-        """Return the commands of the next entry: as many as the bounds allow, and at least one."""
+        """Return the queued commands to put into the next log entry, without removing them.
+
+        The commands are taken in order until a limit is reached. The first command is always included, even
+        if it exceeds a limit.
+        """
         group: list[bytes] = []
         size = total_us = 0
         for command, cost_us in zip(self._commands, self._costs_us, strict=True):
@@ -700,15 +722,16 @@ class PendingTable:
     def __init__(self, undecided_wait_us: int) -> None:
         self._undecided_wait_us = undecided_wait_us
         self._own: deque[PendingEntry] = deque()
-        """The current leadership's entries, by ascending index. A leader never overwrites its own entries."""
+        """The pending entries that this replica proposed in its current term as leader, in index order."""
         self._orphans: deque[PendingEntry] = deque()
-        """The entries from this replica's earlier terms as leader, by ascending ``timeout_at``.
+        """The pending entries that this replica proposed before it lost leadership, ordered by their
+        timeout.
         """
         self._own_bytes = 0
 
     @property
     def own_bytes(self) -> int:
-        """The size in bytes of the unapplied entries that were proposed during the current leadership."""
+        """The size in bytes of the unapplied entries that this leader has proposed in its current term."""
         return self._own_bytes
 
     def add(self, entry: PendingEntry) -> None:
@@ -727,7 +750,7 @@ class PendingTable:
         return sum(len(entry.dones) for entry in chain(self._own, self._orphans))
 
     def uncommitted_rounds(self, commit: Index) -> int:
-        """Return the number of pending entries of the current leadership whose index is above ``commit``."""
+        """Return the number of entries that this leader proposed in its current term after ``commit``."""
         count = 0
         for entry in reversed(self._own):
             if entry.index <= commit:
@@ -750,9 +773,10 @@ class PendingTable:
             self._own_bytes = 0
 
     def decided(self, index: Index, term: Term) -> tuple[PendingEntry | None, list[PendingEntry]]:
-        """Remove and return the pending entries resolved by applying the entry (``index``, ``term``).
+        """Remove and return the pending entries whose outcome is known once (``index``, ``term``) is applied.
 
-        The term must match too. Matching by index alone could give a client another command's result.
+        A pending entry has succeeded only if both its index and its term match. Matching by index alone could
+        give a client another command's result.
 
         Returns:
             The pending entry that was applied or None, and the entries that can no longer be committed.
@@ -779,7 +803,10 @@ class PendingTable:
         return winner, losers
 
     def covered_by_snapshot(self, last: Index) -> list[PendingEntry]:
-        """Remove and return the pending entries up to ``last``, whose outcome a snapshot has hidden."""
+        """Return and remove the pending entries up to ``last``, the index of an installed snapshot.
+
+        Their outcome is unknown, because a snapshot does not show which entries it was built from.
+        """
         expired = [entry for entry in chain(self._own, self._orphans) if entry.index <= last]
         self._own = deque(entry for entry in self._own if entry.index > last)
         self._orphans = deque(entry for entry in self._orphans if entry.index > last)
@@ -815,7 +842,7 @@ def unknown_outcome() -> RaftError:
 
 @dataclass(slots=True)
 class _ReadBatch:
-    """The reads that arrived in one loop iteration, which share one confirmation."""
+    """The linearizable reads that arrived in one loop iteration. The leader confirms them together."""
 
     dones: Sequence[ReadDone]
     timeout_at: Instant
@@ -835,7 +862,11 @@ class ReadTable:
         self._arriving: list[ReadDone] = []
         self._unconfirmed: dict[int, _ReadBatch] = {}
         self._confirmed: list[tuple[Index, int, _ReadBatch]] = []
-        """A min-heap ordered by read index. The sequence number preserves the order of equal indexes."""
+        """The confirmed batches of reads that wait for their read index to be applied.
+
+        This is a min-heap of (read index, sequence number, batch). The sequence number keeps batches with
+        equal indexes in order.
+        """
         self._confirmed_count = 0
         self._by_age: deque[_ReadBatch] = deque()
         self._count = 0

@@ -37,7 +37,11 @@ class Candidate:
         self._votes: dict[NodeId, bool] = {}
 
     def request_pre_votes(self) -> Role | None:
-        """Send pre-vote requests, and return the next role if the replica's own vote decides. Thesis §9.6."""
+        """Ask the other voters whether they would vote for this replica. Thesis §9.6.
+
+        Returns:
+            The next role if this replica's own vote already decides the result, or None otherwise.
+        """
         raft = self._raft
         self._votes[raft.node] = True
         for voter in self._others():
@@ -58,7 +62,7 @@ class Candidate:
             )
 
     def persisted(self) -> Role | None:
-        """Count the candidate's own vote if it is now durable, as is required of every vote. Thesis §3.8.
+        """Count the candidate's vote for itself, if that vote has now been written to disk. Thesis §3.8.
 
         Returns:
             The next role, or None to keep the current one.
@@ -130,9 +134,10 @@ def on_election_timeout(raft: RaftState) -> Role | None:
 def can_campaign(raft: RaftState) -> bool:
     """Return True if this replica may start an election.
 
-    It must be a voter, or have been one before a membership change that is not yet known to be committed.
-    Without the second case, two removals could leave no replica that can complete the first one. A replica
-    that was removed or is repairing its log never campaigns. Thesis §4.2.2, figure 4.6.
+    The replica must be a voter, or have been a voter before a membership change that is not yet known to be
+    committed. The second case is needed because such a replica may be the only one whose log is up to date
+    enough to win. A replica that was removed or is repairing its log never starts an election. Thesis §4.2.2,
+    figure 4.6.
     """
     if raft.is_removed or raft.is_repairing:
         return False
@@ -205,7 +210,11 @@ def _on_vote(raft: RaftState, message: Vote) -> None:
 
 
 def _can_grant_vote(raft: RaftState, message: PreVote | Vote) -> bool:
-    """Return True if the candidate's log is known to have every entry acknowledged here. Thesis §3.6.1."""
+    """Return True if the candidate's log is at least as up to date as this replica's. Thesis §3.6.1.
+
+    The result is always False while this replica is repairing its log, because it may have lost entries that
+    it acknowledged.
+    """
     return not raft.is_repairing and raft.log.is_up_to_date(message.last_index, message.last_term)
 
 
@@ -224,10 +233,10 @@ def _has_active_leader(raft: RaftState, message: PreVote | Vote) -> bool:
 
 
 def _is_removed_sender(raft: RaftState, message: PreVote | Vote) -> bool:
-    """Return True if the sender was removed from the cluster and its log does not contain the removal.
+    """Return True if the sender of a vote request has been removed and has not yet learned of it.
 
-    This is false for a candidate whose log reaches the index of this replica's committed membership, because
-    a later change may have added it. Thesis §4.2.3.
+    The result is False if the sender's log reaches the index of this replica's committed membership, because
+    a later membership change may have added the sender. Thesis §4.2.3.
     """
     return (
         message.src not in all_members(raft.membership)

@@ -107,7 +107,10 @@ class MembershipError(RaftError):
 
 
 class ChangePending(MembershipError):
-    """An earlier membership change, or the leader's first entry of its term, is not yet committed."""
+    """A membership change was rejected because an earlier entry must be committed first.
+
+    That entry is either the previous membership change or the first entry of the leader's term.
+    """
 
 
 class StaleMembership(MembershipError):
@@ -142,7 +145,7 @@ class DiskFull(Stalled):
 
 
 class StateDamaged(Stalled):
-    """The state of a replica is damaged, and cannot be used until it is restored from another replica."""
+    """A replica's state machine data is damaged, and must be restored from another replica."""
 
 
 class StoreClosed(StorageError):
@@ -162,11 +165,11 @@ class Corrupt(StorageError):
 
 
 class DataLost(StorageError):
-    """Stored data is missing: part of a log, or the state machine data that matches the log."""
+    """Stored data is missing. Either log entries or the corresponding state machine data have been lost."""
 
 
 class OnlyReplicaDamaged(DataLost):
-    """The only voter of a shard has lost synced entries, so no leader can repair its log."""
+    """The only voter of a shard has lost synced log entries, and no other voter can supply them."""
 
 
 class Diverged(DataLost):

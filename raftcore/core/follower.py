@@ -84,9 +84,9 @@ class Follower:
     # The log
 
     def _on_append(self, message: Append) -> None:
-        """Append the leader's entries if the preceding entry matches, or else reject with a hint.
+        """Append the leader's entries to the log if the entry that precedes them matches. Thesis §3.5.
 
-        Thesis §3.5.
+        Otherwise, reject the message with a hint about where the two logs may match.
         """
         raft = self._raft
         log = raft.log
@@ -120,7 +120,11 @@ class Follower:
             )
 
     def _reject(self, leader: NodeId, index: Index, term: Term, read_position: int) -> None:
-        """Report that the log lacks the leader's entry at ``index``, whose term is at most ``term``."""
+        """Send the leader a rejection, because the local log lacks the leader's entry at ``index``.
+
+        ``term`` is an upper bound on that entry's term. It is used to tell the leader where the logs may
+        match.
+        """
         raft = self._raft
         hint_index, hint_term = raft.log.newest_at_most(min(index, raft.log.last), term)
         raft.reply(
@@ -177,7 +181,11 @@ class Follower:
     # Heartbeats and reads
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
-        """Advance the commit index, or request the acknowledged entries that the log has lost."""
+        """Advance the commit index from a heartbeat.
+
+        If the commit index is past the end of the log, this replica has lost entries that it acknowledged. It
+        then asks the leader to resend them.
+        """
         raft = self._raft
         if message.commit > raft.log.last:
             # The leader only sends a commit index that this replica has acknowledged.
@@ -236,10 +244,10 @@ class Follower:
             raft.snapshot_requests.append(InstallSnapshot(message.src, meta))
 
     def _supersedes(self, message: Snapshot) -> bool:
-        """Return True if the offered snapshot should replace the pending installation, or if there is none.
+        """Return True if an offered snapshot should be installed instead of any snapshot that is pending.
 
-        A snapshot with the same index but a different id does replace it. The sender has lost the earlier
-        snapshot, and no other replica will offer that one. Thesis §5.
+        An offer with the same index as the pending snapshot but a different id takes precedence, because it
+        means that the leader no longer has the pending snapshot. Thesis §5.
         """
         pending, meta = self._raft.installing, message.meta
         if pending is None or self._raft.installing_from != message.src:
@@ -247,9 +255,9 @@ class Follower:
         return meta.index > pending.index or (meta.index == pending.index and meta.id != pending.id)
 
     def installed(self, index: Index) -> None:
-        """Replace the pending acknowledgement with one for a snapshot installed up to ``index``.
+        """Queue an acknowledgement to the leader after a snapshot that ends at ``index`` was installed.
 
-        Thesis §5.
+        Any acknowledgement that has not been sent yet is discarded. Thesis §5.
         """
         self._acknowledgement = None
         if self._raft.leader != NO_NODE:

@@ -55,7 +55,10 @@ _PROBE, _REPLICATE, _SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, Pr
 _COMMANDS = EntryKind.COMMANDS
 
 _MAX_ID_GAP = 1_000
-"""The maximum number of no-op entries appended to move the log's end past all bootstrap replica ids.
+"""The maximum number of no-op entries that the leader appends before it adds a replica.
+
+A new replica's id is the index of the entry that adds it, so the log must first be padded beyond the ids that
+were assigned at bootstrap.
 """
 
 
@@ -206,7 +209,7 @@ class Leader:
                 self._send_next(peer, progress)
 
     def _send_next(self, peer: NodeId, progress: Progress) -> bool:
-        """Send a peer its next entries, or request them from the log store if they are not in memory.
+        """Send a peer its next entries. If they are not in memory, request them from the log store.
 
         Returns:
             True if an `Append` was sent.
@@ -246,7 +249,8 @@ class Leader:
     def entries_loaded(self, request: LoadEntries, entries: Sequence[Entry] | None) -> None:
         """Send entries that were loaded from the log store to the peer that needs them.
 
-        If ``entries`` is None, they were compacted and a snapshot is requested. Stale results are ignored.
+        If ``entries`` is None, the entries have been compacted, so a snapshot is requested for the peer
+        instead. The result of an outdated request is ignored.
         """
         progress = self._raft.progress.get(request.peer)
         if progress is None or progress.loading != request.id:
@@ -264,7 +268,10 @@ class Leader:
             self._send(request.peer, progress, list(entries))
 
     def _on_append_reply(self, reply: AppendReply) -> None:
-        """Advance ``match`` on an acknowledgement, and move ``next`` back on a rejection. Thesis §3.5."""
+        """Update a follower's replication progress from its reply to an `Append`. Thesis §3.5.
+
+        An acknowledgement advances the match index. A rejection moves the next index to send backward.
+        """
         progress = self._record_contact(reply.src, reply.read_position)
         if progress is None:
             return
@@ -324,16 +331,18 @@ class Leader:
         progress.match_at_heartbeat = progress.match
 
     def unreachable(self, peer: NodeId) -> None:
-        """Switch a peer from pipelined replication back to probing, because messages to it were lost."""
+        """Handle the loss of messages to a peer by sending it one `Append` at a time until it replies."""
         progress = self._raft.progress.get(peer)
         if progress is not None and progress.state is _REPLICATE:
             progress.become_probe()
 
     def _record_contact(self, peer: NodeId, read_position: int) -> Progress | None:
-        """Record a response from a peer and the read position that it echoed.
+        """Record that a peer has responded, and confirm any reads that were waiting for its response.
+
+        ``read_position`` is the sequence number of the newest batch of reads that the peer has acknowledged.
 
         Returns:
-            The peer's replication progress, or None if it is no longer a member.
+            The peer's replication progress, or None if the peer is no longer a member.
         """
         progress = self._raft.progress.get(peer)
         if progress is not None:
@@ -372,7 +381,10 @@ class Leader:
             self.reads.unpark(reached)
 
     def _has_committed(self) -> bool:
-        """Return True if an entry of this term is committed, so the commit index is current. Thesis §6.4."""
+        """Return True if this leader has committed an entry of its own term.
+
+        Only then is its commit index known to be current. Thesis §6.4.
+        """
         return self._raft.log.commit >= self._term_start_index
 
     # Leadership transfer
@@ -396,9 +408,9 @@ class Leader:
         self._send_timeout_now_if_ready()
 
     def _send_timeout_now_if_ready(self) -> None:
-        """Send `TimeoutNow` to the target of a leadership transfer if it has the whole log.
+        """Tell the target of a leadership transfer to start an election, if its log is up to date.
 
-        This is repeated with every heartbeat. Thesis §3.10.
+        The `TimeoutNow` message is repeated with every heartbeat. Thesis §3.10.
         """
         raft = self._raft
         progress = raft.progress.get(self._transfer_target)
@@ -522,9 +534,10 @@ class Leader:
     # Snapshots
 
     def _request_snapshot(self, peer: NodeId, progress: Progress) -> None:
-        """Request a snapshot for a peer, or wait for its next heartbeat reply if it is unreachable.
+        """Ask the host to create a snapshot for a peer that needs compacted entries. Thesis §5.
 
-        Thesis §5.
+        If the peer has not responded within an election timeout, no snapshot is requested. Replication to the
+        peer is paused instead, until the peer replies to a heartbeat.
         """
         raft = self._raft
         if raft.now - progress.contact >= raft.config.election_timeout_us:
@@ -535,7 +548,11 @@ class Leader:
         raft.snapshot_requests.append(CreateSnapshot(peer))
 
     def snapshot_ready(self, peer: NodeId, meta: SnapshotMeta | None) -> None:
-        """Offer a requested snapshot to a peer, or resume probing if ``meta`` is None or is too old."""
+        """Offer a newly created snapshot to the peer for which it was requested.
+
+        If ``meta`` is None, or the log has since been compacted beyond the snapshot, nothing is offered. The
+        leader then retries after the peer's next heartbeat reply.
+        """
         progress = self._raft.progress.get(peer)
         if progress is None or progress.state is not _SNAPSHOT or progress.snapshot is not None:
             return
@@ -551,7 +568,7 @@ class Leader:
         raft.out.messages.append(Snapshot(*raft.route_to(peer), meta))
 
     def snapshot_sent(self, peer: NodeId, ok: bool) -> None:
-        """Resume probing a peer after its snapshot transfer has succeeded (``ok``) or failed.
+        """Resume log replication to a peer after its snapshot transfer has succeeded (``ok``) or failed.
 
         The peer confirms the installation separately, with an `AppendReply`. Thesis §5.
         """
@@ -577,7 +594,7 @@ class Leader:
             self.reads.add(read, self._raft.log.commit)
 
     def _confirmed_position(self) -> int:
-        """Return the highest read position that a quorum has echoed. Thesis §6.4."""
+        """Return the sequence number of the newest read batch that a quorum has acknowledged. Thesis §6.4."""
         raft = self._raft
         positions: dict[NodeId, int] = {
             peer: progress.read_position for peer, progress in raft.progress.items()

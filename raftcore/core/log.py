@@ -22,13 +22,18 @@ from raftcore.core.ready import WriteSet
 from raftcore.core.types import NO_LOG, Entry, HardState, Index, LogEnd, NodeId, Range, Recovered, Term, Token
 
 ENTRY_OVERHEAD_BYTES = 32
-"""The bytes added to each entry's data size when accounting for memory and message sizes."""
+"""The per-entry overhead, in bytes, that is added to the data size when computing memory and message
+sizes.
+"""
 
 _MAX_APPLY_BATCHES = 2
 """The maximum number of full batches of committed entries that may be waiting to be applied."""
 
 _MAX_UNCACHED_ENTRIES = 256
-"""The maximum number of entries in a batch to apply if they are not cached, so their sizes are unknown."""
+"""The maximum number of entries to apply in one batch when the entries must be read from disk.
+
+Such a batch is limited by count because the sizes of its entries are not known in advance.
+"""
 
 
 class RaftLog:
@@ -121,9 +126,10 @@ class RaftLog:
         return last_term > own or (last_term == own and last_index >= self.last)
 
     def contradicts_committed(self, index: Index, term: Term) -> bool:
-        """Return True if a log with the entry (``index``, ``term``) cannot hold the entries committed here.
+        """Return True if another log's entry (``index``, ``term``) conflicts with committed entries here.
 
-        Terms never decrease along a log, which also gives a bound for compacted and uncommitted indexes.
+        Terms never decrease along a log, so a conflict can also be detected at an index that is compacted or
+        not yet committed.
         """
         if index > self.commit:
             return term < self.known_term(self.commit)
@@ -372,7 +378,8 @@ class RaftLog:
 class _PendingWrite:
     """A log write that is not yet durable.
 
-    ``last`` is lowered if its entries are truncated in the meantime.
+    ``last`` is the last log index that the write will make durable. It is lowered if the log is truncated
+    before the write completes.
     """
 
     token: Token

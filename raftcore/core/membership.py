@@ -31,7 +31,10 @@ EMPTY_MEMBERSHIP = Membership(voters=frozenset())
 """The empty membership, used by a replica that has not yet received one."""
 
 UNBOUNDED = sys.maxsize
-"""The quorum value of an empty voter set. It is the maximum, so it never limits the other majority."""
+"""The result of a quorum calculation over an empty set of voters.
+
+It is the largest integer, so in a joint configuration only the other set of voters determines the result.
+"""
 
 _VERSION = 1
 _HEAD = struct.Struct("<BHHHHH")
@@ -228,7 +231,7 @@ class Changer:
         return Membership(voters=voters, learners=learners, members=members)
 
     def _directory_of(self, changed: Membership) -> Membership:
-        """Return ``changed`` with ``members`` listing exactly the replicas in its four id sets."""
+        """Return a copy of ``changed`` whose ``members`` lists exactly its voters and learners."""
         ids = all_members(changed)
         known = {member.id: member for member in (*self._current.members, *changed.members)}
         return Membership(
@@ -283,7 +286,7 @@ class ConfigHistory:
         return len(self._configs) < count
 
     def compact(self, first_index: Index) -> None:
-        """Delete the memberships below ``first_index`` except the newest, which is still in effect there."""
+        """Discard the memberships before ``first_index``, except the one in effect at that index."""
         while len(self._configs) > 1 and self._configs[1][0] < first_index:
             del self._configs[0]
 

@@ -36,7 +36,8 @@ class PreVote:
 class PreVoteReply:
     """The response to a `PreVote`.
 
-    ``term`` is the requested term if granted, and otherwise the voter's term.
+    If the pre-vote is granted, ``term`` is the term that the candidate requested. Otherwise it is the voter's
+    current term.
     """
 
     shard: ShardId
@@ -133,7 +134,10 @@ class HeartbeatReply:
 
 @dataclass(slots=True)
 class Snapshot:
-    """An offer of a snapshot to download, sent when the entries a follower needs are compacted. Thesis §5."""
+    """The leader's offer of a snapshot, sent when the entries that a follower needs have been compacted.
+
+    The follower downloads the snapshot separately. Thesis §5.
+    """
 
     shard: ShardId
     src: NodeId

@@ -78,17 +78,26 @@ class Progress:
     next: Index
     inflights: Inflights
     contact: Instant
-    """The time of the peer's last response. A new peer starts at the current time, so it counts as alive."""
+    """The time of the peer's last response.
+
+    For a new peer it is initialized to the current time, so that the peer is not immediately considered
+    unreachable.
+    """
     match: Index = _NOTHING
     state: ProgressState = _PROBE
     paused: bool = False
-    """Whether probing is paused until the peer replies to the last `Append` or to a heartbeat."""
+    """Whether the leader has stopped sending entries to the peer until the peer replies to the last
+    `Append` or to a heartbeat.
+    """
     loading: int = 0
     """The id of the pending `LoadEntries` request for this peer, or 0 if there is none."""
     sent_commit: Index = _NOTHING
     read_position: int = 0
     match_at_heartbeat: Index = _NOTHING
-    """The value of `match` at the last heartbeat reply. No progress since then suggests a lost message."""
+    """The value of `match` at the peer's last heartbeat reply.
+
+    If `match` has not advanced by the next reply, an `Append` may have been lost.
+    """
     snapshot: SnapshotMeta | None = None
     """In the SNAPSHOT state, the snapshot that was offered to the peer. None while it is being created."""
     snapshot_offered: Instant = _NEVER
@@ -119,9 +128,10 @@ class Progress:
         self.paused = True
 
     def reset_match(self, next: Index) -> None:
-        """Withdraw the peer's acknowledgements, and probe from ``next`` after its next heartbeat reply.
+        """Reset the match index of a peer that has lost entries which it had acknowledged.
 
-        A snapshot that is in progress continues.
+        After the peer's next heartbeat reply, the leader searches for the last matching entry, starting from
+        ``next``. A snapshot transfer that is in progress continues.
         """
         self.match = self.sent_commit = _NOTHING
         if self.state is not _SNAPSHOT:
@@ -130,7 +140,7 @@ class Progress:
             self.paused = True
 
     def accepted(self, match: Index) -> bool:
-        """Record that the peer's log matches up to ``match``, and return True if that is progress.
+        """Record that the peer's log matches up to ``match``, and return True if the match index advanced.
 
         Thesis §3.5.
         """

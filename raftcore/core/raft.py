@@ -204,7 +204,11 @@ class RaftCore:
     # Roles
 
     def _become(self, role: Role | None) -> None:
-        """Switch to ``role``, and then to any role that follows immediately. Do nothing if it is None."""
+        """Switch to ``role``, or do nothing if it is None.
+
+        Further role changes can follow in the same call. For example, a sole voter wins its pre-vote
+        immediately.
+        """
         state = self.state
         while role is not None:
             previous = state.role
@@ -349,7 +353,7 @@ class RaftCore:
             self._role.entries_loaded(request, entries)
 
     def unreachable(self, peer: NodeId) -> None:
-        """Record that messages to ``peer`` were lost, so that a leader resumes probing it."""
+        """Record that messages to ``peer`` were lost, so that a leader resends the missing entries."""
         if isinstance(self._role, Leader):
             self._role.unreachable(peer)
 
@@ -371,11 +375,11 @@ class RaftCore:
             self._role.snapshot_sent(peer, ok)
 
     def snapshot_installed(self, meta: SnapshotMeta) -> None:
-        """Record that a snapshot has durably replaced the state machine's data and the log bounds. Thesis §5.
+        """Update the Raft state after the host has durably installed a snapshot. Thesis §5.
 
-        Immediately before the replacement, the host must check `RaftState.installing`, which is None or
-        another snapshot if this one is no longer needed. `RaftState.keeps_log` determines whether the entries
-        after the snapshot are retained.
+        Immediately before installing the snapshot, the host must check that `RaftState.installing` still
+        refers to it. If not, the snapshot is no longer needed and must not be installed.
+        `RaftState.keeps_log` determines whether the log entries after the snapshot are retained.
         """
         self.state.install(meta)
         if isinstance(self._role, Follower):

@@ -52,7 +52,10 @@ class ReadQueue:
         return self._count >= self._max_reads
 
     def park(self, read: PendingRead) -> None:
-        """Defer a read until the term's first entry is committed and its read index is known. Thesis §6.4."""
+        """Defer a read until the leader has committed an entry of its term. Thesis §6.4.
+
+        The read index is not known before then.
+        """
         self._parked.append(read)
         self._count += 1
 
@@ -66,7 +69,8 @@ class ReadQueue:
     def add(self, read: PendingRead, commit: Index) -> None:
         """Queue a read for confirmation, with ``commit`` as its read index.
 
-        All reads added between two calls of `close` share a position, because no message is sent in between.
+        All reads that are added between two calls of `close` form one batch, which the same round of
+        heartbeats confirms.
         """
         if self._is_open:
             batch = self._batches[-1]
@@ -79,16 +83,20 @@ class ReadQueue:
         self._count += 1
 
     def close(self) -> bool:
-        """Close the current batch of reads before messages are sent.
+        """Stop adding reads to the current batch, because the leader is about to send its messages.
 
         Returns:
-            True if a batch was open, in which case the leader must send the new position to its peers.
+            True if there was a batch. The leader must then send the batch's sequence number to its peers for
+            confirmation.
         """
         was_open, self._is_open = self._is_open, False
         return was_open
 
     def confirm(self, position: int) -> Iterator[tuple[PendingRead, Index]]:
-        """Remove and yield each read up to the confirmed ``position``, together with its read index."""
+        """Remove and yield the reads of all batches up to sequence number ``position``.
+
+        Each read is yielded together with its read index.
+        """
         batches = self._batches
         while batches and batches[0].position <= position:
             batch = batches.popleft()

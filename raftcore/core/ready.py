@@ -58,7 +58,7 @@ class LoadEntries:
 
 @dataclass(slots=True, frozen=True)
 class CreateSnapshot:
-    """A request to create or reuse a snapshot for ``peer``, and then call ``RaftCore.snapshot_ready``."""
+    """A request that the host provide a snapshot for ``peer``, and then call ``RaftCore.snapshot_ready``."""
 
     peer: NodeId
 

@@ -62,9 +62,15 @@ class RaftState:
             term=self.term,
         )
         self.repair_target = recovered.repair_target
-        """The end that a log with lost entries must reach before the replica votes again, or `NO_LOG`."""
+        """The term and index that the log must reach before this replica may vote again after losing entries.
+
+        The value is `NO_LOG` if no entries are missing.
+        """
         self.recovered_applied = recovered.applied
-        """The state machine's applied index at startup. During a repair it can be beyond the log."""
+        """The state machine's applied index at startup.
+
+        It can exceed the last log index if the log has lost entries.
+        """
 
         self.role = Role.FOLLOWER
         self.leader = NO_NODE
@@ -134,7 +140,10 @@ class RaftState:
         return self.leader_contact if self.role is not Role.LEADER else Instant(self.quorum_contact())
 
     def quorum_contact(self) -> int:
-        """Return the latest time since which a quorum has responded to this leader. Thesis §6.2."""
+        """Return the latest time T such that a quorum has responded to this leader at or after T.
+
+        Thesis §6.2.
+        """
         contacts: dict[NodeId, int] = {peer: progress.contact for peer, progress in self.progress.items()}
         contacts[self.node] = self.now
         return committed_index(self.membership, contacts)
@@ -200,19 +209,21 @@ class RaftState:
         self.out.membership = membership
 
     def advance_commit(self, index: Index) -> None:
-        """Advance the commit index, and cancel a pending snapshot installation that it covers.
+        """Advance the commit index to ``index``. Thesis §3.5.
 
-        Thesis §3.5.
+        A pending snapshot installation is canceled if all of the snapshot's entries are now committed
+        locally.
         """
         self.log.advance_commit(index)
         if self.installing is not None and index >= self.installing.index:
             self.installing = None
 
     def finish_repair_if_complete(self) -> None:
-        """End the repair once the log is as up to date as it was before the loss.
+        """Let this replica vote again if it has recovered the log entries that it had lost.
 
-        A log that ends in the target's term has every lost entry again. A log that ends in a later term came
-        from a leader that had every committed one. Thesis §3.6.3.
+        That is the case once the log is at least as up to date as `repair_target`. If the log ends in the
+        same term as the target, it contains every lost entry again. If it ends in a later term, it came from
+        a leader that had every committed entry. Thesis §3.6.3.
         """
         if self.log.end >= self.repair_target:
             self.repair_target = NO_LOG
@@ -223,7 +234,10 @@ class RaftState:
         self.configs.compact(first)
 
     def keeps_log(self, meta: SnapshotMeta) -> bool:
-        """Return True if the log has the snapshot's last entry, so later entries are retained. Thesis §5."""
+        """Return True if the log entries after a snapshot can be retained when the snapshot is installed.
+
+        This requires that the log contain the snapshot's last entry. Thesis §5.
+        """
         return self.log.term(meta.index) == meta.term
 
     def install(self, meta: SnapshotMeta) -> None:

@@ -10,7 +10,7 @@ from enum import IntEnum
 from typing import NamedTuple, NewType
 
 NodeId = NewType("NodeId", int)
-"""The id of a replica: the index of the log entry that added it. Unique in its cluster and never reused."""
+"""The id of a replica, which is the index of the log entry that added the replica. An id is never reused."""
 
 ShardId = NewType("ShardId", int)
 Term = NewType("Term", int)
@@ -155,7 +155,10 @@ class Promote:
 
 @dataclass(slots=True, frozen=True)
 class Demote:
-    """A membership change that turns a voter into a learner. It retains its log and can be promoted again."""
+    """A membership change that turns a voter into a learner.
+
+    The replica keeps its log and can be promoted again.
+    """
 
     id: NodeId
 

@@ -62,13 +62,15 @@ class PeerAuthenticator:
         self._name = name
         self._read_secrets = secrets
         self.allows_unauthenticated = False
-        """Whether hosts without a proof are accepted, for a rolling upgrade from a release that sends none.
+        """Whether to accept hosts that do not authenticate, during a rolling upgrade from a release without
+        peer authentication.
 
-        Call `close_revoked` after resetting it."""
+        Call `close_revoked` after setting this back to False.
+        """
         self.certificates: dict[str, bytes] = {}
         """The TLS certificate (PEM) with which each host last authenticated, by host name."""
         self._proven: WeakKeyDictionary[Http2Connection, frozenset[str]] = WeakKeyDictionary()
-        """The secrets that the other end of each accepted connection has proven to know."""
+        """For each accepted connection, the shared secrets that the remote host has proven that it knows."""
         self._rejected_count = 0
         self._next_log_s = 0.0
 
@@ -97,7 +99,9 @@ class PeerAuthenticator:
         )
 
     def serve(self, connection: Http2Connection, number: int, headers: Headers, ended: bool) -> UnaryCall:
-        """Handle an ``Authenticate`` call by proving the secrets that the caller has proven, and no others.
+        """Handle an ``Authenticate`` call, in which another host asks this host to authenticate itself.
+
+        The response proves knowledge of only those shared secrets that the caller has also proven to know.
 
         Args:
             connection: The connection on which the request arrived.
@@ -163,7 +167,7 @@ class PeerAuthenticator:
         self._record_certificate(connection, name)
 
     def close_revoked(self) -> None:
-        """Close every connection that would no longer be accepted, together with its open streams."""
+        """Close each connection that was not authenticated with a secret that is still valid."""
         secrets = self.secrets
         for connection, proven in list(self._proven.items()):
             if secrets and not self.allows_unauthenticated and proven.isdisjoint(secrets):
@@ -191,7 +195,7 @@ class PeerAuthenticator:
             self.certificates[name] = ssl.DER_cert_to_PEM_cert(certificate).encode()
 
     def _log_rejection(self, connection: Http2Connection, path: bytes) -> None:
-        """Log at most one event per interval, because the caller chooses how often it is rejected."""
+        """Log a failed authentication. The log is rate-limited, so that a remote client cannot flood it."""
         self._rejected_count += 1
         if (now_s := time.monotonic()) >= self._next_log_s:
             address = connection.transport.get_extra_info("peername")

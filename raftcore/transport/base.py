@@ -23,14 +23,14 @@ class PeerRejected(RaftError):
 
 @dataclass(slots=True, frozen=True)
 class HostInfo:
-    """A host's description of itself. ``cluster_id`` is empty if the host belongs to no cluster."""
+    """The information that a host reports about itself. ``cluster_id`` is empty if it has no cluster."""
 
     name: str
     cluster_id: str
     address: str = ""
     """The address that the host advertises to other hosts."""
     process: str = ""
-    """A random ID that is different each time the host starts."""
+    """A random ID of the host's process, which changes each time the host starts."""
     version: int = 0
     """The newest application version that the host supports."""
     join: tuple[str, ...] = ()
@@ -40,11 +40,12 @@ class HostInfo:
     leader: str = ""
     """The address of the leader, or an empty string if the host knows of none."""
     former_cluster_ids: tuple[str, ...] = ()
-    """The IDs of the earlier clusters from whose state the host's cluster was restored or recovered."""
+    """The IDs of the earlier clusters from which the host's cluster was restored or recovered."""
     replaced_cluster_ids: tuple[str, ...] = ()
-    """The subset of ``former_cluster_ids`` that this cluster has replaced, as opposed to only copied.
+    """The IDs in ``former_cluster_ids`` of the clusters that the host's cluster is meant to replace.
 
-    The members of a replaced cluster stop when they reach this host.
+    A member of such a cluster shuts down when it contacts this host. The other former clusters were only
+    copied, and may keep running.
     """
     is_removed: bool = False
     """Whether the host has been removed from its cluster."""
@@ -52,23 +53,30 @@ class HostInfo:
     """The commit index of the host's replica of the first shard."""
     replica: NodeId = NO_NODE
     members: tuple[NodeId, ...] = ()
-    """The replica IDs in the first shard's membership, or empty if that is not known to be committed."""
+    """The IDs of the replicas in the membership of the cluster's first shard.
+
+    The tuple is empty unless the host knows that this membership is committed.
+    """
     members_index: int = 0
     """The log index of the membership that ``members`` describes."""
     found: tuple[tuple[NodeId, str], ...] = ()
-    """The ID and the actual address of each member whose address in the membership is outdated."""
+    """The replica ID and current address of each member that has moved from the address recorded in the
+    membership.
+    """
     replicas: tuple[tuple[ShardId, NodeId], ...] = ()
     """The shard ID and the replica ID of every replica that runs on the host."""
     is_reader: bool = False
     """Whether the host is a permanent learner."""
     has_namesake: bool = False
-    """Whether the host is trying to join, and has recently found a running member with its own name."""
+    """Whether the host is trying to join a cluster and has recently found a running member that has the
+    same name.
+    """
 
     def proves_removal(self, replica: NodeId) -> bool:
-        """Return True if this host's committed membership proves that ``replica`` has been removed.
+        """Return True if the membership that this host reported proves that ``replica`` has been removed.
 
-        A replica's ID is the index of the entry that added it, and is never reused. If a later committed
-        membership does not contain the ID, the replica has been removed permanently.
+        A replica's ID is the index of the log entry that added it, and is never reused. If a membership
+        committed at or after that index does not contain the ID, the replica has been removed permanently.
         """
         return bool(self.members) and replica not in self.members and replica <= self.members_index
 
@@ -80,7 +88,10 @@ class JoinRequest:
     name: str
     address: str
     process: str
-    """The sender's `HostInfo.process`. The leader verifies that the same process responds at ``address``."""
+    """The random ID of the sender's process (`HostInfo.process`).
+
+    The leader uses it to verify that ``address`` leads to the sender.
+    """
     node: NodeId
     """The ID of the sender's replica, or 0 if it has none."""
     proof: str
@@ -101,18 +112,21 @@ class Invitation:
     node: NodeId
     name: str
     former_cluster_ids: tuple[str, ...] = ()
-    """The cluster's history, as in `HostInfo`. Every member stores it, as any member may be lost."""
+    """The IDs of the clusters from which this cluster was restored or recovered.
+
+    Every member stores them, so that they survive the loss of any member.
+    """
     replaced_cluster_ids: tuple[str, ...] = ()
 
 
 @dataclass(slots=True, frozen=True)
 class MembershipClaim:
-    """A record that a host of another cluster addressed this host, by name, as a member of that cluster."""
+    """A record that a host of another cluster has addressed this host as one of that cluster's members."""
 
     cluster_id: str
     name: str
     address: str
-    """The address of the host that made the claim. ``name`` is that host's name."""
+    """The address of the other cluster's host that contacted this host. ``name`` is that host's name."""
 
 
 @dataclass(slots=True)
@@ -132,7 +146,7 @@ class Receiver(Protocol):
     """The interface through which a transport calls its host. All methods run on the host's event loop."""
 
     def receive(self, messages: Sequence[Message], source: str) -> None:
-        """Handle the messages of one frame from the host whose advertised address is ``source``."""
+        """Handle a batch of Raft messages from the host whose advertised address is ``source``."""
         ...
 
     def met(self, name: str, address: str) -> None:
@@ -156,7 +170,7 @@ class Receiver(Protocol):
         ...
 
     def on_time_request(self, payload: bytes) -> bytes:
-        """Return the encoded response to another host's request for this host's clocks.
+        """Return the encoded response to another host's request for this host's current clock readings.
 
         Raises:
             ValueError: If the request is malformed.

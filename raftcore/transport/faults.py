@@ -15,7 +15,7 @@ class LinkFault:
     """An injected fault on the network link between two hosts. It applies in both directions.
 
     Attributes:
-        delay_s: The delay added to each Raft message, in seconds. It is ignored if the link is cut.
+        delay_s: The delay added to each Raft message, in seconds. It is ignored if `is_cut` is True.
     """
 
     is_cut: bool = False
@@ -49,7 +49,11 @@ class LinkFaults:
         return fault is not None and fault.is_cut
 
     def deliver(self, address: str, act: Callable[[], None]) -> None:
-        """Call ``act`` immediately, late or never, depending on the fault injected for ``address``."""
+        """Run ``act``, which delivers a message to or from ``address``, subject to any injected fault.
+
+        Without a fault, ``act`` is called immediately. A delay postpones the call, and a fault that drops
+        traffic skips it.
+        """
         fault = self._links.get(address, self._rest)
         if fault is None:
             act()

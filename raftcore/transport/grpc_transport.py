@@ -88,20 +88,29 @@ _IDLE_CALL_CHANNEL_S = 30.0
 """How long an idle connection for application calls stays open, in seconds."""
 
 _REVOCATION_CHECK_S = 1.0
-"""The interval at which connections that were authenticated with a withdrawn secret are closed."""
+"""The interval, in seconds, at which the transport closes connections that were authenticated with a
+secret that is no longer valid.
+"""
 
 _STEADY_S = 1.0
-"""The seconds for which a stream must stay open before it counts as accepted by the peer."""
+"""How long a new stream must stay open before the transport assumes that the peer has accepted it, in
+seconds.
+"""
 _LOG_INTERVAL_S = 60.0
 
 _MAX_REQUEST_BYTES = 64 << 10
 _REQUEST_TIMEOUT_S = 2.0
-"""How long a caller may take to send its request, in seconds. Other callers are blocked meanwhile."""
+"""How long a caller may take to send its request, in seconds.
+
+The timeout is needed because requests are read one at a time, so a slow caller blocks the others.
+"""
 
 _BULK = (Append, AppendReply, Snapshot)
 
 _UNREACHABLE_ADDRESS = "127.0.0.1:0"
-"""An address to which connections fail immediately. It is used to simulate a cut link."""
+"""An address to which connections fail immediately. Fault injection uses it to simulate a network
+partition.
+"""
 
 
 @dataclass(slots=True, frozen=True)
@@ -117,11 +126,19 @@ class GrpcTransportConfig:
     listen: str
     max_outbox_bytes: int = 32 << 20
     max_frame_bytes: int = 4 << 20
-    """The size in bytes at which a frame is full. Its last message may extend beyond this size."""
+    """The size in bytes at which no more messages are added to a frame, which is a batch of Raft messages.
+
+    The last message may make the frame larger than this.
+    """
     max_message_bytes: int = 28 << 20
-    """The size limit of one message, in bytes. A received frame may add ``max_frame_bytes`` to it."""
+    """The size limit of one Raft message, in bytes.
+
+    A received batch of messages may exceed this limit by up to ``max_frame_bytes``.
+    """
     linger_s: float = 0.005
-    """How long a non-urgent message waits to share a frame with others to the same peer, in seconds."""
+    """How long a non-urgent message is held so that it can be batched with other messages to the same
+    peer, in seconds.
+    """
     initial_backoff_s: float = 0.02
     max_backoff_s: float = 0.5
     """The maximum delay between attempts to reconnect to a host, in seconds."""
@@ -234,7 +251,8 @@ class GrpcTransport:
     def retain(self, addresses: Iterable[str]) -> None:
         """Schedule the connections to all peers that are not in ``addresses`` to be closed.
 
-        They stay open for ``retain_s`` seconds, so that a removed member still receives its last messages.
+        The connections stay open for another ``retain_s`` seconds, so that a removed member still receives
+        its last messages.
         """
         retained = set(addresses)
         loop = asyncio.get_running_loop()
@@ -247,7 +265,9 @@ class GrpcTransport:
                 self._closing[address] = loop.call_later(self._config.retain_s, self._disconnect, address)
 
     async def hello(self, address: str, timeout_s: float) -> HostInfo:
-        """Return the description of the host at ``address``. A started transport also identifies itself.
+        """Return the information that the host at ``address`` reports about itself.
+
+        If this transport has been started, the request includes this host's name, address and cluster ID.
 
         Raises:
             Unreachable: If no host responds within ``timeout_s`` seconds.
@@ -279,9 +299,10 @@ class GrpcTransport:
         await self._request(address, "AskToJoin", json.dumps(asdict(request)).encode(), timeout_s)
 
     async def request_time(self, address: str, payload: Callable[[], bytes], timeout_s: float) -> bytes:
-        """Request the clocks of another host of the cluster, and return the encoded response.
+        """Request the clock readings of another host of the cluster, and return the encoded response.
 
-        ``payload`` builds the request just before it is sent, so that its timestamp is current.
+        ``payload`` is called to build the request just before it is sent, so that the request's timestamp is
+        current.
 
         Raises:
             Unreachable: If there is no response within ``timeout_s`` seconds.
@@ -337,9 +358,9 @@ class GrpcTransport:
         self._snapshots.source = source
 
     def pull(self, address: str) -> SnapshotPull:
-        """Return a client that pulls a snapshot from ``address``. Use it with ``async with``.
+        """Return a client that downloads a snapshot from ``address``. Use it with ``async with``.
 
-        It connects on first use.
+        The client connects on first use.
         """
         return SnapshotPull(
             address, self.client(address), SERVICE, self.metadata(address), self._config.stall_timeout_s
@@ -376,7 +397,7 @@ class GrpcTransport:
     def client(self, address: str) -> Channel:
         """Return a new authenticated channel to ``address`` with a dedicated connection.
 
-        The caller closes it.
+        The caller must close the channel.
         """
         target = _UNREACHABLE_ADDRESS if self.faults.is_cut(address) else address
         return AuthenticatedChannel(
@@ -460,11 +481,11 @@ class GrpcTransport:
         return False
 
     def _source(self, handshake: dict[str, Any]) -> str:
-        """Validate a caller's handshake metadata, and return its advertised address.
+        """Validate a caller's handshake metadata, and return the caller's advertised address.
 
         Raises:
-            CallEnded: If the caller is not in this cluster, uses another protocol version, or its link is
-                cut.
+            CallEnded: If the caller is not in this cluster or uses another protocol version, or if fault
+                injection is dropping the caller's traffic.
         """
         source, cluster_id, name, expected = _metadata_strings(
             handshake, _ADDRESS, _CLUSTER, _NAME, _EXPECTED
@@ -488,7 +509,7 @@ class GrpcTransport:
         return source
 
     def _check_link(self, source: str) -> None:
-        """Raise `CallEnded` if an injected fault has cut the link to ``source``."""
+        """Raise `CallEnded` if fault injection is dropping all traffic from the address ``source``."""
         if self.faults.is_cut(source):
             raise CallEnded(grpc.StatusCode.UNAVAILABLE, "the link to this peer is cut by fault injection")
 
@@ -504,7 +525,7 @@ class GrpcTransport:
         )
 
     def _receive(self, frame: bytes, source: str) -> None:
-        """Decode a frame and pass its messages to the receiver. Raise `CallEnded` if it is damaged."""
+        """Decode a batch of Raft messages and pass them to the host. Raise `CallEnded` if it is corrupt."""
         self.counts.frames_received += 1
         self.counts.bytes_received += len(frame)
         try:
@@ -657,7 +678,7 @@ class Reminders:
 
 
 class _ConnectionLogger:
-    """The logger of one peer's connection status. It reports an outage once a minute, and the recovery."""
+    """Logs the status of the connection to one peer: once a minute during an outage, and once on recovery."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -677,7 +698,7 @@ class _ConnectionLogger:
             log.error("certificate_rejected", address=self.address, reason=reason)
 
     def on_lost(self, reason: str) -> None:
-        """Log that the connection has failed, and repeat that at most once a minute."""
+        """Log that the connection has failed. During an outage, this logs at most once a minute."""
         now_s = asyncio.get_running_loop().time()
         if self._lost_s is None:
             self._lost_s = now_s
@@ -732,7 +753,7 @@ class _PeerStream:
         self._outbox_bytes += size
 
     def write(self) -> None:
-        """Write queued messages until the stream's buffer is full, or start to open a closed stream."""
+        """Send queued messages until the stream's buffer is full. If the stream is closed, reconnect."""
         call = self._call
         if call is None:
             self._wanted.set()

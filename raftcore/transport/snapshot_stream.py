@@ -54,7 +54,10 @@ class SnapshotSource(Protocol):
 
 
 class SnapshotService:
-    """The server side of the snapshot protocol. ``admit`` rejects calls from outside the cluster."""
+    """The server side of the snapshot transfer protocol.
+
+    The ``admit`` callback checks each call, and rejects callers from outside the cluster.
+    """
 
     def __init__(self, admit: Callable[[Any], Any]) -> None:
         self.source: SnapshotSource | None = None
@@ -108,7 +111,7 @@ class SnapshotService:
 
 
 class SnapshotPull:
-    """The client side of the snapshot protocol: one connection to ``address``, for one snapshot."""
+    """A client that downloads one snapshot from the host at ``address``, over a dedicated connection."""
 
     def __init__(
         self, address: str, client: Channel, service: str, metadata: Metadata, stall_timeout_s: float

@@ -44,8 +44,8 @@ It doubles each time that a call repeats the search.
 """
 _SHORTCUT_TIMEOUT_S: Final = 0.25
 """The timeout for probing the leader's advertised address if another peer is already known to respond."""
-_WATCH_IDLE_S: Final = 15.0
-"""The time without any data after which a watch reconnects."""
+_WATCH_IDLE_S: Final = 20.0
+"""The time without any data after which a watch reconnects. A peer reports progress every 15 s."""
 _MAX_IDLE_CONNECTIONS: Final = 16
 _MAX_TIMEOUT_S: Final = 1_000_000.0
 """The maximum timeout, in seconds.

@@ -14,7 +14,7 @@ PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder 
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-single bench-consensus bench-backups bench-stalls screenshots proto \
-	docs settings-doc compose_up compose_down clean
+	test-celery bench-celery docs settings-doc compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -93,6 +93,10 @@ test-clients: $(STAMP)
 	PYTHON=$(CURDIR)/$(BIN)/python tests/sql/clients/install
 	$(BIN)/pytest -q -m client tests/sql/clients $(ARGS)
 
+## Run the integration suites of Celery and kombu on z4. Downloads them into .celery/, and needs redis-server.
+test-celery: $(STAMP)
+	$(BIN)/python -m tests.contrib.celery.upstream $(ARGS)
+
 ## Run each fuzz target for FUZZ_S seconds. Findings are saved in .fuzz/.
 FUZZ_S ?= 60
 FUZZ_TARGETS ?= packets statements lowering connections
@@ -156,6 +160,10 @@ bench-queues: $(STAMP)
 ## Benchmark one producer and one worker, over gRPC and JSON, against Redis.
 bench-single: $(STAMP)
 	$(BIN)/python -m benchmarks.single_client $(ARGS)
+
+## Benchmark the same Celery application on z4 and on Redis.
+bench-celery: $(STAMP)
+	$(BIN)/python -m benchmarks.celery $(ARGS)
 
 ## Benchmark backup and restore, and their effect on creates.
 bench-backups: $(STAMP)

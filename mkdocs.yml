@@ -90,6 +90,7 @@ nav:
           - how-to/run-a-worker.md
           - how-to/report-progress-and-results.md
           - how-to/autoscale-workers.md
+          - how-to/run-celery-on-z4.md
           - how-to/consume-tasks.md
           - how-to/handle-a-lost-lease.md
           - how-to/stop-hung-and-poison-tasks.md

@@ -162,6 +162,22 @@ def test_client_works_without_the_server(
 
 
 @pytest.mark.long
+def test_celery_example_works_with_the_client_and_its_extra(tmp_path: Path, cluster: TestCluster) -> None:
+    venv, example = tmp_path / "venv", ROOT / "examples" / "celery"
+    pip(venv, "install", "--no-compile", f"{CLIENT}[celery]")
+    environment = ENVIRONMENT | {"Z4_ENDPOINT": cluster.address}
+    command = [venv / "bin/celery", "-A", "tasks", "worker", "--pool=solo"]
+    with subprocess.Popen(command, cwd=example, env=environment) as worker:
+        try:
+            command = [venv / "bin/python", "tasks.py"]
+            output = subprocess.check_output(command, cwd=example, env=environment, text=True, timeout=300)
+        finally:
+            worker.terminate()
+    assert output.startswith("sent to ana@example.com\nValueError")
+    assert [task.state for task in cluster.client.list("shop.celery")] == ["done", "dead", "scheduled"]
+
+
+@pytest.mark.long
 def test_server_works_alone_and_with_the_client(tmp_path: Path, wheels: dict[str, Path]) -> None:
     venv = tmp_path / "venv"
     pip(venv, "install", "--no-compile", "--constraint", ROOT / "constraints.txt", wheels["z4sql"])

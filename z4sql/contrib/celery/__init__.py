@@ -1,0 +1,29 @@
+"""Runs Celery on z4, as its broker and optionally as its result backend.
+
+::
+
+    broker_url = "z4://127.0.0.1:6355"
+    broker_transport = "z4sql.contrib.celery:Transport"
+    result_backend = "z4://127.0.0.1:6355"
+
+A queue is a namespace, and a message is a task. Bindings, broadcasts, revocations and results are keys. All
+calls use HTTP, because gRPC works neither under gevent nor in the children of the prefork pool.
+
+Importing this package registers the URL scheme ``z4`` with kombu and Celery, and connects the signal handlers
+of `z4sql.contrib.celery.worker`, which ignore other brokers.
+"""
+
+from celery.app.backends import BACKEND_ALIASES
+from celery.signals import task_received, worker_init
+from kombu.transport import TRANSPORT_ALIASES
+
+from z4sql.contrib.celery.backend import Backend
+from z4sql.contrib.celery.transport import Transport
+from z4sql.contrib.celery.worker import on_task_received, on_worker_init
+
+__all__ = ["Backend", "Transport"]
+
+TRANSPORT_ALIASES["z4"] = f"{__name__}:Transport"
+BACKEND_ALIASES["z4"] = f"{__name__}:Backend"
+task_received.connect(on_task_received)
+worker_init.connect(on_worker_init)

@@ -1,0 +1,56 @@
+"""Passes messages from the background threads to the thread that runs the consumers' callbacks."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections import defaultdict, deque
+from contextlib import suppress
+from typing import Any
+
+from z4sql.contrib.celery.envelopes import Envelope
+
+
+class Inbox:
+    """A connection's transient queues, and the signal that one of its channels has received a message."""
+
+    def __init__(self) -> None:
+        self.queues: defaultdict[str, deque[Envelope]] = defaultdict(deque)
+        self._has_news = threading.Event()
+        self._sockets: tuple[socket.socket, socket.socket] | None = None
+        self._hub: Any = None
+
+    def wake(self) -> None:
+        """Notify the consuming thread that it may have messages to deliver."""
+        self._has_news.set()
+        if (sockets := self._sockets) is not None:
+            with suppress(OSError):
+                sockets[1].send(b".")
+
+    def wait(self, timeout_s: float | None) -> bool:
+        """Wait for `wake`, and return False after a timeout."""
+        return self._has_news.wait(timeout_s)
+
+    def reset(self) -> None:
+        """Discard the notifications so far. Call this before reading `queues`."""
+        self._has_news.clear()
+        if self._sockets is not None:
+            with suppress(BlockingIOError):
+                self._sockets[0].recv(4096)
+
+    def attach(self, hub: Any) -> socket.socket:
+        """Return a socket that `wake` makes readable, for kombu's event loop `hub` to poll."""
+        self.detach()
+        self._hub, self._sockets = hub, socket.socketpair()
+        for end in self._sockets:
+            end.setblocking(False)
+        self.wake()
+        return self._sockets[0]
+
+    def detach(self) -> None:
+        """Remove the socket of `attach` from its event loop, and close it."""
+        sockets, self._sockets = self._sockets, None
+        if sockets is not None:
+            self._hub.remove(sockets[0])
+            for end in sockets:
+                end.close()

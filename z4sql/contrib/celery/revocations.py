@@ -1,0 +1,55 @@
+"""Makes revocations durable. Celery itself only broadcasts them to the workers that are running.
+
+A delayed task is canceled in z4. Every revoked ID is also stored for a day, and workers load the IDs when
+they start. That covers tasks that are due or prefetched, and tasks of a chain that are not yet sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final
+
+from kombu.serialization import loads
+
+from z4sql.client.errors import NotFound, PreconditionFailed
+from z4sql.contrib.celery.cluster import Cluster, new_request_id
+from z4sql.contrib.celery.envelopes import Envelope
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+
+_KEY_PREFIX: Final = "kombu/revoked/"
+_TTL_MS: Final = 86_400_000
+
+
+def read_revoked_ids(exchange: str, envelope: Envelope) -> list[str]:
+    """Return the task IDs of an outgoing message if it is Celery's ``revoke`` command."""
+    if not exchange.endswith(".pidbox") or exchange.startswith("reply."):
+        return []
+    content_type = envelope["content-type"]
+    command = loads(envelope["body"], content_type, envelope["content-encoding"], accept=[content_type])
+    if command.get("method") not in ("revoke", "terminate"):
+        return []
+    task_ids = command["arguments"].get("task_id") or []
+    return [str(task_id) for task_id in (task_ids if isinstance(task_ids, list) else [task_ids])]
+
+
+def revoke(cluster: Cluster, task_id: str, namespaces: Collection[str]) -> None:
+    """Store the revocation, and cancel the task if it is waiting with an ETA in one of `namespaces`."""
+    cluster.set_key(_KEY_PREFIX + task_id, task_id.encode(), _TTL_MS)
+    for namespace in namespaces:
+        with suppress(NotFound, PreconditionFailed):
+            task = cluster.call(
+                Rpc.GET_TASK, pb.GetTaskRequest(namespace=namespace, unique_key=task_id), pb.Task
+            )
+            # The worker that has leased a task decides whether to discard it.
+            if task.state == "scheduled":
+                request = pb.ChangeTaskRequest(
+                    request_id=new_request_id(), namespace=namespace, task_id=task.id, etag=task.etag
+                )
+                request.cancel.SetInParent()
+                cluster.call(Rpc.CHANGE_TASK, request, pb.ChangeTaskResponse)
+
+
+def list_revoked_ids(cluster: Cluster) -> list[str]:
+    return [value.decode() for value in cluster.list_values(_KEY_PREFIX)]

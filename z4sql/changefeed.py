@@ -1,13 +1,13 @@
 """The change feed, which streams a peer's applied log entries to subscribers that keep a copy of the state.
 
 The SQL process is such a subscriber (`z4sql.sql.scan.follower`). It connects over a Unix socket and reports
-its last applied index. The peer sends the entries after that index, or a checkpoint if the log no longer
-contains them. A subscriber that falls behind is served from the log again, so it costs the peer at most a
-bounded buffer.
+its last applied index. The peer sends the entries after that index. If the log no longer contains them, the
+peer provides a checkpoint, which is a hard-linked copy of its state. If a subscriber falls behind, the peer
+rereads the entries from the log instead of buffering them, so its memory use stays bounded.
 
-A subscriber that has no use for its copy pauses the feed. It then receives only heartbeats, and resumes from
-a new checkpoint. Meanwhile, the peer records which buckets of tasks change, so that the subscriber can reuse
-its cached data about the others.
+A subscriber that is not using its copy can pause the feed. It then receives only heartbeats, and later
+resumes from a new checkpoint. During the pause, the peer records the namespaces and time ranges (*buckets*)
+in which tasks change, so that the subscriber can keep its cached data for all other ranges.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ APPLIED = struct.Struct("<Q")
 READ = struct.Struct("<Q")
 READ_INDEX = struct.Struct("<QQ")
 CONTACT = struct.Struct("<QQ")
-"""The body of a heartbeat: the milliseconds since the peer's last cluster contact, and its applied index."""
+"""The binary layout of a heartbeat's body.
+
+The fields are the milliseconds since the peer last had contact with the cluster, and its applied log index.
+"""
 CONTACT_INTERVAL_S: Final = 0.2
 
 
@@ -57,30 +60,34 @@ class FrameType(IntEnum):
     ROWS = 8
     CONTACT = 9
     ABSENT = 10
-    """Reports why there is no state to follow, for example because the peer is not a cluster member."""
+    """Sent by the peer to explain why it has no data to stream, for example because it is not in a
+    cluster.
+    """
     PAUSE = 11
-    """Requests that the peer stop sending entries."""
+    """Sent by a subscriber to ask the peer to stop sending log entries."""
     PAUSED = 12
-    """Confirms that no more entries follow."""
+    """Sent by the peer to confirm that it has stopped sending log entries."""
     RESUME = 13
-    """Requests a checkpoint and the entries after it. The body is a `Hello`."""
+    """Sent by a paused subscriber to request a new checkpoint and all later entries. The body is a
+    `Hello`.
+    """
 
 
 class FeedProtocolError(Exception):
-    """The other side violated the feed protocol, so the connection must be closed."""
+    """The peer or the subscriber violated the change feed protocol, so the connection must be closed."""
 
 
 @dataclass(slots=True, frozen=True)
 class Hello:
-    """A subscriber's first message, which identifies it and gives its position in the log.
+    """A subscriber's first message, which identifies the subscriber and gives its position in the log.
 
-    The position is all zeros if the subscriber has no state or does not trust it.
+    The position is all zeros if the subscriber has no copy of the state, or if its copy may be damaged.
 
     Attributes:
         copy: An ID that identifies the subscriber for its lifetime.
         process: The subscriber's process ID.
-        holds: The paths of the checkpoints that it uses, which may be inherited from a process that has
-            exited. The peer deletes checkpoints that no subscriber holds.
+        holds: The paths of the checkpoints that the subscriber uses, including any that it took over from an
+            earlier process. The peer deletes the checkpoints that no subscriber uses.
         is_paused: Whether the feed should start paused, without a checkpoint.
     """
 
@@ -191,16 +198,15 @@ class FollowedPeer(Protocol):
         ...
 
     def absence(self) -> str:
-        """Return why the peer has no state to follow, or an empty string if it is a working cluster
-        member.
-        """
+        """Return the reason why the peer has no data to stream, or an empty string if it has data."""
         ...
 
     def applied(self) -> int: ...
 
     def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
-        """Return up to about `bytes_max` of applied entries from index `lo`, or None if they were
-        compacted.
+        """Return applied log entries, starting at index `lo` and limited to about `bytes_max` bytes.
+
+        Return None if log compaction has removed the entry at `lo`.
         """
         ...
 
@@ -221,7 +227,10 @@ class FollowedPeer(Protocol):
 
 
 class ChangeFeed:
-    """Serves the change feed of `source` on a Unix socket, and stores its checkpoints in `directory`."""
+    """A Unix socket server that streams the applied log entries of the peer `source` to subscribers.
+
+    The checkpoints from which subscribers initialize their copies of the state are stored in `directory`.
+    """
 
     def __init__(
         self,
@@ -233,8 +242,8 @@ class ChangeFeed:
     ) -> None:
         """Create the feed without starting it.
 
-        A subscriber with more than `max_buffer_bytes` of unsent data is served from the log until it catches
-        up.
+        If a subscriber has more than `max_buffer_bytes` of unsent data, new entries are no longer buffered
+        for it. They are read from the log later, when the subscriber is ready for them.
         """
         self._source = source
         self._socket_path = socket_path
@@ -246,7 +255,11 @@ class ChangeFeed:
         self._last_error, self._error_logged_s = "", 0.0
 
     async def start(self, *, discard_checkpoints: bool = False) -> None:
-        """Start listening. If `discard_checkpoints` is True, first delete those of earlier runs."""
+        """Start accepting subscribers.
+
+        If `discard_checkpoints` is True, first delete the checkpoints that earlier runs of the peer left
+        behind.
+        """
         self._checkpoints.start(discard_checkpoints=discard_checkpoints)
         with socket_name(self._socket_path) as name:
             self._server = await asyncio.start_unix_server(self._serve, name)
@@ -271,9 +284,10 @@ class ChangeFeed:
             subscriber.offer(identity, first, last + 1, data)
 
     def replaced(self, _index: Index) -> None:
-        """Disconnect the subscribers after a snapshot has replaced the state that they follow.
+        """Disconnect all subscribers because a Raft snapshot has replaced the peer's state.
 
-        They reconnect and receive a new checkpoint, because theirs may share files with a damaged state.
+        When the subscribers reconnect, they receive new checkpoints. Their old checkpoints are unsafe,
+        because the replaced state may have been damaged and checkpoints share its files.
         """
         self.renew()
 
@@ -282,8 +296,9 @@ class ChangeFeed:
             subscriber.close()
 
     def renew(self) -> None:
-        """Make every subscriber restart from a new checkpoint, to free the disk space that old ones
-        retain.
+        """Make every subscriber restart from a new checkpoint.
+
+        This frees disk space, because old checkpoints hold hard links to files that the peer no longer needs.
         """
         self._checkpoints.invalidate()
         self._disconnect_all()
@@ -342,14 +357,20 @@ class ChangeFeed:
             writer.close()
 
     def _log_error(self, reason: str) -> None:
-        """Log a feed error. Subscribers keep reconnecting, so the same error is logged only once a minute."""
+        """Log a connection error, but repeat the same error at most once a minute as subscribers
+        reconnect.
+        """
         now_s = time.monotonic()
         if reason != self._last_error or now_s - self._error_logged_s > _LOG_REPEAT_INTERVAL_S:
             self._last_error, self._error_logged_s = reason, now_s
             _log.warning("feed_connection_failed", reason=reason)
 
     async def _handshake(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> _Subscriber:
-        """Perform the handshake, which resumes at the subscriber's position or sends it a new checkpoint."""
+        """Read a new subscriber's greeting, and decide where its stream of entries starts.
+
+        The subscriber continues from its own log position if possible. Otherwise, it receives a new
+        checkpoint.
+        """
         async with asyncio.timeout(_HELLO_TIMEOUT_S):
             kind, body = await read_frame(reader)
         if kind is not FrameType.HELLO:
@@ -393,7 +414,10 @@ class ChangeFeed:
     async def _create_checkpoint(
         self, hello: Hello, writer: asyncio.StreamWriter, *, verify: bool
     ) -> tuple[Path, int]:
-        """Create a checkpoint and return its path and log index, or report damage to the subscriber."""
+        """Create a checkpoint for a subscriber, and return its path and log index.
+
+        If the peer's state is damaged, notify the subscriber and raise `StateDamaged`.
+        """
         try:
             path, index = await self._checkpoints.create(self._source, hello, verify=verify)
         except StateDamaged as error:
@@ -431,7 +455,7 @@ _NO_OWNER: Final = _Owner("", 0)
 
 
 class _Checkpoints:
-    """Tracks the checkpoints that were given to subscribers and may still exist.
+    """Tracks the checkpoint directories that were given to subscribers, so that abandoned ones are deleted.
 
     A subscriber normally deletes its own checkpoints, but cannot do so after a crash.
     """
@@ -444,10 +468,10 @@ class _Checkpoints:
         self._numbers = count(1)
 
     def start(self, *, discard_checkpoints: bool) -> None:
-        """Prepare the directory, and empty it if `discard_checkpoints` is True.
+        """Create the checkpoint directory, and empty it if `discard_checkpoints` is True.
 
-        Otherwise, checkpoints from an earlier run remain until the next subscriber reports which ones it
-        uses.
+        Otherwise, checkpoints from an earlier run are kept until a subscriber connects and reports which of
+        them it still uses.
         """
         if discard_checkpoints:
             shutil.rmtree(self._directory, ignore_errors=True)
@@ -477,7 +501,9 @@ class _Checkpoints:
         return path, index
 
     def invalidate(self) -> None:
-        """Mark all existing checkpoints as outdated, so that their holders receive new ones."""
+        """Mark all existing checkpoints as outdated, so that subscribers receive new ones when they
+        reconnect.
+        """
         self._renewals += 1
         self._outdated = {str(path) for path in self._owners}
 
@@ -486,7 +512,7 @@ class _Checkpoints:
         return bool(hello.holds) and self._outdated.issuperset(hello.holds)
 
     async def remove_abandoned(self, hello: Hello) -> None:
-        """Delete the checkpoints that are no longer in use, because their hard links retain disk space."""
+        """Delete the checkpoints that no subscriber uses any longer, to free their disk space."""
         held = set(hello.holds)
         for path in self._owners:
             if str(path) in held:
@@ -524,9 +550,11 @@ def _is_alive(process: int) -> bool:
 
 
 class _ChangedBuckets:
-    """A `z4sql.tasks.machine.ChangeObserver` that records the buckets in which tasks are written.
+    """Records which ranges of tasks change while a subscriber is paused, so it can keep its other caches.
 
-    It stops observing the machine when there are too many buckets or the cluster clock is adjusted.
+    Each range, or *bucket*, covers one namespace and 71 minutes of delivery times. Recording stops if too
+    many buckets change or the cluster clock is adjusted. This class implements
+    `z4sql.tasks.machine.ChangeObserver`.
     """
 
     def __init__(self, machine: TaskMachine) -> None:
@@ -547,7 +575,10 @@ class _ChangedBuckets:
         self.stop()
 
     def stop(self) -> list[bytes] | None:
-        """Stop recording. Return the changed buckets, or None if some may be missing."""
+        """Stop recording, and return the key prefixes of the changed task ranges.
+
+        Return None if the record is incomplete, in which case any task may have changed.
+        """
         buckets, self._buckets = self._buckets, set()
         if self._machine.observer is not self:
             return None
@@ -557,10 +588,10 @@ class _ChangedBuckets:
 
 
 class _Subscriber:
-    """One connected subscriber.
+    """The peer's side of the connection to one change feed subscriber.
 
-    It receives entries as they are applied. If it falls behind, a dedicated task sends entries from the log
-    until it has caught up.
+    Log entries are normally sent as soon as they are applied. If the subscriber falls behind, a background
+    task reads the missed entries from the log and sends them until the subscriber has caught up.
     """
 
     def __init__(
@@ -585,7 +616,7 @@ class _Subscriber:
             self._start_catch_up()
 
     def pause(self) -> None:
-        """Stop sending entries, and record which buckets change from now on."""
+        """Stop sending log entries, and start recording which ranges of tasks change during the pause."""
         self._stop_background_work()
         self.is_paused = True
         machine = self._source.machine
@@ -595,7 +626,9 @@ class _Subscriber:
         _send(self._writer, frame(FrameType.PAUSED))
 
     def resume(self, path: Path, index: int) -> None:
-        """Send the checkpoint at `path`, which includes the entry `index`, and then all later entries.
+        """End a pause by sending the checkpoint at `path`, followed by all log entries after `index`.
+
+        `index` is the last entry that the checkpoint includes.
 
         Raises:
             FeedProtocolError: If the peer's replica was replaced during the pause.
@@ -616,9 +649,15 @@ class _Subscriber:
         self.start()
 
     def offer(self, identity: tuple[str, int], first: int, after: int, data: bytes) -> None:
-        """Send the frame `data` with the entries ``[first, after)`` of replica `identity`.
+        """Send newly applied log entries to the subscriber, if it is ready for them.
 
-        If the subscriber is behind, the frame is dropped and the entries are later read from the log.
+        If the subscriber is behind, the entries are not sent now, but are read from the log later.
+
+        Args:
+            identity: The cluster ID and the ID of the replica that applied the entries.
+            first: The index of the first entry.
+            after: The index that follows the last entry.
+            data: The encoded frame that contains the entries.
         """
         if identity != self._identity:
             # The peer's replica was replaced, so new entries may belong to a different history.

@@ -3,5 +3,5 @@
 The ``archiver`` module implements ``z4 archive`` as an ordinary client of the cluster. ``parquet`` defines
 the file schema, and ``paths`` defines which files belong to a namespace.
 
-It may import `z4sql.client` and the packages below it.
+This package may import `z4sql.client` and any package that `z4sql.client` may import.
 """

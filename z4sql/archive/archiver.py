@@ -1,21 +1,24 @@
 """Implements ``z4 archive``, which writes finished tasks to Parquet files by namespace and finish date.
 
-Each completion of a task is archived exactly once, even if the archiver or the cluster is killed:
+The cluster stores an `Archive` record for each namespace. Its *position* marks how far the namespace's tasks
+have been archived, in the order in which they finished. Each completion of a task is archived exactly once,
+even if the archiver or the cluster is killed:
 
-1. The archiver reads tasks in finish order into a temporary file. Readers ignore this file, because its name
-   starts with ``_`` and ends with ``.part``.
-2. It syncs the file, and then commits the new archive position and the file name to the cluster. The commit
-   fails if another archiver has updated the record in the meantime.
-3. It renames the file to its final name. If it stops before that, the next archiver does the rename first.
+1. The archiver writes the next finished tasks to a temporary file. Query engines ignore this file, because
+its name starts with ``_`` and ends with ``.part``.
+2. The archiver syncs the file, and then stores the new position and the file name in the cluster. This update
+fails if another archiver has changed the record in the meantime.
+3. The archiver renames the file to its final name. If it stops before then, the next archiver does the
+rename.
 
-When an archiver starts, it deletes the temporary files that were never committed.
+When an archiver starts, it deletes the temporary files that were never recorded in the cluster.
 
-An archive that is restarted at the same location, or whose record was restored from a backup, resumes after
-the existing data. Each file's metadata records its cluster and archive position. If another tool has merged
-files and lost that metadata, the archiver compares the tasks in them instead.
+If archiving is re-enabled at the same location, or the record was restored from a backup, the archiver skips
+the tasks that are already in files. Each file's metadata records its cluster and its position for this
+purpose. If another tool has merged files and dropped that metadata, the archiver compares task IDs instead.
 
-Every user with the role ``operate`` can write a namespace's `Archive` record, so the record is untrusted. The
-archiver never opens the location in it, and ignores a file name outside that namespace's folder.
+Every user with the role ``operate`` can write the `Archive` record, so the record is untrusted. The archiver
+never opens the location that the record names, and ignores a file name outside the namespace's folder.
 """
 
 from __future__ import annotations
@@ -44,18 +47,21 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.urls import Redactor, is_ambiguous, strip_credentials
 
 MAX_ROWS: Final = 1_000_000
-"""Number of rows after which the archiver starts a new file."""
+"""The number of rows after which the archiver starts a new file."""
 TIME_SLICE_S: Final = 60.0
-"""Time spent on one namespace before the archiver moves to the next, in seconds."""
+"""How long the archiver works on one namespace before it moves to the next, in seconds."""
 _TIMEOUT_S: Final = 30.0
 _CLUSTER: Final = b"z4.cluster"
 _AFTER: Final = b"z4.after"
-"""File metadata key for the archive position after the file's last task, in hexadecimal."""
+"""The Parquet metadata key under which each file records where archiving continues after its last task."""
 # The files of an archive are read together, so they omit the columns that older files lack.
 _FILE_SCHEMA: Final = pa.schema(
     [field for field in SCHEMA if field.name not in ("namespace", "batch", "after_batch")]
 )
-"""The file schema. It omits the namespace, which Hive, Spark, Trino and DuckDB read from the path."""
+"""The Arrow schema of archive files.
+
+It has no namespace column, because Hive, Spark, Trino and DuckDB read the namespace from the folder name.
+"""
 
 
 class ArchiveError(Exception):
@@ -120,7 +126,9 @@ class Destination:
                 break
 
     def publish(self, part: str) -> None:
-        """Rename the temporary file `part` to its final name, which readers see. This is idempotent.
+        """Rename the temporary file `part` to its final name, which makes it visible to query engines.
+
+        Do nothing if the file has already been renamed.
 
         Raises:
             ArchiveError: If the file exists under neither name or is not a regular file.
@@ -147,19 +155,24 @@ class Destination:
                     self._files.delete_file(str(self._resolve(os.path.relpath(found.path, self._root))))
 
     def _resolve(self, path: str) -> PurePosixPath:
-        """Return the full path. Raise `ArchiveError` if it follows a symbolic link below the root."""
+        """Join `path` to the archive's root directory.
+
+        Raises:
+            ArchiveError: If the path passes through a symbolic link inside the archive.
+        """
         full_path = self._root / path
         if self._is_local and os.path.realpath(full_path) != os.path.join(os.path.realpath(self._root), path):
             raise ArchiveError(f"cannot use {full_path}: symbolic links inside an archive are not followed")
         return full_path
 
     def archived(self, folder: str, cluster: str, since: date) -> bytes | None:
-        """Return the highest archive position that the files below `folder` record for `cluster`.
+        """Read from the metadata of the files in `folder` how far the tasks of `cluster` have been archived.
 
-        Files of days before `since` are ignored.
+        Files for days before `since` are ignored.
 
         Returns:
-            The position, b"" if no file records one for this cluster, or None if there are no files.
+            The highest position, in the order in which tasks finished, that any file records. The result is
+            b"" if no file has a position for this cluster, and None if there are no files.
 
         Raises:
             ArchiveError: If a file is not valid Parquet.
@@ -174,9 +187,10 @@ class Destination:
         return after
 
     def finishes(self, folder: str, day: date) -> set[tuple[str, int]]:
-        """Return (task ID, finish time in microseconds) for the archived tasks of `day` below `folder`.
+        """Return the ID and finish time, in microseconds, of each task in the archive files for `day`.
 
-        Files outside the day folders are included, because they may hold tasks of any day.
+        This reads the subfolder of `folder` for that day. It also reads any files that are not in a subfolder
+        for a specific day, because they may hold tasks of any day.
 
         Raises:
             ArchiveError: If a file is not valid Parquet.
@@ -190,7 +204,10 @@ class Destination:
         return found
 
     def _list_files(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield the path and day of each Parquet file below `folder`. The day is "" outside a day folder."""
+        """Yield the path of each Parquet file under `folder`, and the date in its parent folder's name.
+
+        The date is an empty string if the parent is not a ``day=YYYY-MM-DD`` folder.
+        """
         selector = pyarrow.fs.FileSelector(str(self._root / folder), allow_not_found=True, recursive=True)
         for entry in self._files.get_file_info(selector):
             if entry.is_file and entry.extension == "parquet":
@@ -205,7 +222,11 @@ class Destination:
 
 
 def _schema_of(namespace: str) -> pa.Schema:
-    """Return a namespace's file schema, which adds ``namespace_name`` if the folder name is truncated."""
+    """Return the Arrow schema for a namespace's archive files.
+
+    Readers normally take the namespace from the folder name. If the namespace is too long to fit there, the
+    schema has an extra ``namespace_name`` column that holds the full name.
+    """
     if unquote(folder_of(namespace)) == f"namespace={namespace}":
         return _FILE_SCHEMA
     return _FILE_SCHEMA.append(pa.field("namespace_name", pa.string(), nullable=False))
@@ -220,19 +241,20 @@ class Archiver:
         self._run = uuid.uuid4().hex[:8]
 
     async def archive(self, namespace: str, on_file: Callable[[str, int], None]) -> bool:
-        """Archive the finished tasks of a namespace for about `TIME_SLICE_S` seconds at most.
+        """Write a namespace's finished tasks to the archive, and stop after about `TIME_SLICE_S` seconds.
 
         Args:
             namespace: The namespace to archive.
             on_file: Called with the name of each new file and the number of tasks in it.
 
         Returns:
-            True if all finished tasks are archived, False if the namespace needs another turn.
+            True if all finished tasks are archived, or False if time ran out and the method must be called
+            again.
 
         Raises:
-            ArchiveError: The namespace is archived elsewhere, or the archive cannot be used.
-            Z4Error: A call to the cluster failed.
-            OSError: A file cannot be written.
+            ArchiveError: If the namespace is archived to another location, or the archive cannot be used.
+            Z4Error: If a call to the cluster fails.
+            OSError: If a file cannot be written.
         """
         archive = await self._begin(namespace)
         deadline_s = time.monotonic() + TIME_SLICE_S
@@ -309,9 +331,11 @@ class Archiver:
         return archive
 
     async def _find_archived_position(self, archive: pb.Archive, cluster_id: str) -> bytes:
-        """Return the position up to which existing files already hold tasks that `archive` has not recorded.
+        """Find out where to resume archiving, so that tasks that are already in files are not written again.
 
-        Return b"" if there are no such tasks or files.
+        The cluster's progress record, `archive`, can lag behind the files, for example after a restore from a
+        backup. Return the position of the last task that is already in a file, in the order in which tasks
+        finished. Return b"" if the namespace has no files or no tasks left to archive.
         """
         page = await self._read(archive.namespace, archive.after)
         if not page.tasks:
@@ -345,11 +369,11 @@ class Archiver:
         return info.cluster_id
 
     async def _write(self, archive: pb.Archive, deadline_s: float) -> tuple[str, int, bytes, bool]:
-        """Write and sync one temporary file with the next finished tasks of a single day.
+        """Write the next finished tasks to a temporary file, and sync it. A file covers at most one day.
 
         Returns:
-            The file's path, its number of tasks, the position after its last task, and whether all finished
-            tasks have been read. The path is "" if there were no tasks.
+            The file's path, its number of tasks, the position at which archiving continues, and whether all
+            finished tasks have been read. The path is "" if there were no tasks.
         """
         page = await self._read(archive.namespace, archive.after)
         if not page.tasks:
@@ -371,10 +395,10 @@ class Archiver:
         return part, rows, after, is_end
 
     def _part(self, namespace: str, first: pb.Task) -> str:
-        """Return the temporary path for a file whose first task is `first`.
+        """Return the temporary path for a new archive file that starts with the task `first`.
 
-        The name includes this archiver's run ID, because after a restore two files may start with the same
-        task.
+        The name includes a random ID of this archiver. After a restore from a backup, two files may start
+        with the same task, and the ID keeps their names distinct.
         """
         finished_at = first.finished_at.ToDatetime(UTC)
         name = f"{finished_at:%H%M%S.%f}-{first.id}-{self._run}"
@@ -399,8 +423,9 @@ class Archiver:
         return archive
 
     async def _read(self, namespace: str, after: bytes, count: int = 0) -> pb.ReadFinishedResponse:
-        """Read a page of at most `count` finished tasks after the position `after`. 0 uses the default
-        size.
+        """Fetch the next page of finished tasks from the cluster, starting after the position `after`.
+
+        The page has at most `count` tasks. If `count` is 0, the server's default page size applies.
         """
         request = pb.ReadFinishedRequest(namespace=namespace, after=after, page_size=count)
         return await self._connection.call(Rpc.READ_FINISHED, request, pb.ReadFinishedResponse, _TIMEOUT_S)

@@ -37,7 +37,7 @@ _COLUMNS: Final = (
 )
 SCHEMA: Final = pa.schema(_COLUMNS)
 ROW_GROUP_ROWS: Final = 20_000
-"""Target number of rows per row group. Readers can skip only whole row groups."""
+"""The target number of rows per Parquet row group, which is the smallest unit that a query can skip."""
 ROW_GROUP_BYTES: Final = 64 << 20
 
 

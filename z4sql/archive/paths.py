@@ -1,4 +1,4 @@
-"""The names of the folders and files in an archive, which both the archiver and the peers check."""
+"""Builds and validates the names of archive folders and files, for both the archiver and the server."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from urllib.parse import quote
 PART_SUFFIX: Final = ".part"
 DAY_PREFIX: Final = "day="
 _MAX_NAME_BYTES: Final = 255
-"""The longest folder name that all common file systems allow."""
+"""The maximum length of a folder name that all common file systems support, in bytes."""
 _PART_IN_FOLDER: Final = re.compile(r"day=\d{4}-\d\d-\d\d/_[\w.-]{1,200}\.part", re.ASCII)
 
 
 def folder_of(namespace: str) -> str:
-    """Return the folder of a namespace, named like a Hive partition. Only ASCII characters are escaped.
+    """Return the name of a namespace's archive folder, in the Hive partition format ``namespace=NAME``.
 
-    A name that is too long for a folder is truncated, and a digest of the full name is appended.
+    ASCII characters that are not safe in a URL are percent-encoded, and non-ASCII characters are left as they
+    are. A name that is too long for a folder is truncated, and a hash of the full name is appended.
     """
     name = [char if char > "\x7f" else quote(char, safe="") for char in namespace[:_MAX_NAME_BYTES]]
     end = ""
@@ -29,12 +30,15 @@ def folder_of(namespace: str) -> str:
 
 
 def is_partial_file(namespace: str, path: str) -> bool:
-    """Return True if ``path``, relative to the archive, can name an unfinished file of ``namespace``."""
+    """Return True if ``path`` is a valid path for a temporary archive file of ``namespace``.
+
+    ``path`` is relative to the archive's root directory.
+    """
     folder, _, rest = path.partition("/")
     return folder == folder_of(namespace) and _PART_IN_FOLDER.fullmatch(rest) is not None
 
 
 def name_of(part: str) -> str:
-    """Return the final name of an unfinished file: ``a/_b.part`` becomes ``a/b.parquet``."""
+    """Return the final name of a temporary archive file: ``a/_b.part`` becomes ``a/b.parquet``."""
     path = PurePosixPath(part)
     return str(path.with_name(f"{path.name.removeprefix('_').removesuffix(PART_SUFFIX)}.parquet"))

@@ -23,11 +23,12 @@ else:
 _INFO: Final = "backup.json"
 _SUMS: Final = "SHA256SUMS"
 _MAX_SMALL_BYTES: Final = 16 << 20
-"""Maximum bytes read from ``backup.json`` and ``SHA256SUMS``, which are loaded into memory whole."""
+"""The maximum number of bytes that are read into memory from ``backup.json`` or ``SHA256SUMS``."""
 _RECORD_BYTES: Final = 1 << 20
-"""Size of each read from the archive, in bytes.
+"""The size of each read from a backup's tar stream, in bytes.
 
-The archive is padded to a multiple of this size, so that reading it consumes no trailing data.
+The stream is padded to a multiple of this size. The tar reader therefore never reads past the end of the
+backup, and unexpected trailing data can be detected.
 """
 _COMPRESSION: Final[dict[int, int]] = {
     zstd.CompressionParameter.compression_level: 1,

@@ -64,20 +64,27 @@ _MAX_EXAMINED: Final = 10_000
 _NEVER_US: Final = (1 << 63) - 1
 _MAX_TAIL_BYTES: Final = 1 << 20
 _MAX_LATER_ENTRIES: Final = 1 << 32
-"""Upper bound on the log entries that the original cluster wrote after the backup.
+"""The number of Raft log indexes that a restored cluster skips.
 
-Task IDs are derived from log indexes, so the restored cluster skips this many to keep IDs unique.
+Task IDs are derived from log indexes, and the original cluster may have written more entries after the backup
+was taken. Skipping more indexes than it can have used keeps new task IDs from repeating its IDs.
 """
 STAGING_DIRECTORY: Final = "restored"
-"""Name of the staging directory inside the state directory. A killed restore leaves it behind."""
+"""The subdirectory of the state directory into which a restore unpacks the backup.
+
+It is removed afterward, unless the restore process is killed.
+"""
 WATERMARK_FILE: Final = "log-watermark"
-"""The file in the state directory that records how much of the log is synced."""
+"""The name of the file, in the state directory, that records how much of the Raft log has been synced."""
 _LOST_AND_FOUND: Final = "lost+found"
-"""The directory in which a file system stores recovered files. It is ignored."""
+"""The name of the directory that fsck uses for recovered files. A restore ignores it."""
 
 
 class RecoveryError(Exception):
-    """The data directories are unsuitable or in use by a running peer. The message gives the remedy."""
+    """A restore or recovery cannot proceed, for example because a running peer uses the directories.
+
+    The error message explains how to fix the problem.
+    """
 
 
 def describe_remedy(problem: BaseException | None) -> str:
@@ -114,10 +121,12 @@ def describe_remedy(problem: BaseException | None) -> str:
 
 @contextmanager
 def preserve_ownership(*directories: Path) -> Iterator[None]:
-    """Give files that root creates under `directories` to the original owner when the block exits.
+    """Restore the ownership of `directories` after a ``with`` block that runs as root.
 
-    A peer does not run as root and could not use them otherwise. For a directory that does not exist yet, the
-    owner of its nearest existing parent is used. Nothing happens unless this process runs as root.
+    A peer does not run as root, so it could not use files that root has created. When the block exits, each
+    root-owned file in a directory is assigned to the user who owned that directory before. If the directory
+    did not exist, the owner of its nearest existing parent is used. Nothing happens unless this process runs
+    as root.
     """
     installed_paths = []
     for directory in directories if os.geteuid() == 0 else ():
@@ -141,7 +150,9 @@ T = TypeVar("T")
 
 
 def _with_remedy(work: Callable[P, T]) -> Callable[P, T]:
-    """Wrap `work` so that a `StorageError` is raised as `RecoveryError`, with a remedy appended."""
+    """Decorate `work` so that it raises `RecoveryError`, with advice for the user, instead of
+    `StorageError`.
+    """
 
     @wraps(work)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -155,7 +166,12 @@ def _with_remedy(work: Callable[P, T]) -> Callable[P, T]:
 
 @dataclass(slots=True, frozen=True)
 class RestoreResult:
-    """The result of a restore. `due` is the number of due tasks, including those of paused namespaces."""
+    """The result of a restore.
+
+    Attributes:
+        info: The description of the restored backup.
+        due: The number of tasks that are already due, including those in paused namespaces.
+    """
 
     info: BackupInfo
     due: int
@@ -163,9 +179,10 @@ class RestoreResult:
 
 @dataclass(slots=True, frozen=True)
 class Survivor:
-    """A summary of a stopped peer's data, shown before recovery.
+    """A summary of a stopped peer's data, which ``z4 recover`` shows before it changes anything.
 
-    `clock_us` is the time of its last write in microseconds since the Unix epoch, or 0 if there is none.
+    `clock_us` is the time of the peer's last write in microseconds since the Unix epoch, or 0 if there was
+    none.
     """
 
     name: str
@@ -174,13 +191,15 @@ class Survivor:
     """True if the peer was removed from its cluster."""
     others: tuple[str, ...]
     addresses: tuple[str, ...]
-    """The peer addresses of the other members."""
+    """The network addresses at which the cluster's other members accept peer connections."""
     lacking: tuple[str, ...]
-    """The names of the key-value shards of which this peer has no replica."""
+    """The names of the key-value shards that a recovery would lose, because this peer has no replica of
+    them.
+    """
     last_index: int
     clock_us: int
     has_lost_entries: bool = False
-    """True if the peer's log has lost synced entries."""
+    """True if entries that were already synced to disk are missing from the peer's Raft log."""
 
 
 def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: bool) -> RestoreResult:
@@ -245,7 +264,10 @@ def verify_backup(source: BinaryIO) -> BackupInfo:
 
 
 def _verify_stores(staging: Path, shards: list[ShardId]) -> None:
-    """Raise `InvalidBackup` if the state was already damaged when the backup was taken."""
+    """Verify the RocksDB checksums of each unpacked shard, and raise `InvalidBackup` if any is wrong.
+
+    This detects data that was already corrupt when the backup was taken.
+    """
     for shard in shards:
         try:
             verify_checkpoint(staging / str(shard))
@@ -285,7 +307,7 @@ def _new_log(directory: Path) -> Iterator[RocksLogStore]:
 def _install_backup(
     source: BinaryIO, state_dir: Path, log: RocksLogStore, now_us: int, *, paused: bool
 ) -> RestoreResult:
-    """Install a backup's shards in `state_dir`, and record the seed of the new cluster in `log`."""
+    """Unpack a backup into `state_dir`, and prepare `log` so that the peer starts a new cluster from it."""
     staging = state_dir / STAGING_DIRECTORY
     installed_paths: list[Path] = []
     try:
@@ -332,7 +354,7 @@ def _check_version(info: BackupInfo) -> None:
 
 
 def _split_by_shard(staging: Path) -> list[ShardId]:
-    """Move each shard's files into a subdirectory named after its ID.
+    """Sort the files of an unpacked backup into one subdirectory per shard, named after the shard's ID.
 
     Return the shard IDs, with the task shard last.
     """
@@ -346,7 +368,11 @@ def _split_by_shard(staging: Path) -> list[ShardId]:
 
 
 def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) -> tuple[Seed, int]:
-    """Prepare a backup's task state for a new cluster, and return its seed and the number of due tasks."""
+    """Prepare a backup's task store for use by a new cluster, which includes releasing all leases.
+
+    Returns:
+        A `Seed` with the log index and term at which the new cluster starts, and the number of due tasks.
+    """
     machine = TaskMachine(state)
     machine.open()
     try:
@@ -367,7 +393,7 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
 
 
 def _release_all_leases(machine: TaskMachine, monotonic_us: int, *, paused: bool) -> None:
-    """Release all leases of the old cluster by applying ordinary commands.
+    """Release every lease in a restored task store, so that the tasks can be delivered again.
 
     If `paused` is set, also pause every namespace.
     """
@@ -383,7 +409,7 @@ def _release_all_leases(machine: TaskMachine, monotonic_us: int, *, paused: bool
 
 
 def _release_batches(machine: TaskMachine, namespace: bytes) -> Iterator[list[Settlement]]:
-    """Yield batches of settlements that together release every lease in a namespace."""
+    """Yield a release request for every leased task in a namespace, in batches."""
     reader = DueReader(machine.store)
     after: bytes | None = None
     while True:
@@ -442,7 +468,10 @@ def inspect_survivor(state_dir: Path, log_dir: Path) -> Survivor:
 
 
 def _created_shards(store: RocksLogStore, state_dir: Path, identity: HostIdentity) -> dict[ShardId, str]:
-    """Return the names of user-created shards by ID, including unapplied log entries. Write nothing."""
+    """Return the names of the key-value shards that users have created, by shard ID.
+
+    The result includes changes that are in the log but were not applied yet. Nothing is written to disk.
+    """
     node = dict(identity.replicas).get(REGISTRY)
     if node is None:
         return {}
@@ -459,10 +488,12 @@ def _created_shards(store: RocksLogStore, state_dir: Path, identity: HostIdentit
 async def find_live_members(
     found: Survivor, addresses: Iterable[str], tls: Tls | None, peer_tokens: Sequence[str] = ()
 ) -> list[str]:
-    """Return the members of the survivor's cluster that respond and have a leader.
+    """Return the names of the peers that still run the stopped peer's cluster and report having a leader.
+
+    A recovery must not proceed while such peers exist.
 
     Raises:
-        RecoveryError: A peer may be running, but cannot be queried without certificates or the peer token.
+        RecoveryError: If a peer may be running but cannot be queried without certificates or the peer token.
     """
     transport = GrpcTransport(
         GrpcTransportConfig(found.name, address="", listen="", client_tls=tls, secrets=lambda: peer_tokens)

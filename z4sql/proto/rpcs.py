@@ -1,15 +1,15 @@
-"""The declaration of every RPC: its path, idempotency, required role, scope, and audit and redaction rules.
+"""Declares every RPC with its path, retry safety, required permissions, and audit and redaction rules.
 
 To add an RPC:
 
 1. Add it to ``proto/z4.proto`` and run ``make proto``.
 2. Declare it in `Rpc`.
-3. Give the fields of its request their limits in `z4sql.rpc.limits`.
-4. Write the handler in `z4sql.services`, and add it to the ``register`` method of its class.
+3. Define size limits for its request fields in `z4sql.rpc.limits`.
+4. Write the handler in `z4sql.services`, and add the handler to the ``register`` method of its class.
 
-The declarations are plain data, so the client and the CLI can import them without the server or protobuf.
-`z4sql.rpc.auth` and `z4sql.rpc.audit_log` enforce them, and ``tests/proto/test_rpcs.py`` fails if they
-disagree with the protobuf descriptors.
+The declarations are plain data, so the client and the CLI can import them without importing the server or
+protobuf. `z4sql.rpc.auth` and `z4sql.rpc.audit_log` enforce the declarations, and
+``tests/proto/test_rpcs.py`` fails if they disagree with the protobuf descriptors.
 """
 
 from __future__ import annotations
@@ -29,30 +29,35 @@ class Idempotency(Enum):
     WITH_REQUEST_ID = auto()
     """The call is a write that is safe to resend only if the request has a request ID or a session."""
     UNSAFE = auto()
-    """The call is a write whose repetition would have another effect or another result."""
+    """The call is a write that must not be resent, because a second call could have a different effect."""
 
 
 @dataclass(frozen=True, slots=True)
 class Declaration:
-    """The rules of one RPC.
+    """The retry, authorization and auditing rules for one RPC.
 
-    Request fields are written as dotted paths, which may pass through repeated fields.
+    Request fields are written as dotted paths, such as ``tasks.namespace``, and may include repeated fields.
 
     Attributes:
-        path: The gRPC path, which is also the URL path of the JSON gateway.
+        path: The gRPC path, which is also the URL path in the JSON gateway.
         idempotency: Whether clients may resend the request.
         role: The role that the caller needs, or None if the RPC requires no authentication.
-        namespaces: The request field with the namespaces in which the caller needs the role.
-        keys: The request fields with the keys for which the caller needs the role.
-        key_prefix: The request field with a key prefix. The caller needs the role for all keys under it.
-        defaults_to_all: True if a request that names no namespace covers all namespaces.
-        first_message_only: True if the handler takes the scope of a stream from its first message alone.
-        audit: The action of the audit event, or None for no event. `z4sql.rpc.audit_events` can refine the
-            action and add details. The create handlers report their batches to the audit log themselves.
-        audit_aggregated: True if the audit log sums the events over a second, because programs make this call
-            frequently.
-        redacted: True if `z4sql.rpc.redaction` reduces the response for a caller without the ``read`` role.
-            If the RPC requires that role, the response is reduced unless the caller can read all namespaces.
+        namespaces: The request field that names namespaces. The caller needs the role in each of them.
+        keys: The request fields that name keys in the key-value store. The caller needs the role for each
+            key.
+        key_prefix: The request field that holds a key prefix. The caller needs the role for all keys with
+            that prefix.
+        defaults_to_all: True if a request that names no namespace applies to all namespaces.
+        first_message_only: True if only the first message of a stream determines which namespaces or keys the
+            call accesses.
+        audit: The action name to write to the audit log, or None if the call is not logged this way.
+            `z4sql.rpc.audit_events` can refine the name and add details. The RPCs that create tasks write
+            their own audit events.
+        audit_aggregated: True if the calls made within one second are combined into one audit event. This is
+            for RPCs that programs call frequently.
+        redacted: True if `z4sql.rpc.redaction` removes sensitive fields from the response for some callers.
+            Normally, these are the callers that lack the ``read`` role. If the RPC itself requires ``read``,
+            they are the callers that cannot read all namespaces.
     """
 
     path: str
@@ -74,7 +79,7 @@ _WITH_ID, _UNSAFE = Idempotency.WITH_REQUEST_ID, Idempotency.UNSAFE
 
 
 class Rpc(StrEnum):
-    """The RPCs of the public API. A member is a string that equals the path of its RPC."""
+    """An enumeration of the RPCs in the public API. Each value is a string that equals the RPC's path."""
 
     declaration: Declaration
 
@@ -256,4 +261,4 @@ class Rpc(StrEnum):
 
 
 DECLARATIONS: Final[dict[str, Declaration]] = {rpc.declaration.path: rpc.declaration for rpc in Rpc}
-"""The declarations by path."""
+"""The `Declaration` of every RPC, keyed by gRPC path."""

@@ -623,7 +623,7 @@ def _makes_counted_copy(table: TaskTable, task_key: bytes, record: Record, kind:
 
 
 def _check_copy(table: TaskTable, task_key: bytes, record: Record) -> QuotaExceeded | None:
-    """Return the quota error that an additional copy of the task would cause, or None if there is room."""
+    """Return the quota error that an additional copy of the task would cause, or None if it fits."""
     return find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 1, record.size_bytes)
 
 

@@ -25,7 +25,7 @@ _TIME_BYTES = 8
 
 
 class KnownRequest(NamedTuple):
-    """The stored content hash and result of an applied request, which are used to answer its retries."""
+    """The stored content hash and result of an applied request, which are used to handle retries."""
 
     fingerprint: bytes
     result: bytes

@@ -173,20 +173,21 @@ class ConsumerOwner(Protocol):
 
 
 class Consumer:
-    """The leader's view of one stream or call that receives tasks.
+    """The leader's view of one stream or call through which a client receives tasks.
 
     Leased tasks wait here until `take` reads them, so a slow consumer does not delay the others. The number
-    of waiting tasks never exceeds the consumer's credit.
+    of waiting tasks never exceeds the consumer's *credit*, which is the number of tasks that the client has
+    requested.
 
     Args:
-        context: The context of the current leadership.
+        context: The objects that the delivery components share.
         leases: The table of all leases.
         namespaces: The names and patterns from which the consumer receives tasks.
         name: The lease owner that is recorded in each task.
         lease_ms: The lease duration. If it is 0, each namespace's ack deadline applies.
         claim: The session, and the leases that the client already holds.
-        owner: Is notified when the consumer gains credit or leaves.
-        listener: Is notified of deliveries, lost leases and the end of delivery.
+        owner: The object to notify when the consumer can accept more tasks or disconnects.
+        listener: The object to notify of deliveries, lost leases and the end of delivery.
     """
 
     def __init__(

@@ -139,7 +139,7 @@ class DeliveryContext:
     def propose(self, command: bytes, done: Applied) -> None:
         """Propose a command to the Raft log, and call ``done`` with its result.
 
-        ``done`` is not called after the leadership has ended.
+        ``done`` is not called if this peer stops being the leader first.
 
         Raises:
             NotAccepted: If the log rejects the command.

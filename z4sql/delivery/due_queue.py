@@ -408,7 +408,7 @@ class DueQueue:
         self.wake()
 
     def reset(self) -> None:
-        """Reset all cursors and rescan the due index from the start."""
+        """Make the queue rescan all of its namespace's tasks, starting with the earliest due time."""
         self.cursor = self._asleep_before = None
         self._next_due = NextDue(self._context.due, self._name)
         self.reload_levels()

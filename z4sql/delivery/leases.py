@@ -192,7 +192,7 @@ class SettleResult(NamedTuple):
 
 
 class LeaseTable:
-    """The leases that this leader tracks, by token, with operations to settle, extend and release them."""
+    """The leader's table of active leases by token, with methods to ack, nack, extend and release them."""
 
     def __init__(self, context: DeliveryContext) -> None:
         self._context = context

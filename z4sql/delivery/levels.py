@@ -127,14 +127,15 @@ class Levels:
         """Select up to ``limit`` due tasks in priority order.
 
         Args:
-            plain: The first due tasks that have neither a priority nor a lane.
+            plain: The earliest due tasks that have no priority, group or limit key. They are merged with the
+                tasks that this object reads from the index.
             limit: The maximum number of tasks to select.
             now: The current time.
             settings: The settings of the namespace.
-            leasing: The keys of tasks whose leases are in flight. They are skipped.
+            leasing: The keys of tasks to skip because they are already being leased.
 
         Returns:
-            The selected tasks, and the number of tasks from ``plain`` that are among them.
+            The selected tasks, and how many of them came from ``plain``.
         """
         order: list[Due | bytes] = []
         used = 0

@@ -880,7 +880,7 @@ class LifecycleCommands:
         return self._command(lease=command)
 
     def settle(self, items: Sequence[Settlement]) -> bytes:
-        """Return a command that applies acks, nacks and other lease settlements in order.
+        """Return a command that applies a list of acks, nacks and other lease changes in order.
 
         Decode the result with `settle_outcome`.
         """

@@ -103,7 +103,10 @@ class DueReader:
         """
         self._offset_us = read_clock(store).offset_us
         self._times_from: dict[bytes, bytes] = {}
-        """For each namespace, a cursor that is before all tasks scheduled in wall-clock time."""
+        """For each namespace, an index position before all tasks that are due at a wall-clock time.
+
+        It lets most scans skip the wall-clock index.
+        """
 
     def clock_set(self) -> None:
         """Reload the clock offset after the cluster's clock has changed.
@@ -114,9 +117,9 @@ class DueReader:
         self._times_from.clear()
 
     def on_wall_clock_insert(self, namespace: bytes | None, cursor: bytes) -> None:
-        """Record that tasks scheduled in wall-clock time were inserted after ``cursor``.
+        """Notify the reader that tasks due at a wall-clock time were indexed after the position ``cursor``.
 
-        If ``namespace`` is None, they may be at any position in any namespace.
+        If ``namespace`` is None, the new tasks may be at any position in any namespace.
         """
         if namespace is None:
             self._times_from.clear()

@@ -148,7 +148,7 @@ def index_key(kind: bytes, task_key: bytes, time_us: int) -> bytes:
 
 
 def split_index_key(key: bytes) -> tuple[bytes, int]:
-    """Split a key of the due or finish index into the task key and the time."""
+    """Extract the task key and the time from a key that `index_key` built."""
     (biased,) = _TIME.unpack_from(key, len(key) - SUFFIX_BYTES - TIME_BYTES)
     return key[1 : -SUFFIX_BYTES - TIME_BYTES] + key[-SUFFIX_BYTES:], biased - BIAS
 
@@ -162,7 +162,7 @@ def buckets_of(task_keys: Iterable[bytes]) -> set[bytes]:
 def key_range(ns_prefix: bytes, from_us: int, to_us: int) -> tuple[bytes, bytes]:
     """Return the range ``[lo, hi)`` of task keys with deliver_at in ``[from_us, to_us)``.
 
-    ``ns_prefix`` is the length-prefixed namespace.
+    ``ns_prefix`` is the namespace's key prefix, as returned by `namespace_prefix`.
     """
     hi = ns_prefix + (time_bytes(to_us) if to_us < BIAS else b"\xff" * 17)
     return ns_prefix + time_bytes(max(from_us, -BIAS)), hi

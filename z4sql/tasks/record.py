@@ -41,9 +41,9 @@ FLAG_EXTERNAL_PAYLOAD: Final = 1
 FLAG_MOVED: Final = 2
 """The flag for a rescheduled task, whose record stores the original delivery time as ``origin``."""
 FLAG_BY_CLOCK: Final = 4
-"""Set if next_attempt_at is a wall-clock time.
+"""The flag for a task whose next_attempt_at is a wall-clock time.
 
-Otherwise, it is in monotonic cluster time, like all timestamps in the header except expire_at.
+Without this flag, next_attempt_at is in monotonic cluster time, like all header timestamps except expire_at.
 """
 FLAG_EXTRAS: Final = 8
 """The flag for a record that contains optional fields (see `Extra`)."""

@@ -79,7 +79,10 @@ class RequestTable:
         return KnownRequest(value[at : at + length], value[at + length :])
 
     def remember(self, batch: Batch, key: bytes, clock_us: int, fingerprint: bytes, result: bytes) -> None:
-        """Store the fingerprint and result of a request for `WINDOW_US`, starting at ``clock_us``."""
+        """Store a request's content hash and result, so that retries within `WINDOW_US` are recognized.
+
+        ``clock_us`` is the current time.
+        """
         self.put(batch, key, _VALUE.pack(clock_us, len(fingerprint)) + fingerprint + result)
         self.schedule_expiry(batch, key, clock_us)
 

@@ -116,7 +116,7 @@ class Schedule:
     name: str
     plan: pb.Schedule
     next_us: int | None
-    """The time of the next occurrence, or None if the schedule is paused or has ended."""
+    """The time of the schedule's next run, or None if the schedule is paused or has ended."""
     last_us: int | None
     """The time of the schedule's last run, even if that run was skipped because a task was unfinished."""
     count: int
@@ -126,7 +126,7 @@ class Schedule:
 
     @property
     def skipped(self) -> dict[str, int]:
-        """The number of skipped occurrences by cause."""
+        """The number of skipped runs, by the reason for skipping them."""
         return {cause: getattr(self.history, cause) for cause in SKIP_CAUSES}
 
     @property
@@ -327,7 +327,7 @@ class Calendar:
         self._cron = _parse_cron(plan.cron, self._zone) if plan.cron else None
 
     def after(self, at_us: int) -> int | None:
-        """Return the first occurrence after ``at_us``, or None if there is none."""
+        """Return the schedule's first run time after ``at_us``, or None if there is none."""
         if self._first_us is not None:
             at_us = max(at_us, self._first_us - 1)
         found = self._next_interval(at_us) if self._every_us else self._next_cron(at_us)
@@ -735,10 +735,10 @@ def _task(namespace: str, name: str, plan: pb.Schedule, at_us: int | None) -> Ne
 
 
 def next_times(schedule: Schedule, count: int) -> list[int]:
-    """Return up to ``count`` upcoming occurrences of a schedule.
+    """Return up to ``count`` upcoming run times of a schedule.
 
-    If the plan is invalid on this peer, for example because its time zone is unknown, return only the stored
-    next time.
+    If the schedule's definition is invalid on this peer, for example because its time zone is unknown, return
+    only the stored time of the next run.
     """
     if schedule.next_us is None:
         return []
@@ -753,7 +753,7 @@ def next_times(schedule: Schedule, count: int) -> list[int]:
 
 
 def format_next_times(schedule: Schedule, count: int) -> list[str]:
-    """Return up to ``count`` upcoming occurrences as RFC 3339 strings in the schedule's time zone."""
+    """Return up to ``count`` upcoming run times as RFC 3339 strings in the schedule's time zone."""
     try:
         zone = _parse_zone(schedule.plan.time_zone)
     except InvalidTask:

@@ -533,7 +533,7 @@ class TaskTable:
 
 
 def initial_index_key(task_key: bytes, record: bytes) -> bytes:
-    """Return the due index key of a newly created task."""
+    """Return the key under which a newly created task is listed in the due-time index."""
     header = read_header(record)
     return index_key(index_of(header.state, header.flags), task_key, header.next_attempt_at_us)
 

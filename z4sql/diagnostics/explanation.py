@@ -22,7 +22,7 @@ class Explanation(NamedTuple):
 
     lines: list[str]
     remedy: str = ""
-    """A suggested command, such as ``To retry it: z4t ...``, or "" if there is none."""
+    """A sentence that suggests a ``z4t`` command to run, or "" if there is none."""
 
 
 def explain(
@@ -43,20 +43,20 @@ def explain(
     match task.state:
         case "scheduled":
             paused = namespace is not None and namespace.is_paused(now) and namespace.paused_until is None
-            remedy = f"To resume the namespace: z4t namespace resume {task.namespace}" if paused else ""
+            remedy = f"To resume delivery, run `z4t namespace resume {task.namespace}`" if paused else ""
             return Explanation(_explain_scheduled(task, namespace, now, consumers), remedy)
         case "leased":
             return Explanation(_explain_leased(task, namespace, now))
         case "done":
             return Explanation(_explain_done(task))
         case "dead":
-            return Explanation(_explain_dead(task, namespace, now), f"To retry it: {redrive}")
+            return Explanation(_explain_dead(task, namespace, now), f"To retry it, run `{redrive}`")
         case "canceled":
             line = f"The task was canceled at {describe_time(task.finished_at, now)}{_format_attempts(task)}."
-            return Explanation([line], f"To deliver it anyway: {redrive}")
+            return Explanation([line], f"To deliver it anyway, run `{redrive}`")
         case "expired":
             line = f"The task expired at {describe_time(task.expire_at, now)}{_format_attempts(task)}."
-            return Explanation([line], f"To deliver it anyway: {redrive}")
+            return Explanation([line], f"To deliver it anyway, run `{redrive}`")
         case _:
             return Explanation([f"The task's state, {task.state}, is unknown to this release."])
 

@@ -213,7 +213,10 @@ class JsonGateway:
     async def _call_binary(self, request: Request, path: str, context: LocalCall) -> Response:
         """Serve a call whose request and response are binary protobuf messages."""
         if request.headers.get("content-encoding", "identity").lower() != "identity":
-            raise CallError(StatusCode.UNIMPLEMENTED, f"{_PROTOBUF} does not support a content-encoding")
+            raise CallError(
+                StatusCode.UNIMPLEMENTED,
+                f"{_PROTOBUF} requests cannot be compressed; remove the content-encoding header",
+            )
         async with self._bodies.read(request, self._max_bytes) as body:
             calling = self._call(request, path, body, context)
         return Response(await calling, media_type=_PROTOBUF)

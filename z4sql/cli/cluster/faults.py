@@ -44,7 +44,9 @@ def add(commands: Commands) -> None:
         "reject client requests on a peer, which remains a member",
         example="z4t fault grpc off peer2",
     )
-    grpc_parser.add_argument("switch", choices=("off",), help="state to put the client API in")
+    grpc_parser.add_argument(
+        "switch", choices=("off",), help="new state of the client API; only 'off' is supported"
+    )
     for parser in (drop_parser, delay_parser, grpc_parser):
         parser.add_argument("peer", metavar="PEER", help="ID of the peer")
     delay_parser.add_argument(

@@ -223,7 +223,7 @@ def print_status(info: pb.ClusterInfo, namespaces: list[Namespace]) -> None:
         ),
     )
     if len(namespaces) > _MAX_NAMESPACES:
-        print(f"and {len(namespaces) - _MAX_NAMESPACES} more: z4t namespace list")
+        print(f"and {len(namespaces) - _MAX_NAMESPACES} more; run `z4t namespace list` to see all namespaces")
 
 
 def _print_members(info: pb.ClusterInfo, now: datetime) -> None:

@@ -79,14 +79,16 @@ def add(commands: Commands) -> None:
         "--overlap",
         default="",
         choices=("skip", "queue", "all"),
-        help="action if the previous task is unfinished: skip the run, queue it, or run all concurrently "
-        "(default: skip; with --catch-up all, no run is skipped)",
+        help="action if the previous task is unfinished: 'skip' creates no task, 'queue' makes the new task "
+        "wait, and 'all' runs both concurrently (default: skip, unless --catch-up is 'all'; then queue, or "
+        "all if the schedule has a group or limit key)",
     )
     create.add_argument(
         "--catch-up",
         default="",
         choices=("last", "none", "all"),
-        help="missed runs to create after an outage (default: last)",
+        help="missed runs to create after an outage: 'last' creates only the most recent one, 'none' creates "
+        "none, and 'all' creates each of them (default: last)",
     )
     create.add_argument(
         "--catch-up-within",

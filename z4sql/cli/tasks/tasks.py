@@ -107,8 +107,8 @@ def _add_task_commands(commands: Commands) -> None:
         "--on-existing",
         choices=("skip", "replace", "refuse"),
         default="skip",
-        help="action if another task holds the unique key: print its ID, replace it if it is waiting, or "
-        "fail (default: skip)",
+        help="action if another task holds the unique key: 'skip' prints that task's ID, 'replace' "
+        "overwrites that task if it is waiting, and 'refuse' fails (default: skip)",
     )
     create.add_argument(
         "--batch", default="", metavar="NAME", help="batch that the task is a member of (default: none)"

@@ -64,7 +64,7 @@ class Stream:
 
 
 class TaskStream(Stream):
-    """A stream whose messages are tasks without lease tokens."""
+    """A stream of the original API, which delivers tasks without lease tokens."""
 
     def tasks(self) -> list[pb.Task]:
         return [pb.Task.FromString(message) for _, message in list(self.received)]
@@ -144,7 +144,11 @@ class ConsumeCall(Stream):
 
 
 class StuckConsumer:
-    """A consumer that requests tasks but never reads, so flow control stalls it with credit remaining."""
+    """A consumer that requests tasks but never reads them from its stream.
+
+    gRPC flow control eventually blocks the server from sending, although the consumer has requested more
+    tasks.
+    """
 
     def __init__(self, channel: grpc.Channel, namespace: str, *, credit: int, lease_ms: int) -> None:
         self._leaving = threading.Event()

@@ -1,4 +1,7 @@
-"""Tests that every insertion into the due index is reported, with a cursor that precedes it."""
+"""Tests that `find_insertions` reports every task that a log entry inserts into the index of due times.
+
+Each report must include a cursor before the inserted key, so that a scan from that cursor finds the task.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,11 @@ ENTRIES = 80
 
 
 def due_keys(machine: TaskMachine) -> set[bytes]:
-    """Return the keys of both due indexes as one set. This is valid because the clock never steps."""
+    """Return the keys of the tasks that are due at a wall-clock time or after a delay, as one set.
+
+    These tasks are in two separate indexes. Their times are comparable here because the test never sets the
+    clock.
+    """
     return {
         DUE + key[1:] for kind in (AT_TIME, DUE) for key in machine.store.keys(kind, bytes([kind[0] + 1]))
     }
@@ -26,7 +33,11 @@ def due_keys(machine: TaskMachine) -> set[bytes]:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_due_index_insertion_is_reported_with_preceding_cursor(tmp_path: Path, seed: int) -> None:
-    """To replay one seed, run: pytest tests/delivery/test_arrivals.py -k '[SEED]'"""
+    """In a random history, each task that is inserted into the index of due times is reported.
+
+    The reported cursor must come before the task's key, so that a scan from the cursor finds the task. To
+    replay one seed, run: pytest tests/delivery/test_arrivals.py -k '[SEED]'
+    """
     witness, machine = opened(tmp_path / "witness"), opened(tmp_path / "machine")
     history = History(seed, witness)
     history.grow(ENTRIES)

@@ -22,7 +22,7 @@ LEASE_S = 60
 
 
 class Stream:
-    """A consumer that collects its deliveries and revocations."""
+    """A consumer that records the tasks that it receives and the notices that its leases were revoked."""
 
     def __init__(self, world: World, namespace: str = "n", credit: int = 10, **claim: Any) -> None:
         self.deliveries: list[Delivery] = []
@@ -149,7 +149,11 @@ def test_attempt_times_out_although_its_lease_is_extended(
 def test_only_poison_tasks_are_dead_after_worker_crashes(
     tmp_path: Path, namespaces: list[str], poison_count: int
 ) -> None:
-    """The worker has one consumer per namespace, and restarts so slowly that every backoff has passed."""
+    """Tasks that crash their worker become dead, but the other tasks that the worker held at the time do not.
+
+    The worker has one consumer per namespace. It restarts so slowly that every retry delay has passed by
+    then.
+    """
 
     async def scenario(world: World) -> None:
         for namespace in namespaces:
@@ -225,7 +229,11 @@ def test_traceback_belongs_to_the_last_error(tmp_path: Path) -> None:
 def test_leases_are_not_revoked_below_cluster_version_4(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Release 0.2.0 applies the same commands, and would not store a revoked lease or a traceback."""
+    """At cluster version 3, timeouts and cancellations revoke no lease, and tracebacks are not stored.
+
+    Such a cluster may include peers that run release 0.2.0. They apply the same commands but store neither
+    revoked leases nor tracebacks, so the replicas would diverge.
+    """
     monkeypatch.setattr(World, "cluster_version", lambda _: 3)
 
     async def scenario(world: World) -> None:

@@ -39,7 +39,11 @@ MS, SECOND = 1_000, 1_000_000
 HOUR, DAY = 3_600 * SECOND, 86_400 * SECOND
 START_US = 1_700_000_000 * SECOND
 COMPARED_US, POLL_US = 10 * SECOND, 900 * MS
-"""How long a leader may take to notice another peer's clock step, and its polling interval."""
+"""Two durations in microseconds.
+
+`COMPARED_US` is how long a leader may take to notice that another peer's clock was set. `POLL_US` is the
+interval at which the leader checks the clocks.
+"""
 ERRORS_US = (
     -2 * HOUR,
     2 * HOUR,
@@ -53,15 +57,19 @@ ERRORS_US = (
     -700 * MS,
 )
 SLACK_US, SLACK_OF_STEP_US = 40 * MS, 50 * MS
-"""The base tolerance, and the extra tolerance for each change of leader or clock.
+"""The tolerated error in a task's delivery time, in microseconds.
 
-Each change may add an error that is too small to be treated as a clock step.
+`SLACK_US` always applies. `SLACK_OF_STEP_US` is added for each change of leader or clock, because each change
+may cause an error that is too small for the cluster to detect and correct.
 """
 HISTORIES = 120
 HISTORIES_LONG = int(os.environ.get("Z4_CLOCK_HISTORIES", "20000"))
 FAR_US = 9_000 * 365 * DAY
 SEED_OF_SLEEPERS = 1945
-"""A seed that suspends two of three peers. One then leads, and the other is alone soon afterward."""
+"""A random seed whose history suspends the machines of two of the three peers.
+
+One of these two peers then becomes the leader, and soon afterward the other is the only peer that is running.
+"""
 
 
 class Peer:
@@ -70,11 +78,14 @@ class Peer:
         self.is_up = False
         self.error_us = 0
         self.old_next_us = 0
-        """The total time that the monotonic clock was stopped while the machine was suspended."""
+        """The total time for which the peer's monotonic clock was stopped by suspensions, in microseconds."""
         self.uncounted_us = 0
-        """The part of `old_next_us` that has accrued since the peer last received the cluster time."""
+        """How long the peer's monotonic clock has been stopped since the peer last received the cluster time.
+
+        This is in microseconds, and is included in `old_next_us`.
+        """
         self.is_synchronized = False
-        """Whether the peer has been the leader, or in contact with one, since it started."""
+        """Whether the peer has been the leader, or in contact with a leader, since the peer started."""
         self.clocks = HostClocks(
             lambda: world.now_us - self.old_next_us, lambda: world.now_us + self.error_us
         )
@@ -87,7 +98,10 @@ class Peer:
 
 @dataclass(slots=True)
 class Band:
-    """The bounds on the error of the median clock, ``low_us`` to ``high_us``, until ``until_us``."""
+    """The range in which the error of the median of the peers' wall clocks lies during one period.
+
+    The error is between ``low_us`` and ``high_us``, and the period ends at ``until_us``.
+    """
 
     until_us: int
     low_us: int
@@ -96,9 +110,11 @@ class Band:
 
 @dataclass(slots=True)
 class ExpectedDelivery:
-    """The expected delivery time of a task.
+    """The time at which a task should be delivered, and the state of the simulation when it was created.
 
-    ``right_us`` is a reading of the median wall clock if ``at_time`` is set, and the true time otherwise.
+    If ``at_time`` is true, the task is due at a wall-clock time, and ``right_us`` is compared with the median
+    of the peers' wall clocks. Otherwise, the task is due after a delay, and ``right_us`` is compared with the
+    true time of the simulation.
     """
 
     at_time: bool
@@ -123,13 +139,20 @@ class History:
         self.changes = 0
         """The number of times that a peer started, stopped or had its clock set."""
         self.believed_ahead_us = self.believed_behind_us = 0
-        """The error accumulated in full-cluster outages, when wall clocks were the only time source."""
+        """How far the cluster's time may have drifted ahead of and behind the true time, in microseconds.
+
+        The drift arises while all peers are down or suspended, because the cluster must then rely on wall
+        clocks to learn how much time has passed.
+        """
         self.shown_error_us = 0
         self.wanted: dict[str, ExpectedDelivery] = {}
         self.bands: list[Band] = []
         self.always_few_wrong = len(self.peers) > 2
         self.is_compared = self.is_settled = False
-        """Whether the clocks were compared since the last change, and whether the result took effect."""
+        """The progress of the leader's comparison of the peers' clocks since a peer or a clock last changed.
+
+        `is_compared` is true once the leader has read the clocks, and `is_settled` once it has acted on them.
+        """
         self.broken: list[str] = []
 
     # -- the cluster
@@ -208,7 +231,11 @@ class History:
             await self.watch.step()
 
     async def compare(self) -> None:
-        """Let the leader compare clocks, and account for the error that it cannot detect."""
+        """Let the leader compare the peers' clocks, and update the time error that the test tolerates.
+
+        The tolerance grows by any error that the leader cannot detect, such as time during which all peers
+        were suspended.
+        """
         up = [peer for peer in self.peers if peer.is_up]
         await self.watch.step()
         assert self.leadership.is_ready_leader, "the leader knows the time"
@@ -235,7 +262,10 @@ class History:
     # -- tasks
 
     async def create(self, *, at_time: bool, ahead_us: int, error_us: int = 0) -> None:
-        """Create a task that is due after a delay, or at a time from a clock that is off by ``error_us``."""
+        """Create a task that is due either after a delay or at a wall-clock time.
+
+        A wall-clock time is computed from a clock that is wrong by ``error_us`` microseconds.
+        """
         if self.leader is None:
             return
         right_us = self.now_us + ahead_us + error_us
@@ -421,7 +451,10 @@ async def come_late(directory: Path) -> None:
 
 
 def test_clocks_of_new_voters_take_effect_immediately(tmp_path: Path) -> None:
-    """Three peers that start with the same join list briefly form a cluster of one."""
+    """When peers join a cluster as voters, their clocks immediately count toward the cluster's time.
+
+    This matters at startup, because the first of three peers briefly forms a cluster on its own.
+    """
     asyncio.run(come_late(tmp_path))
 
 

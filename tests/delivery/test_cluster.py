@@ -213,7 +213,11 @@ def started(channel: grpc.Channel, namespace: str, *, credit: int = 10, lease_ms
     "cleanly", [pytest.param(True, marks=pytest.mark.long, id="stopped"), pytest.param(False, id="killed")]
 )
 def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cleanly: bool) -> None:
-    """No other consumer gets the task before the lease expires, and the new leader accepts its ack."""
+    """A lease remains valid when the leader changes.
+
+    No other consumer receives the task before the lease expires, and the new leader accepts an ack for the
+    lease.
+    """
     first = leader(cluster)
     others = [peer for peer in cluster.peers if peer is not first]
     retained, lost = create(first, namespace, payload=b"kept"), create(first, namespace, payload=b"lost")
@@ -249,7 +253,11 @@ def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cle
 
 
 def test_clean_leader_stop_releases_unsent_leases(cluster: LocalCluster, namespace: str) -> None:
-    """A stalled consumer holds many leases. The next leader delivers the unsent tasks without delay."""
+    """A leader that shuts down cleanly releases the tasks that it has leased but not yet sent.
+
+    The tasks are leased to a consumer that does not read its stream. The next leader must deliver them
+    without waiting for the leases to expire.
+    """
     number, payload = 60, b"x" * 200_000
     for _ in range(number):
         created = create(cluster.peers[0], namespace, payload=payload)

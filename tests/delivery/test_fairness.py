@@ -22,7 +22,7 @@ BACKLOG = 150
 
 
 class SteadyConsumer:
-    """A consumer that acks its tasks in order and adds one credit for each."""
+    """A consumer that acks its tasks in order, and requests one more task for each one that it acks."""
 
     def __init__(self, world: World, namespaces: list[str], credit: int) -> None:
         self.received_tasks: list[str] = []
@@ -65,7 +65,10 @@ def test_no_namespace_waits_for_the_backlog_of_another(tmp_path: Path, credit: i
 
 
 async def leased_by_call(world: World, namespace: str) -> str:
-    """Lease one task as a unary call does. Return its namespace, or an empty string if there is none."""
+    """Lease one task in the way that the `Lease` RPC does.
+
+    Return the task's namespace, or an empty string if no task was leased.
+    """
     ready = asyncio.Event()
     consumer = world.dispatcher.register(
         [namespace],
@@ -164,7 +167,10 @@ def test_idle_namespace_does_not_accumulate_share(tmp_path: Path) -> None:
 def test_registering_pattern_defers_reading_its_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Namespaces must not all be read at registration, which would delay the leader's heartbeats."""
+    """Subscribing to a pattern such as ``mail.*`` does not read all matching namespaces at once.
+
+    Reading them in one event loop iteration would delay the leader's heartbeats.
+    """
     turn, looked = 0, Counter[int]()
     has_levels = DueReader.has_levels
 

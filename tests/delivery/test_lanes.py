@@ -181,7 +181,11 @@ def test_callbacks_start_after_their_batch_and_obey_their_own_lanes(tmp_path: Pa
 
 
 def test_slow_log_does_not_reduce_namespace_rate(tmp_path: Path) -> None:
-    """Committing a lease takes longer than the interval between two starts."""
+    """Tasks start at a namespace's full rate limit even if the log is slow.
+
+    In this test, committing a lease takes longer than the interval that the limit requires between two
+    starts.
+    """
 
     async def play() -> None:
         world = World(tmp_path / "state", 9)
@@ -216,7 +220,11 @@ def test_higher_priority_runs_first_without_starving_lower_ones(tmp_path: Path) 
 def test_lower_priority_gets_one_in_ten_starts_of_saturated_key(
     tmp_path: Path, limit: dict[str, int]
 ) -> None:
-    """The consumer has more credit than the keys allow, so every priority is checked in each round."""
+    """Low-priority tasks get about one in ten starts even if their limit key is always at its limit.
+
+    The consumer requests more tasks than the limit keys allow, so the dispatcher looks at every priority each
+    time that it selects tasks.
+    """
 
     async def play() -> None:
         world = World(tmp_path / "state", 10)

@@ -1,4 +1,8 @@
-"""Tests due counts and dead retention across several scan steps, and what cluster version 3 rejects."""
+"""Tests for namespaces that have too many tasks to scan in one step.
+
+The tests cover counting the due tasks and deleting dead tasks after their retention period. They also check
+which requests are rejected at cluster version 3.
+"""
 
 from __future__ import annotations
 

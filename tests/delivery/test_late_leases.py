@@ -100,7 +100,10 @@ async def until(condition: Callable[[], bool], timeout_s: float = 5.0) -> None:
 
 
 def test_lease_applied_after_its_expiry_is_not_delivered_and_uses_no_attempt(tmp_path: Path) -> None:
-    """The log is so slow that the lease expires before it commits. The task keeps its only attempt."""
+    """A lease that expires before the log commits it is not sent to the consumer and uses no attempt.
+
+    The task allows only one attempt, and is still delivered under a new lease.
+    """
 
     async def scene(world: World) -> None:
         task_id = await one_task(world, max_attempts=1)
@@ -156,7 +159,10 @@ def test_credit_is_refunded_when_lease_expires_before_it_is_applied(tmp_path: Pa
 
 
 def test_lease_uses_no_attempt_when_it_expires_before_consumer_reads_it(tmp_path: Path) -> None:
-    """The consumer does not read. After the lease expires, another one gets the task as attempt 1."""
+    """A lease that expires before its consumer reads the task does not use an attempt.
+
+    Another consumer then receives the task as attempt 1.
+    """
 
     async def scene(world: World) -> None:
         task_id = await one_task(world, max_attempts=1)
@@ -174,7 +180,11 @@ def test_lease_uses_no_attempt_when_it_expires_before_consumer_reads_it(tmp_path
 
 @pytest.mark.parametrize("reads", [False, True])
 def test_consumer_is_deprioritized_when_it_lets_lease_expire(tmp_path: Path, reads: bool) -> None:
-    """The consumer looks idle, so it would otherwise get the task again until no attempts remain."""
+    """A consumer that lets a lease expire receives no more tasks while another consumer can take them.
+
+    Such a consumer holds no tasks and therefore looks idle. Without this rule, it would receive the same task
+    again until the task had no attempts left.
+    """
 
     async def scene(world: World) -> None:
         await one_task(world)
@@ -220,7 +230,10 @@ def test_sent_but_unsettled_delivery_uses_an_attempt(tmp_path: Path, late: bool)
 def test_task_is_redelivered_immediately_when_released_to_new_leader(
     tmp_path: Path, deliver_at_us: int | None
 ) -> None:
-    """The consumer received the lease from an earlier leader and releases it to the new one."""
+    """A task that is released after a change of leader is redelivered immediately, without using an attempt.
+
+    The previous leader granted the lease, and the release is sent to the new leader.
+    """
 
     async def scene(world: World) -> None:
         task_id = await one_task(world, deliver_at_us=deliver_at_us)
@@ -346,7 +359,11 @@ def test_departing_leader_releases_unsent_and_in_flight_leases(tmp_path: Path, s
 
 @pytest.mark.parametrize("by_us", [-3_000_000, 3_000_000])
 def test_task_released_during_clock_step_is_redelivered(tmp_path: Path, by_us: int) -> None:
-    """The command was delayed and built after the clock step, so it carries the task's old due time."""
+    """A released task is redelivered even if the cluster's clock is set while the release is pending.
+
+    The command that releases the task is built after the clock change, but contains the due time that was
+    computed before the change.
+    """
 
     async def scene(world: World) -> None:
         await one_task(world, deliver_at_us=world.clock_us() - 3_600_000_000)
@@ -363,7 +380,11 @@ def test_task_released_during_clock_step_is_redelivered(tmp_path: Path, by_us: i
 
 
 def test_state_machine_releases_lease_that_expired_before_commit(tmp_path: Path) -> None:
-    """This uses only the replicated state. Commands timestamped after the expiry can settle the lease."""
+    """The state machine grants a lease that has already expired, and a later command can release that lease.
+
+    Until that release, the task cannot be leased again. The test applies commands directly, without a
+    consumer.
+    """
 
     async def scene(world: World) -> None:
         task_id = await one_task(world)

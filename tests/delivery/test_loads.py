@@ -58,7 +58,7 @@ class Heartbeats:
         self._missed_before = self._missed()
 
     def missed(self) -> float:
-        """Return how often a follower has missed two heartbeats since this object was created."""
+        """Return how often a follower has missed two leader heartbeats since this object was created."""
         return self._missed() - self._missed_before
 
     def longest_silence_s(self) -> float:
@@ -78,7 +78,10 @@ class Heartbeats:
 
 @pytest.mark.parametrize("number", [10_000, pytest.param(100_000, marks=pytest.mark.long)])
 def test_burst_of_due_tasks_is_delivered_without_an_election(cluster: LocalCluster, number: int) -> None:
-    """Any gap in the leader's heartbeats must also stay below the election timeout."""
+    """Many tasks that become due at the same time are each delivered once, without causing a leader election.
+
+    The longest gap between the leader's heartbeats must also stay below the election timeout.
+    """
     namespace = f"flood-{number}"
     before = elections(cluster)
     heartbeats, idle = Heartbeats(cluster), IdleProcess()

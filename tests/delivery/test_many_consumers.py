@@ -40,7 +40,10 @@ def resident_mib(process: int | None) -> float:
 
 
 class Crowd:
-    """One consumer for each item of ``namespaces``. Records the tasks of each and their lateness."""
+    """A set of concurrent consumers, one for each item of ``namespaces``.
+
+    It records which tasks each consumer receives, and how late the tasks arrive.
+    """
 
     def __init__(self, addresses: list[str], namespaces: list[str]) -> None:
         self.received_tasks: list[Counter[str]] = [Counter() for _ in namespaces]

@@ -1,4 +1,7 @@
-"""Tests that `NextDue` never misses the next task and scans deleted index entries only once."""
+"""Tests for `NextDue`, which finds the time at which the next task of a namespace becomes due.
+
+It must never miss a task, and must not scan over the same deleted index entries more than once.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +25,10 @@ HOUR_US = 3_600_000_000
 
 
 class Index:
-    """The due index of one namespace, with at most one task per timestamp.
+    """The index of due times for one namespace, with at most one task per timestamp.
 
-    Some of the tasks are due at a wall-clock time, which is shifted by ``offset_us``.
+    Some of the tasks are indexed by wall-clock time and the others by monotonic cluster time. ``offset_us``
+    is the difference between the two clocks.
     """
 
     def __init__(self, path: Path, offset_us: int) -> None:
@@ -54,7 +58,10 @@ class Index:
 @pytest.mark.parametrize("seed", sampled(range(30), 10))
 @pytest.mark.long_after(3)
 def test_next_due_time_is_never_later_than_first_task(tmp_path: Path, seed: int) -> None:
-    """To replay one seed, run: pytest tests/delivery/test_next_due.py -k '[SEED]'"""
+    """`NextDue` never reports a time later than the earliest task, as tasks are added and removed at random.
+
+    To replay one seed, run: pytest tests/delivery/test_next_due.py -k '[SEED]'
+    """
     generator = random.Random(seed)
     index = Index(tmp_path / "store", generator.choice([0, -HOUR_US, HOUR_US]))
     span_us = generator.choice([50, 5_000, 300_000_000])

@@ -1,4 +1,4 @@
-"""Tests that tasks are never delivered early, and are delayed only by batching and the lease's commit."""
+"""Tests that tasks are never early, and are late only by the time needed to batch and commit leases."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ TASKS = 300
 
 
 def test_lateness_is_bounded_by_batching_interval_and_commit_time(tmp_path: Path) -> None:
-    """The clock is virtual, so the load on the machine does not affect the result."""
+    """No task is delivered early, or later than one batching interval plus the time for two log commits.
+
+    The clock is virtual, so the load on the machine does not affect the result.
+    """
 
     async def play() -> None:
         world = World(tmp_path / "state", 1)

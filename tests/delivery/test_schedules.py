@@ -102,7 +102,11 @@ def test_forward_clock_step_is_an_outage_and_backward_step_repeats_nothing(
 
 
 def test_schedules_resume_when_clock_that_was_years_ahead_is_corrected(tmp_path: Path) -> None:
-    """Some schedules are created before the clock jumps and some after. Their tasks have no consumer."""
+    """Schedules create tasks again after a clock that was five years ahead is set back to the correct time.
+
+    Some schedules are created before the clock jumps ahead, and some while it is ahead. No consumer takes
+    their tasks.
+    """
 
     async def history() -> None:
         world, year_us = World(tmp_path / "state", 1), 366 * 86_400_000_000
@@ -150,7 +154,10 @@ def test_full_disk_is_an_outage_and_skipped_occurrences_are_counted(tmp_path: Pa
 
 
 def test_unreadable_schedule_does_not_block_others(tmp_path: Path) -> None:
-    """The schedule was stored by an earlier leader with a time zone that this leader does not know."""
+    """A schedule that the leader cannot evaluate does not prevent other schedules from creating tasks.
+
+    An earlier leader stored the schedule with a time zone that the current leader does not know.
+    """
 
     async def history() -> None:
         world = World(tmp_path / "state", 4)
@@ -195,7 +202,10 @@ class SlowWorld(World):
 
 
 class Calls:
-    """Calls the Schedules service of a simulated leader, and acts as its forwarding and call context."""
+    """A client of a simulated leader's Schedules service.
+
+    The object also stands in for the service's request forwarder and for the gRPC call context.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -203,7 +213,7 @@ class Calls:
         self.service = Schedules(build_context(forwarding=self, builder=world.builder, state=state))
 
     async def unary(self, *_: object) -> None:
-        """Forward nothing, because this peer is the leader."""
+        """Stand in for forwarding a call to the leader. Nothing is sent, because this peer is the leader."""
 
     async def execute(self, make: Callable[[], bytes], _timeout_s: float) -> bytes:
         result = await self._world.carry_out(make())
@@ -263,7 +273,10 @@ def test_pause_survives_concurrent_schedule_updates(tmp_path: Path) -> None:
 
 
 async def store_unchecked(world: World, namespace: str, name: str, plan: pb.Schedule, late_s: int) -> None:
-    """Store a schedule as an earlier release would have left it after an outage of ``late_s`` seconds."""
+    """Store a schedule without validating it, as an earlier release could have done.
+
+    The schedule's next occurrence is ``late_s`` seconds in the past, as it would be after an outage.
+    """
     plan.anchor_us = next_us = world.clock_us() - late_s * 1_000_000
     command = pb.SetSchedule(namespace=namespace, name=name, plan=plan.SerializeToString(), next_us=next_us)
     version = world.cluster_version() if world.log else 3

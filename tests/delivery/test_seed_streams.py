@@ -1,4 +1,4 @@
-"""Tests for the legacy streams of tasks without lease tokens, on a real peer.
+"""Tests for the streams of the original Go API, which deliver tasks without lease tokens, on a real peer.
 
 The numbers in the test names refer to the scenarios of the original implementation's feature tests.
 """

@@ -41,7 +41,7 @@ class Client:
         self._report_start = report_start
         self.stream = 0
         self.tokens: dict[str, int] = {}
-        """The lease tokens of the tasks that it holds, by task ID."""
+        """The lease tokens of the tasks that this client holds, by task ID."""
         self.received: list[str] = []
         self.closed: list[CloseReason] = []
         self.consumer: Consumer
@@ -71,7 +71,10 @@ class Client:
 
 
 async def given(world: World, client: Client, *, count: int, received: int) -> list[str]:
-    """Lease ``count`` new tasks to ``client``, let it read ``received`` of them, and return all IDs."""
+    """Create ``count`` tasks, lease them to ``client``, and return the IDs of all of them.
+
+    The client reads only ``received`` of the tasks, so the rest are still in flight.
+    """
     ids = await world.create([NewTask("n") for _ in range(count)])
     await client.connect(count)
     await asyncio.sleep(0.5)
@@ -157,7 +160,10 @@ async def newer_stream_takes_over_and_older_is_rejected(world: World) -> None:
 
 
 async def unary_leases_persist_and_lost_tasks_are_redelivered(world: World) -> None:
-    """Check that leases from unary calls persist, and that the next call recovers lost deliveries."""
+    """Check that leases from the `Lease` RPC remain valid after the call has returned.
+
+    If the response to a call is lost, the next call of the same session must return its tasks again.
+    """
     own, other = Client(world, b"m" * 16, is_unary=True), Client(world, b"o" * 16)
     await given(world, own, count=20, received=20)
     own.consumer.leave()
@@ -210,9 +216,10 @@ async def leases_without_session_keep_their_deadlines(world: World) -> None:
 
 
 async def started_lease_is_renewed_while_connected(world: World) -> None:
-    """Check that started tasks stay leased while their consumer is connected but sends nothing.
+    """Check that tasks that a consumer has started stay leased while it is connected but sends nothing.
 
-    Tasks that it has not started may never have reached it, so they do not use an attempt.
+    The leases of tasks that the consumer has not started must expire without using an attempt, because the
+    consumer may never have received those tasks.
     """
     own, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
     await given(world, own, count=20, received=20)
@@ -234,7 +241,10 @@ async def started_lease_is_renewed_while_connected(world: World) -> None:
 
 
 async def started_lease_is_renewed_through_repeated_stalls(world: World) -> None:
-    """Check that started tasks stay leased if the consumer sends occasional messages but no extensions."""
+    """Check that tasks that a consumer has started stay leased while the consumer stalls repeatedly.
+
+    Between the stalls, the consumer sends occasional messages but never extends its leases.
+    """
     own, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
     await given(world, own, count=4, received=4)
     *tokens, last = own.tokens.values()
@@ -250,7 +260,7 @@ async def started_lease_is_renewed_through_repeated_stalls(world: World) -> None
 
 
 async def stalled_consumer_is_served_last(world: World) -> None:
-    """Check that a consumer with unread deliveries gets no more tasks while others have credit."""
+    """Check that a consumer that has not read its tasks gets no more while other consumers can take them."""
     own, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
     await given(world, own, count=5, received=5)
     own.consumer.add_credit(20)
@@ -328,7 +338,12 @@ def test_sessions(tmp_path: Path, history: Callable[[World], Coroutine[object, o
 def test_session_is_unaffected_by_the_same_id_in_another_namespace(
     tmp_path: Path, namespaces: Sequence[str], is_unary: bool
 ) -> None:
-    """The intruder has a higher stream number, and its own lease puts that number into the log."""
+    """A consumer cannot take over a session by using the same session ID in another namespace.
+
+    Within one session, the stream with the higher number normally takes over. The second consumer therefore
+    uses a higher stream number than the session's owner, and leases a task so that this number is recorded in
+    the log.
+    """
 
     async def check() -> None:
         world = World(tmp_path / "state", seed=1)

@@ -1,4 +1,4 @@
-"""Tests that settlements are not lost when the log temporarily rejects commands."""
+"""Tests that acks and other lease outcomes are not lost when the log temporarily rejects commands."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ pytestmark = pytest.mark.fast
 @pytest.mark.parametrize("at_once", [True, False])
 @pytest.mark.parametrize("rejection", [Busy(), TransferInProgress(), NotLeader()])
 def test_rejected_settlement_command_is_retried(rejection: NotAccepted, at_once: bool) -> None:
-    """Leadership can return after a failed transfer. If it is really lost, the batcher is stopped."""
+    """A command that records lease outcomes, such as acks, is proposed again if the log rejects it.
+
+    Retrying is useful even if the peer was giving up its leadership, because the transfer can fail. If the
+    peer really loses the leadership, the component that retries is stopped.
+    """
 
     async def settle() -> None:
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""Tests that concurrent work is spread over event loop iterations and that no waiter is lost."""
+"""Tests that concurrent jobs are spread over event loop iterations and that every waiting job runs."""
 
 from __future__ import annotations
 

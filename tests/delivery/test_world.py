@@ -22,7 +22,7 @@ NAMESPACES = ["h", "h#x", "other"]
 LANES = "other"
 """The namespace whose tasks have priorities, groups and limit keys."""
 SEEDS = [*range(10), 127]
-"""The default seeds. In seed 127, a task is released during a clock step."""
+"""The default random seeds. Seed 127 is included because it releases a task while the clock is being set."""
 SEEDS_LONG = int(os.environ.get("Z4_DELIVERY_SEEDS", "200"))
 
 
@@ -130,8 +130,9 @@ def new_task(world: World, namespace: str) -> NewTask:
 async def run_until_idle(world: World, created: dict[str, str]) -> None:
     """Wait until every task has finished, and check the final states.
 
-    The wait allows for several leases, delays and clock steps. It also covers `MAX_AUTO_RENEWAL_S`, because a
-    task that its consumer never settles stays leased for longer.
+    The timeout is long enough for several lease durations, retry delays and clock changes. It also includes
+    `MAX_AUTO_RENEWAL_S`, which is how long the leader keeps renewing the lease of a task that its consumer
+    never acks or nacks.
     """
     reader = TaskReader(world.machine.store)
     for _ in range(40 + int(MAX_AUTO_RENEWAL_S * 1000 / LEASE_MS)):
@@ -159,7 +160,10 @@ async def run_until_idle(world: World, created: dict[str, str]) -> None:
 )
 @pytest.mark.long_after(4)
 def test_every_task_is_delivered_in_time_and_settled_once(tmp_path: Path, seed: int) -> None:
-    """To replay one seed, run: pytest tests/delivery/test_world.py -k '[SEED]'"""
+    """Under random faults, every task is delivered on time and completed once, and no error is logged.
+
+    To replay one seed, run: pytest tests/delivery/test_world.py -k '[SEED]'
+    """
     with capture_logs() as events:
         run(chaos(tmp_path / "state", seed))
     # Delivery recovers from its own bugs but logs them as errors, so check the log too.

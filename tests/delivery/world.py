@@ -123,7 +123,7 @@ class RecordingObserver:
 
 @dataclass
 class Listener:
-    """A `ConsumerListener` that ignores the events for which it has no function."""
+    """A `ConsumerListener` that passes events to the given callbacks and ignores all other events."""
 
     on_ready: Callable[[], object] = lambda: None
     on_lost: Callable[[TaskLease], object] = lambda _: None
@@ -131,7 +131,11 @@ class Listener:
 
 
 class World:
-    """One replicated state and its simulated log, with the dispatcher of the current leader."""
+    """A simulated cluster for delivery tests.
+
+    It consists of one real task state machine, a simulated Raft log, and the current leader's dispatcher,
+    which leases due tasks to consumers.
+    """
 
     def __init__(self, path: Path, seed: int) -> None:
         self.random = random.Random(seed)
@@ -146,7 +150,10 @@ class World:
         self.log_delay_s = (0.0, 0.02)
         """The minimum and maximum time to commit a command, in seconds."""
         self.latest_us = 0
-        """The highest wall-clock time at which any command, including a clock step, was applied."""
+        """The latest wall-clock time at which any command was applied, in microseconds.
+
+        Commands that set the clock are included.
+        """
         self.failures: list[str] = []
         self.holders: dict[str, tuple[object, int]] = {}
         """The last recipient of each task and the expiry time of its lease."""
@@ -154,7 +161,7 @@ class World:
         self.asked: set[str] = set()
         """The tasks for which a consumer sent an ack, regardless of the outcome."""
         self.hurried: set[str] = set()
-        """The tasks that were run early or redriven on request."""
+        """The IDs of the tasks that the test made due early, by running them now or by redriving them."""
         self.sent: Counter[str] = Counter()
         """The number of times that each task was sent to a consumer."""
         self.deposed = False
@@ -246,7 +253,10 @@ class World:
         self.dispatcher.applied([entry])
 
     def depose(self) -> None:
-        """Change the leader. Pending commands are either all applied or all dropped, at random."""
+        """Simulate a change of leader.
+
+        A random choice decides whether all pending commands are applied or dropped.
+        """
         self._leader.is_ready_leader = False
         self.deposed = True
         self.dispatcher.role_changed()
@@ -304,7 +314,7 @@ class Worker:
         self._session = world.random.randbytes(16) if world.random.random() < 0.7 else b""
         self._streams = 0
         self._open: set[int] = set()
-        """The tokens of the leases that it holds."""
+        """The tokens of the leases that this worker holds."""
         self._running = asyncio.create_task(self._run())
 
     async def leave(self) -> None:
@@ -420,7 +430,7 @@ class Worker:
             self._settle(delivery, SettleKind.EXTEND, None)
 
     def _settling(self) -> Consumer | None:
-        """Return the consumer through which settlements are sent."""
+        """Return the consumer through which this worker sends its acks, nacks and lease extensions."""
         return self._consumer
 
     def _settle(self, delivery: Delivery, kind: SettleKind, delay_ms: int | None) -> None:
@@ -454,7 +464,10 @@ class Worker:
 
 
 class Caller(Worker):
-    """A worker that uses consecutive unary calls. If it has a session, some responses are lost."""
+    """A simulated worker that polls for tasks with `Lease` calls instead of using a stream.
+
+    If the worker has a session, the simulation drops some of the responses to test their recovery.
+    """
 
     is_unary = True
 

@@ -10,9 +10,10 @@ from z4sql.services.context import ServiceContext
 
 
 def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> ServiceContext:
-    """Return a context with `components`, whose state returns `reader` and whose clock reads `now_us`.
+    """Return a `ServiceContext` for testing a service without a peer.
 
-    The disks always have free space. Every other component is None.
+    `components` sets fields of the context. By default, the context reads tasks through `reader`, its clock
+    always returns `now_us`, and its disk space check always passes. All other fields are None.
     """
     defaults: dict[str, Any] = dict.fromkeys(field.name for field in fields(ServiceContext)) | {
         "state": SimpleNamespace(reader=lambda: reader, store=lambda: None, offset_us=lambda: 0),

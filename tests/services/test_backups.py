@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 
 
 class StalledReader:
-    """A client that never reads."""
+    """A backup client that never reads the data that the server sends."""
 
     async def write(self, _: bytes) -> None:
         await asyncio.Event().wait()

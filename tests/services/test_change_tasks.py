@@ -196,7 +196,11 @@ def test_create_response_has_etag_that_is_valid_for_first_change(
 
 
 def test_retried_create_response_has_no_etag(channel: grpc.Channel, namespace: str) -> None:
-    """The task may have changed since the first response, so the client must read it to get an etag."""
+    """When a request to create a task is retried, the response has the original task ID but no etag.
+
+    The task may have changed since the first response, so the client must read the task to get a current
+    etag.
+    """
     request = pb.CreateTaskRequest(namespace=namespace, tts_seconds=600, request_id="r")
     first, again = (
         pb.CreateTaskResponse.FromString(call(channel, "Collection/CreateTask", request)).task
@@ -323,7 +327,10 @@ def test_f20_reading_settings_does_not_create_namespace(channel: grpc.Channel, n
 
 @pytest.mark.parametrize("name", ["a\x01b", "\n\x06legacy \x1e", "tab\t", "\x7f", "\x85"])
 def test_namespace_with_control_characters_is_rejected(channel: grpc.Channel, name: str) -> None:
-    """A message of another type that is decoded as this one can produce such a name."""
+    """Requests are rejected with INVALID_ARGUMENT if the namespace name contains control characters.
+
+    Such a name can arise when a client sends a protobuf message of the wrong type.
+    """
     for method, request in (
         ("Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace=name, max_attempts=3)),
         ("Collection/CreateTask", pb.CreateTaskRequest(namespace=name)),
@@ -335,7 +342,11 @@ def test_namespace_with_control_characters_is_rejected(channel: grpc.Channel, na
 
 
 def test_task_with_past_expiry_is_created_and_then_expires(channel: grpc.Channel, namespace: str) -> None:
-    """Validation must not depend on the clock, so that a retry has the same result as the first call."""
+    """A task whose expiry time is already in the past is accepted, and then becomes expired.
+
+    Rejecting the task would make validation depend on the clock, so a retry could fail although the first
+    call succeeded. A task whose expiry time is not after its own delivery time is rejected.
+    """
     (task_id,) = create_many(channel, namespace, 1, expire_at={"seconds": 100})
     wait_for(lambda: get(channel, namespace, task_id).state == "expired", 10, "it expires")
     contradiction = pb.CreateTaskRequest(

@@ -38,7 +38,11 @@ def field(number: int, data: bytes) -> bytes:
 
 
 def test_original_api_encoding_creates_and_reads_a_task(channel: grpc.Channel) -> None:
-    """The fields are encoded by hand: request_id 1, namespace 2, metadata 3, payload 4, deliver_at 5."""
+    """A client that uses the protobuf field numbers of the original Go API can create and read a task.
+
+    The request is encoded by hand with these numbers: request_id 1, namespace 2, metadata 3, payload 4 and
+    deliver_at 5.
+    """
     stamp = bytes([1 << 3]) + b"\x80\xa0\xa5\xe1\x0c" + bytes([2 << 3]) + b"\xc0\x84\x3d"
     request = (
         field(1, b"first-generation")
@@ -106,7 +110,10 @@ def test_limits_are_inclusive(channel: grpc.Channel) -> None:
 
 
 def test_archive_with_invalid_position_or_oversized_field_is_rejected(channel: grpc.Channel) -> None:
-    """ListNamespaces returns each archive's location and position, so a bad value would break it."""
+    """SetArchive rejects an invalid position, and a location, file name or cluster ID that is too long.
+
+    ListNamespaces returns the location and position of every archive, so one bad value would break that call.
+    """
     create(channel)
 
     def set_archive(**status: object) -> pb.Archive:

@@ -213,7 +213,11 @@ def test_event_stream_resumes_without_gaps_after_disconnect(port: int, client: C
 
 
 def test_watcher_receives_full_state_when_store_was_recreated(port: int) -> None:
-    """A position in the old store's log has no meaning in the log of the new one."""
+    """A watcher that resumes after its store was deleted and created again receives all keys from the start.
+
+    The watcher resumes from a position in the old store's log, which has no meaning in the log of the new
+    store.
+    """
     watched = "/v1/watch?shard=anew"
     last_id, index = "", 0
     for _ in range(2):
@@ -252,7 +256,10 @@ def test_batch_write_is_atomic(port: int, client: Client) -> None:
     ],
 )
 def test_raw_proposal_with_non_utf8_name_is_rejected(port: int, client: Client, command: kv.Command) -> None:
-    """A key that is not valid UTF-8 would make every later listing fail."""
+    """ProposeToShard rejects a key-value command that contains a name that is not valid UTF-8.
+
+    If such a key were stored, every later attempt to list the keys would fail.
+    """
     command.request_id = b"bus"
     asked = {"shard": "keys", "data": b64encode(command.SerializeToString()).decode()}
     rejection = ask(port, "/z4.Admin/ProposeToShard", asked)
@@ -321,7 +328,11 @@ def test_kv_commands_return_expected_output_and_exit_codes(peer: PeerProcess) ->
 
 
 async def test_watch_forwarded_to_dead_peer_fails_as_unavailable() -> None:
-    """Once the channel knows that the peer is down, the call fails before the request is written."""
+    """A watch that is forwarded to a peer that is down always fails with UNAVAILABLE.
+
+    The test repeats the call to cover a second code path. Once the gRPC channel knows that the peer is down,
+    the call fails before its request is written.
+    """
     (dead,) = free_port_numbers(1)
     async with Dialer().dial(f"127.0.0.1:{dead}") as channel:
         stores = cast(KvStores, SimpleNamespace(others=lambda _shard: [channel]))

@@ -30,7 +30,11 @@ REQUEST = pb.SetKeyRequest(key="k", value=b"v").SerializeToString()
 
 
 class Cluster:
-    """Three peers with one replica each. The first has had no leader contact for ``contact_gap_us``."""
+    """Three fake peers, each with a replica of one key-value store.
+
+    The first peer is cut off from the store's leader, and last had contact with it ``contact_gap_us``
+    microseconds ago.
+    """
 
     def __init__(self, contact_gap_us: int) -> None:
         self.written: list[bytes] = []
@@ -98,7 +102,11 @@ async def test_write_is_relayed_through_peer_that_reaches_leader() -> None:
 
 
 async def test_write_is_not_relayed_during_election() -> None:
-    """Otherwise every call that waits for the election would be relayed between peers."""
+    """A peer that only just lost contact with the leader does not forward a write through another peer.
+
+    A short loss of contact usually means that an election is in progress. Forwarding then would make the
+    peers pass every waiting call to each other.
+    """
     cluster = Cluster(contact_gap_us=1_000_000)
     with pytest.raises(CallError) as rejection:
         await cluster.peers["cut off"].set(REQUEST, LocalCall((), 0.2))

@@ -1,4 +1,7 @@
-"""Quotas and request scopes with real peers, for an administrator and two tenants."""
+"""Tests on real peers that quotas are enforced and that request IDs are scoped to a namespace.
+
+The cluster has an administrator and two users with separate namespaces.
+"""
 
 from __future__ import annotations
 

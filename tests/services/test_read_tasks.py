@@ -31,7 +31,11 @@ Find = Callable[[bytes, Context], Awaitable[bytes]]
 
 
 class Follower:
-    """A fake `Host` whose read barrier calls ``catches_up`` to apply missing entries or raise an error."""
+    """A fake `Host` for a follower that may be behind the leader.
+
+    When a read waits for the follower to catch up, the host calls ``catches_up``. The test sets that function
+    to apply the missing log entries or to raise an error.
+    """
 
     def __init__(self, machine: TaskMachine) -> None:
         self.machine = machine
@@ -49,7 +53,7 @@ def follower(tmp_path: Path) -> Iterator[Follower]:
 
 
 def build_lookups(follower: Follower) -> dict[str, tuple[Find, bytes]]:
-    """Return each handler that looks up by name or ID, with a request for a nonexistent item."""
+    """Return each RPC handler that looks up an item by name or ID, with a request for a nonexistent item."""
     forwarding = Forwarding(cast("Host", follower), None)  # type: ignore[arg-type]  # nothing is forwarded
     reader = TaskReader(follower.machine.store)
     context = build_context(forwarding=forwarding, reader=reader, now_us=NOW_US)
@@ -66,7 +70,11 @@ def build_lookups(follower: Follower) -> dict[str, tuple[Find, bytes]]:
 async def test_lookup_is_unavailable_instead_of_not_found_without_leader(
     follower: Follower, kind: str
 ) -> None:
-    """This happens during an election or when the peer is partitioned from the leader."""
+    """A lookup of a missing item fails with UNAVAILABLE, not NOT_FOUND, if the peer cannot reach a leader.
+
+    Without a leader, as during an election or a network partition, the peer cannot know whether the item
+    exists in log entries that it has not yet received.
+    """
     find, request = build_lookups(follower)[kind]
 
     async def get_error_code() -> StatusCode:

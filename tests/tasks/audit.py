@@ -1,4 +1,8 @@
-"""Consistency checks for a task store's indexes, payloads, moved keys, unique keys, lanes and counters."""
+"""Consistency checks that compare the tasks in a store with all the data that is derived from them.
+
+The checks cover the indexes, the separately stored payloads, the pointers to rescheduled tasks, the unique
+keys, the counters, and the lanes. A lane holds the unfinished tasks of one group or limit key.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +117,11 @@ def _audit_task(
 
 
 def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bool) -> Iterator[str]:
-    """Yield the inconsistencies of a scheduled task that has a priority or a lane."""
+    """Yield a message for each queue or index entry that a scheduled task should have but lacks.
+
+    The task has a priority or belongs to a lane, which holds the tasks of one group or limit key. The index
+    of due times is checked only if ``indexed`` is true.
+    """
     ns_prefix, suffix, at_us = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:], record.next_attempt_at_us
     index, by_clock = index_of(record.state, record.flags), bool(record.flags & FLAG_BY_CLOCK)
     if record.lane:
@@ -134,7 +142,11 @@ def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bo
 
 
 def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bool) -> Iterator[str]:
-    """Yield lane inconsistencies. ``tasks`` counts the unfinished tasks by lane and state."""
+    """Yield a message for each lane whose stored state does not match its tasks.
+
+    A lane holds the unfinished tasks of one group or limit key. ``tasks`` gives the actual number of these
+    tasks for each lane and task state.
+    """
     for key, value in _all(store, LANE):
         ns_prefix, name = key[1 : 2 + key[1]], key[2 + key[1] :]
         lane = Lane(ns_prefix, name, value)
@@ -163,7 +175,11 @@ def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bo
 
 
 def _audit_batches(store: Store, members: Counter[tuple[bytes, bool]]) -> Iterator[str]:
-    """Yield batch inconsistencies. ``members`` counts tasks by batch lane and by whether they finished."""
+    """Yield a message for each batch whose stored state does not match the tasks that belong to it.
+
+    ``members`` gives the actual number of tasks, keyed by the batch's storage key and by whether the tasks
+    have finished.
+    """
     for lane in all_lanes(store):
         if (progress := lane.progress) is None:
             continue
@@ -219,9 +235,11 @@ def _audit_indexes(store: Store, indexed: bool) -> Iterator[str]:
 
 
 def _is_indexed(store: Store, task_key: bytes, record: Record, index_entry: tuple[int, bytes, int]) -> bool:
-    """Return whether a task with a priority or a lane belongs at this position of the due index.
+    """Return whether an entry in the index of due times is correct for the task that it refers to.
 
-    ``index_entry`` is the level, the index and the time of the index entry.
+    The task has a priority or belongs to a lane, which holds the tasks of one group or limit key.
+    ``index_entry`` consists of the entry's priority level, the prefix of the index that contains the entry,
+    and the entry's time.
     """
     if index_entry[0] == EXPIRING:
         return index_entry[1:] == (AT_TIME, record.expire_at_us)
@@ -252,7 +270,11 @@ def _audit_payloads_and_moves(store: Store) -> Iterator[str]:
 
 
 def _audit_unique_keys(store: Store) -> Iterator[str]:
-    """Check that each unique key refers to its task, or has an expiry entry if the task was deleted."""
+    """Yield a message for each unique key whose stored entry is inconsistent.
+
+    A unique key must refer to the task that holds it. If that task was deleted, the key must have an index
+    entry that makes it expire.
+    """
     for key, value in _all(store, UNIQUE):
         ns_prefix, name = key[1 : 2 + key[1]], key[2 + key[1] :]
         named = f"{ns_prefix[1:].decode(errors='replace')}, unique key {name!r}"
@@ -266,7 +288,7 @@ def _audit_unique_keys(store: Store) -> Iterator[str]:
 
 
 def _audit_schedules(store: Store) -> Iterator[str]:
-    """Check that each schedule is indexed at its next occurrence and at no other time."""
+    """Yield a message for each schedule that is not indexed at exactly the time of its next occurrence."""
     waiting = Counter((key, at_us) for at_us, key in scan_occurrences(store))
     expected = Counter((item.key, item.next_us) for item in schedules_in(store) if item.next_us is not None)
     for key, _ in (waiting - expected) | (expected - waiting):
@@ -290,7 +312,7 @@ def _audit_counters(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterato
 
 
 def _check_quotas(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[str]:
-    """Yield a message for each quota whose usage differs from the tasks that it covers."""
+    """Yield a message for each quota whose recorded usage differs from the actual usage of its tasks."""
     for quota in quotas_in(store):
         sizes = (
             task_size(data) if quota.is_measured(key[1:]) else 0

@@ -1,6 +1,7 @@
-"""Compares the C accelerator with the Python reference, on requests and records that are derived from bytes.
+"""Checks that the C accelerator and the Python implementation produce the same output for the same input.
 
-The property test and the fuzz target share this module.
+The input requests and task records are generated from an arbitrary byte string, so that the property test and
+the fuzzer can both use this module.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ _ODD_TIMES: Final = (-1, NONE, NONE + 1, (1 << 63) - 1)
 
 @contextmanager
 def using(loops: Loops | None) -> Iterator[None]:
-    """Make the product use ``loops``, or the Python reference if it is None."""
+    """Make z4 use the C functions in ``loops`` within a `with` block, or the Python code if it is None."""
     previous, accelerator.loops = accelerator.loops, loops
     try:
         yield
@@ -62,10 +63,11 @@ def using(loops: Loops | None) -> Iterator[None]:
 
 
 class Comparison:
-    """One run of both implementations on the input that ``data`` selects.
+    """A comparison of the C accelerator with the Python code, on input generated from the bytes ``data``.
 
     Attributes:
-        accepted: How often each C function returned a result instead of declining.
+        accepted: For each C function, the number of calls in which it returned a result instead of leaving
+            the work to Python.
     """
 
     def __init__(self, loops: Loops, data: bytes) -> None:
@@ -74,7 +76,11 @@ class Comparison:
         self.accepted: Counter[str] = Counter()
 
     def run(self) -> None:
-        """Take a batch through create, lease, delivery and ack. Raise `AssertionError` on any difference."""
+        """Create, lease, deliver and ack a list of tasks with both the C and the Python implementation.
+
+        Raises:
+            AssertionError: If the two implementations produce different output.
+        """
         time_us, number = self._time(), int.from_bytes(self._choices.take(self._choices.below(9)), "big")
         assert self._loops.format_id(time_us, number) == format_id(time_us, number)
         assert self._loops.varint(number) == varint(number)
@@ -165,7 +171,10 @@ class Comparison:
         return command_pb2.Command.FromString(expected.data or b"").create_tasks
 
     def _age(self, data: bytes) -> bytes:
-        """Give a new record the traces of earlier attempts and changes."""
+        """Return the encoded task record ``data``, modified to look as if the task had been attempted before.
+
+        The attempt count, state, last error, events and other fields get arbitrary values.
+        """
         record = Record(data)
         record.attempts = self._pick((0, 1, 200), ((1 << 32) - 2, (1 << 32) - 1))
         record.state = self._pick((0,), range(6))

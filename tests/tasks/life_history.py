@@ -1,7 +1,7 @@
-"""Generates a random log of task commands, with the result that a model expects for each one.
+"""Generates a random log of task commands, with the result that a reference model expects for each one.
 
-Commands are built from the model's state, which is ahead of every machine. Several commands in one entry can
-therefore act on the same task.
+Each command is applied to the model as soon as it is generated, before any real state machine sees it. A
+command can therefore act on a task that an earlier command in the same log entry created or changed.
 """
 
 from __future__ import annotations
@@ -55,9 +55,10 @@ class Step:
 
 
 class History:
-    """A random history that grows by one log entry at a time.
+    """A random log of task commands that grows by one entry at a time, with the expected results.
 
-    The ``witness`` machine applies each entry immediately and supplies the etags for later commands.
+    ``witness`` is a real state machine that applies each entry as soon as it is added. The etags that later
+    commands need are read from that machine.
     """
 
     def __init__(
@@ -150,7 +151,10 @@ class History:
         return Step(command.data, decode_result, ids)
 
     def _create_once(self, task: NewTask, sequence: int) -> object:
-        """Create a task in the model unless its request ID is known. Return the task's ID or a conflict."""
+        """Create a task in the model, unless an earlier request used the same request ID.
+
+        Return the ID of the new or the earlier task, or a conflict if the earlier request was different.
+        """
         due_us = task.due_us(self.log.now_us)
 
         def act() -> object:

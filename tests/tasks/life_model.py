@@ -69,7 +69,10 @@ class ModelTask:
 
 
 class LifecycleModel:
-    """The model's tasks by sequence number. In every method, ``now_us`` is the command's timestamp."""
+    """A reference model of the task lifecycle, which stores tasks in a dict by their sequence numbers.
+
+    In every method, ``now_us`` is the timestamp of the command that the method models.
+    """
 
     def __init__(self) -> None:
         self.tasks: dict[int, ModelTask] = {}
@@ -81,10 +84,11 @@ class LifecycleModel:
     def lease(
         self, takes: list[tuple[int, int, int]], owner: str, until_us: int, now_us: int, token: int
     ) -> list[int]:
-        """Lease tasks and return a token for each one, or 0 if it cannot be leased.
+        """Lease tasks, and return a lease token for each task, or 0 for a task that cannot be leased.
 
-        ``takes`` holds each task's sequence number, delivery time and next attempt time as the leader read
-        them.
+        ``takes`` identifies the tasks to lease. Each item holds a task's sequence number, delivery time and
+        next attempt time. These are the values that the leader read when it built the command, so they may be
+        out of date.
         """
         tokens = []
         for ordinal, (sequence, deliver_at_us, next_us) in enumerate(takes):
@@ -160,7 +164,10 @@ class LifecycleModel:
         metadata: dict[str, str] | None = None,
         payload: bytes | None = None,
     ) -> ModelTask | ChangeProblem:
-        """Change a task and return it, or the reason for the failure. ``revision`` models the etag."""
+        """Change a task in the model. Return the changed task, or the reason why the change failed.
+
+        ``revision`` stands in for the etag of a conditional change.
+        """
         task = None if found is None else self.tasks.get(found.sequence)
         if task is None:
             return ChangeProblem.NOT_FOUND
@@ -204,8 +211,9 @@ class LifecycleModel:
         limit: int,
         now_us: int,
     ) -> tuple[int, int, tuple[int, int] | None]:
-        """Change a range of tasks and return the number changed, the number examined and a cursor.
+        """Apply a change to the tasks in a range of delivery times.
 
+        Return the number of tasks changed, the number of tasks examined, and a cursor from which to continue.
         The cursor is the (deliver_at, sequence) of the next task, or None at the end of the range.
         """
         inside = sorted(
@@ -223,9 +231,10 @@ class LifecycleModel:
     def retire(
         self, forget: list[tuple[int, int]], expire: list[tuple[int, int]], now_us: int
     ) -> tuple[int, int]:
-        """Delete finished tasks and expire overdue ones, and return both counts.
+        """Delete the finished tasks in ``forget`` and expire the overdue tasks in ``expire``.
 
-        Each task is given as (sequence, deliver_at), as the leader read it.
+        Return the number of tasks deleted and the number expired. Each task is given as the (sequence,
+        deliver_at) that the leader read when it built the command.
         """
         deleted = expired = 0
         for sequence, deliver_at_us in forget:
@@ -247,7 +256,10 @@ class LifecycleModel:
         return request_id in self.requests and now_us < self.requests[request_id][0] + WINDOW_US
 
     def once(self, request_id: str, requested: object, now_us: int, act: Callable[[], object]) -> object:
-        """Return the result of ``act``, or the earlier result for this request ID within the window."""
+        """Call ``act`` and return its result, unless the request is a retry.
+
+        If ``request_id`` was used recently enough to be remembered, return the earlier result instead.
+        """
         if not request_id:
             return act()
         stamp_us, before, response = self.requests.get(request_id, (-WINDOW_US, None, None))

@@ -30,9 +30,10 @@ _PAYLOADS = st.binary(max_size=40) | st.integers(100, 20_000).map(bytes)
 
 @st.composite
 def records(draw: st.DrawFn, *states: State) -> tuple[bytes, bytes]:
-    """Generate an encoded record in one of ``states`` (default: any state), and its payload.
+    """Generate an encoded task record in one of ``states`` (default: any state), and the task's payload.
 
-    The record has any number of events up to the maximum. The payload is stored either inline or separately.
+    The record's history has any number of events up to the maximum. The payload is either part of the record
+    or marked as stored separately.
     """
     record = Record(new_record(created_at_us=0, due_us=0, metadata_text=b"", payload=b"", request_id=b""))
     record.state = int(draw(st.sampled_from(states or tuple(State))))

@@ -22,7 +22,7 @@ def opened(path: Path, *, with_due_index: bool = True) -> TaskMachine:
 
 
 class TaskLog:
-    """A list of log entries in order of creation, with a leader's clock that the test controls."""
+    """An in-memory substitute for the Raft log. The test controls the clock that timestamps its commands."""
 
     def __init__(self, cluster_version: int = NEWEST) -> None:
         self.now_us = START_US
@@ -37,7 +37,7 @@ class TaskLog:
         return entry
 
     def create(self, machine: TaskMachine, tasks: Sequence[NewTask], request_id: str = "") -> CreateResult:
-        """Create tasks in a separate entry and apply it immediately."""
+        """Append a log entry that creates ``tasks``, apply it to ``machine``, and return the result."""
         command = self.builder.create_tasks(tasks, request_id)
         return command.outcome(self.apply(machine, command))
 

@@ -1,4 +1,4 @@
-"""The C accelerator produces the same bytes as the Python reference, and is never used when it is stale."""
+"""Tests that the C accelerator produces the same bytes as the Python code, and is ignored if outdated."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from z4sql.tasks.accelerator import Loops, build, load
 
 @pytest.fixture(scope="module")
 def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a library that was compiled from the current source."""
+    """Return the C accelerator's shared library, compiled from the current source."""
     if load(build.LIBRARY)[0] is not None:
         return build.LIBRARY
     if shutil.which("cc") is None:
@@ -45,7 +45,11 @@ def test_both_implementations_produce_identical_bytes(loops: Loops, data: bytes)
 
 
 def test_comparison_reaches_every_function_with_random_input(loops: Loops) -> None:
-    """A function that always declined would pass the comparison."""
+    """Each C function handles more than a tenth of the random inputs, with the same output as Python.
+
+    A C function may leave any input to Python. Without the minimum, a function that always did so would pass
+    the comparison without being tested.
+    """
     count, accepted = 1_500 * int(os.environ.get("Z4_EXAMPLES_TIMES", "1")), Counter[str]()
     for seed in range(count):
         comparison = Comparison(loops, random.Random(seed).randbytes(600))

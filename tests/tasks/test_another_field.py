@@ -1,4 +1,7 @@
-"""Tests that a field added to the record layout in one line is preserved and breaks nothing else."""
+"""Tests that a field can be added to the task record by adding one line to the record's layout.
+
+The new field's value must be preserved, and the other fields must keep working.
+"""
 
 from __future__ import annotations
 

@@ -41,7 +41,10 @@ def finished(machine: TaskMachine, namespace: str) -> set[Finished]:
 
 
 def archive(history: History, machine: TaskMachine, namespace: str, limit: int) -> list[Finished]:
-    """Archive at most ``limit`` more tasks, as `z4sql.archive.archiver` does."""
+    """Read at most ``limit`` finished tasks that are not archived yet, and record them as archived.
+
+    This imitates `z4sql.archive.archiver`. Return the ID and finish time of each task that was read.
+    """
     reader = TaskReader(machine.store)
     known = reader.archive(namespace) or pb.Archive()
     # Give the following commands a later timestamp than every finished task.
@@ -60,7 +63,10 @@ def archive(history: History, machine: TaskMachine, namespace: str, limit: int) 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) -> None:
-    """To replay one seed, run: pytest tests/tasks/test_archives.py -k '[SEED]'"""
+    """In a random history, a task is archived once for each time that it finishes, in order of finish time.
+
+    To replay one seed, run: pytest tests/tasks/test_archives.py -k '[SEED]'
+    """
     machine = opened(tmp_path / "state")
     history = History(seed, machine, max_commands=1)
     archived: dict[str, list[Finished]] = {name: [] for name in NAMESPACES}
@@ -110,7 +116,7 @@ def test_copies_of_redriven_tasks_are_deleted_when_archive_is_removed(tmp_path: 
 
 
 class ArchivedNamespace:
-    """The archived namespace ``a`` on a task machine."""
+    """A test driver for the namespace ``a`` of a task state machine, with archiving enabled."""
 
     def __init__(self, machine: TaskMachine) -> None:
         self.machine, self.log, self.reader = machine, TaskLog(), TaskReader(machine.store)
@@ -130,7 +136,10 @@ class ArchivedNamespace:
         return self.life.change_tasks(RangeChange(*task_key_range("a", 0, 1 << 62), kind))
 
     def archive(self, limit: int) -> list[bytes]:
-        """Archive at most ``limit`` finishes, and return their payloads."""
+        """Archive at most ``limit`` finished tasks, and return the payloads that they had when they finished.
+
+        A task that finished several times counts once for each time.
+        """
         self.log.now_us += 1
         self.apply(
             self.log.builder.set_limit("other", "k", max_concurrency=1)
@@ -179,7 +188,11 @@ def test_copies_of_redriven_tasks_count_toward_quotas(
 
 @pytest.mark.parametrize("seed", range(3))
 def test_archive_has_the_payload_of_each_finish(tmp_path: Path, seed: int) -> None:
-    """The task is updated between its finishes and removed at the end, while the archiver lags."""
+    """If a task finishes several times, each archived row has the payload that the task had at that time.
+
+    The task is repeatedly canceled, redriven and given a new payload, and is finally removed, while the
+    archiver lags behind.
+    """
     with closing(opened(tmp_path / "state")) as machine, closing(opened(tmp_path / "replica")) as replica:
         chance, space = random.Random(seed), ArchivedNamespace(machine)
         space.apply(space.log.builder.set_quota("a", max_tasks=1_000))

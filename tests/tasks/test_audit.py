@@ -1,4 +1,4 @@
-"""Tests that the audit detects each kind of inconsistency and reports none for a consistent store."""
+"""Tests that `audit` detects each kind of inconsistency in a task store, and accepts a consistent store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests for batches and their callbacks in the state machine."""
+"""Tests for batches in the state machine, and for callbacks, which are tasks that wait for a batch."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Driver:
         self.apply(self.commands.retire(task_keys, task_keys))
 
     def report(self) -> BatchResult | None:
-        """Create and run a callback of the batch ``b``, and return its result."""
+        """Create and run a task that waits for the batch ``b``, and return the task's batch result."""
         return self.get(self.run(self.create(after_batch="b"))).batch_result
 
     def batches(self) -> list[Lane]:
@@ -158,7 +158,10 @@ def test_limits_and_bursts_hold_after_a_restart(driver: Driver) -> None:
 def test_callbacks_see_exact_counts_in_random_histories(
     driver: Driver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """A replica that applies the whole log at once, with a warm cache, must also reach the same state."""
+    """A task that waits for a batch gets exact counts of how the batch's tasks ended, in random histories.
+
+    A second replica that applies the whole log at once, with its cache enabled, must reach the same state.
+    """
     chance, tasks, deleted = random.Random(seed), dict[str, Task](), list[Task]()
     monkeypatch.setattr(lanes, "_MAX_CACHED_LANES", 0)
     driver.apply(driver.log.builder.set_namespace("n", SettingsChange(max_concurrency=3)))

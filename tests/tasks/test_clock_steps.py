@@ -1,4 +1,4 @@
-"""Tests that a step of the wall clock shifts future times but leaves past times unchanged."""
+"""Tests that setting the wall clock shifts the reported times of future events, but not of past events."""
 
 from __future__ import annotations
 

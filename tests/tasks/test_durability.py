@@ -1,4 +1,8 @@
-"""Tests that the state after a kill matches an exact prefix of the log and includes all synced entries."""
+"""Tests the durability of the task state when its process is killed.
+
+The recovered state must be the result of applying a prefix of the log, and that prefix must include every
+entry that was synced to disk.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,10 @@ def _life(life: LifecycleCommands, now_us: int, number: int, task_keys: list[byt
 
 
 def apply_forever(path: Path) -> None:
-    """Apply the log in slices and print the index after each sync. The test kills this process."""
+    """Apply the log a few entries at a time, and print the applied index after each sync to disk.
+
+    This function runs in a child process, which the test kills.
+    """
     machine, log = opened(path), entries()
     for at in range(machine.applied_index, ENTRIES, 10):
         machine.apply(log[at : at + 10])

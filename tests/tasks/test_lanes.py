@@ -50,7 +50,11 @@ def small_caches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Player:
-    """A log, a machine and a simulated leader that tries to lease both due and blocked tasks."""
+    """A test driver that runs random operations on tasks with groups and limit keys.
+
+    It owns a log and a task state machine. It also acts as a leader that tries to lease not only the tasks
+    that may start, but also tasks that their group or limit blocks.
+    """
 
     def __init__(self, path: Path, seed: int) -> None:
         self.random = random.Random(seed)
@@ -60,10 +64,13 @@ class Player:
         self.offset_us = 0
         self.log.builder.offset_us = lambda: self.offset_us
         self.lanes: dict[str, str] = {}
-        """The lane of each unfinished task, by task ID."""
+        """The group or limit key of each unfinished task, by task ID."""
         self.held: dict[str, tuple[bytes, int]] = {}
         self.revoked: list[tuple[str, bytes, int]] = []
-        """The lane, key and token of each canceled or removed task whose handler is still running."""
+        """The canceled or removed tasks whose handlers are still running.
+
+        Each item holds the task's group or limit key, its storage key and its lease token.
+        """
         self.starts: defaultdict[str, list[int]] = defaultdict(list)
         self.flight: deque[tuple[list[Due], bytes]] = deque()
         self.key_limits = self.whole_limits = Limits()
@@ -112,7 +119,10 @@ class Player:
         self.lanes.update(zip(self.log.create(self.machine, requested).ids, named, strict=True))
 
     def choose(self) -> None:
-        """Queue a lease command for due tasks and some blocked ones, as a leader with a stale view might."""
+        """Queue a command that leases due tasks, including some that their group or limit blocks.
+
+        A real leader can build such a command if its view of the state is out of date.
+        """
         now_us, store = self.log.now_us, self.machine.store
         due = []
         for kind, until_us in ((DUE, now_us), (AT_TIME, now_us + self.offset_us)):
@@ -229,7 +239,11 @@ class Player:
 
 
 def play(path: Path, seed: int) -> None:
-    """Run one history and check that limits, rates and order hold and that all tasks eventually start."""
+    """Run the random history for ``seed``, and check the tasks that started.
+
+    Concurrency limits, rate limits and the order within groups must hold, and every task must eventually
+    start.
+    """
     player = Player(path, seed)
     player.live()
     assert audit(player.machine.store) == []
@@ -246,7 +260,11 @@ def play(path: Path, seed: int) -> None:
 
 @pytest.mark.parametrize("per_second", [1, 10, 30, 49, 60, 500])
 def test_rate_is_sustained_when_each_start_is_slightly_late(per_second: int) -> None:
-    """Small delays are compensated without exceeding the rate, but long delays and idle time are not."""
+    """A rate limit still achieves its full rate if each task starts slightly later than the limit allows.
+
+    The limit makes up for small delays without exceeding the rate. It does not make up for long delays or
+    idle time.
+    """
     limits = Limits.of(None, per_second)
     chance = random.Random(per_second)
     now_us = next_start_us = 10**15
@@ -314,7 +332,12 @@ def test_task_that_expires_before_lease_unblocks_next_task(tmp_path: Path, field
 
 
 def test_task_stays_in_due_index_when_moved_to_another_queue_of_its_key(tmp_path: Path) -> None:
-    """The task changes from a wall-clock time to due now. The rate limit delays it equally in both cases."""
+    """A rate-limited task remains correctly indexed after a request to run it now.
+
+    The request moves the task from its limit key's queue of tasks that are due at a wall-clock time to the
+    queue of tasks that are due after a delay. The rate limit lets the task start at the same time in both
+    queues.
+    """
     player = Player(tmp_path / "state", 0)
     player.limit(-1, 1, -1, 0)
     requested = [NewTask("n", deliver_at_us=player.log.now_us, limit_key="k") for _ in range(2)]
@@ -353,7 +376,10 @@ def test_random_histories_detect_injected_bug(
 
 
 def planted(right: str, wrong: str) -> Callable[[], lanes.LaneTable]:
-    """Return the lane table class, compiled with ``right`` replaced by ``wrong`` in its source."""
+    """Return a version of the class that enforces group order and limits, with a deliberate bug.
+
+    The class is compiled from its source, with the text ``right`` replaced by ``wrong``.
+    """
     spec = importlib.util.find_spec(lanes.__name__)
     assert spec is not None and spec.origin is not None
     source = Path(spec.origin).read_text()

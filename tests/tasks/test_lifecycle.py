@@ -1,4 +1,7 @@
-"""Lifecycle tests for cases that the model omits: limits, errors, request IDs, failures and events."""
+"""Tests for the parts of the task lifecycle that the randomized comparison with a model does not cover.
+
+These are limits, errors, request IDs, failures and events.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ MINUTE_US = 60_000_000
 
 
 class Bench:
-    """A task machine with its log and a leader's command builder."""
+    """A test driver that holds a task state machine, its log, and a builder for the commands of a leader."""
 
     def __init__(self, path: Path) -> None:
         self.machine = opened(path)

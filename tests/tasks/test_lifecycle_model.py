@@ -61,7 +61,7 @@ def check_history(directory: Path, seed: int, entries: int) -> None:
 
 
 def replay(history: History, machine: TaskMachine, chance: random.Random) -> None:
-    """Apply the log in random slices, and reopen the machine at random points."""
+    """Apply the log of ``history`` in chunks of random size, and reopen ``machine`` at random points."""
     at, entries = 0, history.log.entries
     while at < len(entries):
         subset = entries[at : at + chance.choice((1, 2, 5, 30))]

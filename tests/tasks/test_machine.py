@@ -375,7 +375,10 @@ def test_position_and_clock_survive_a_restart(machine: TaskMachine, log: TaskLog
 
 @pytest.mark.root
 def test_state_can_be_replaced_after_disk_was_full(log: TaskLog, tmp_path: Path) -> None:
-    """The data that could not be written was in the log, so the replacement state can provide it."""
+    """A checkpoint can replace the state even after a sync of that state failed because the disk was full.
+
+    Discarding the unsynced data is safe, because the log still contains it.
+    """
     with SmallDisk(tmp_path / "disk", mebibytes=16) as disk:
         machine = opened(disk.path / "state")
         log.create(machine, [NewTask("mail")])

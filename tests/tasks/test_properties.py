@@ -1,4 +1,8 @@
-"""Compares the task machine with a dict-based model, for any batching of the log and any restart."""
+"""Compares the task state machine with a dict-based model.
+
+The two must agree however the log entries are grouped when they are applied, and whenever the machine
+restarts.
+"""
 
 from __future__ import annotations
 
@@ -46,12 +50,15 @@ changes = st.tuples(
 )
 pauses = st.sampled_from([0, 1, 1_000_000, WINDOW_US // 2, WINDOW_US - 1, WINDOW_US, 3 * WINDOW_US])
 entries = st.none() | st.lists(st.tuples(pauses, creates | changes), min_size=1, max_size=4)
-"""A log entry: None for a no-op, or a list of commands, each with the clock advance that precedes it."""
+"""A Hypothesis strategy for one log entry, which is None for a no-op or otherwise a list of commands.
+
+Each command comes with the time by which the clock advances before the command is built.
+"""
 
 
 @dataclass
 class Model:
-    """The state that the machine should hold and the results that it should return."""
+    """A reference model that predicts the task state machine's contents and the results of commands."""
 
     tasks: dict[tuple[str, str], NewTask] = field(default_factory=dict)
     settings: dict[str, NamespaceSettings] = field(default_factory=dict)

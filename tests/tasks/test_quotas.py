@@ -1,4 +1,7 @@
-"""Quotas in the task machine: exact usage, enforcement on every path, and equal replicas."""
+"""Tests for quotas in the task state machine.
+
+Usage must be counted exactly, every command that adds data must respect the limits, and replicas must agree.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,7 @@ def build_random_task(chance: random.Random) -> NewTask:
 
 
 def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task]) -> bytes:
-    """Return any command that a tenant can cause."""
+    """Return a random command of any kind that a user without administrator permissions can cause."""
     life, namespace = (
         LifecycleCommands(log.builder),
         chance.choice(NAMESPACES),
@@ -102,7 +105,11 @@ def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task])
 def test_usage_is_exact_and_never_grows_above_a_limit(
     machine: TaskMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """Tasks exist before the upgrade, and they change while quotas measure them a few at a time."""
+    """In random histories, a quota's recorded usage is exact, and no command raises it above the limit.
+
+    Some tasks are created before the cluster version that supports quotas. A new quota counts the existing
+    tasks a few at a time, and these tasks keep changing during the count.
+    """
     monkeypatch.setattr(table, "MAX_MEASURED_TASKS", 3)
     chance, log, reader = random.Random(seed), TaskLog(cluster_version=3), TaskReader(machine.store)
     results, tasks, measured = [], list_tasks(machine), 0

@@ -1,4 +1,4 @@
-"""Tests that metadata is encoded as MySQL prints it and that records survive a round trip."""
+"""Tests that task metadata is encoded as MySQL prints JSON, and that records survive a round trip."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests that the fast byte-level state transitions produce the same records as `Record` does."""
+"""Tests the fast functions that change a task's state by editing the bytes of its encoded record.
+
+They must produce the same bytes as decoding the record into a `Record`, changing it and encoding it again.
+"""
 
 from __future__ import annotations
 

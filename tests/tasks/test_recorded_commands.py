@@ -45,7 +45,10 @@ _WIDTH = 100
 
 @dataclass
 class Part:
-    """Log entries as compressed text, with the hashes of their results and of the resulting state."""
+    """A section of a recorded log, with the hashes of its results and of the state after it was applied.
+
+    The log entries are stored as compressed text.
+    """
 
     entries: list[str]
     count: int
@@ -62,7 +65,10 @@ def play(machine: TaskMachine, entries: Sequence[Entry]) -> tuple[str, str]:
 
 
 def recorded(directory: Path) -> Iterator[Part]:
-    """Yield the parts of a log that starts at the oldest supported cluster version and is then upgraded."""
+    """Generate the log to record for this release, and yield it in sections.
+
+    The log starts at the oldest supported cluster version and is then upgraded.
+    """
     witness, machine = opened(directory / "witness"), opened(directory / "state")
     history = History(SEED, witness, cluster_version=OLDEST)
     for number in range(PARTS):

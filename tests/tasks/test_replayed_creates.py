@@ -1,4 +1,7 @@
-"""Tests that a create that is rebuilt and retried later with its request ID returns the first result."""
+"""Tests that retrying a request to create tasks with the same request ID returns the original result.
+
+This must hold even though the retry's log command is built again at a later time.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,10 @@ def create(machine: TaskMachine, log: TaskLog, requested: list[NewTask], request
 def test_retry_returns_original_result_after_clock_advances(
     requested: list[NewTask], move_us: int, each: bool
 ) -> None:
-    """If ``each`` is true, every task has its own request ID and the batch has none."""
+    """Retrying a request to create tasks returns the original IDs and errors, although the clock has moved.
+
+    If ``each`` is true, every task has its own request ID. Otherwise, the whole request has one.
+    """
     if each:
         requested = [replace(task, request_id=f"r{at}") for at, task in enumerate(requested)]
     request_id = "" if each else "batch"

@@ -1,4 +1,7 @@
-"""Request IDs of whole commands are scoped by namespace from cluster version 4 on."""
+"""Tests that different namespaces can use the same request ID independently, from cluster version 4 on.
+
+These tests cover request IDs that identify a whole command, as opposed to one task in a command.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ KINDS = ("batch", "mixed batch", "change", "settings")
 
 
 def send(log: TaskLog, machine: TaskMachine, kind: str, namespace: str, content: int) -> tuple[bytes, bool]:
-    """Apply a request with the ID "nightly". Return its result, and whether it changed the namespace."""
+    """Apply a request of the given ``kind`` with the request ID "nightly" to ``namespace``.
+
+    Return the request's result, and whether the request changed the namespace's tasks or settings.
+    """
     reader = TaskReader(machine.store)
 
     def read() -> object:

@@ -76,7 +76,10 @@ def expression(chance: random.Random) -> str:
 
 @pytest.mark.parametrize("zone", ZONES)
 def test_cron_occurrences_over_a_year_match_croniter(zone: str) -> None:
-    """Days with a daylight saving change are excluded, because z4 has its own rule for them."""
+    """The occurrences of random cron expressions over a year equal those that the croniter library computes.
+
+    Days with a daylight saving change are excluded, because z4 has its own rule for them.
+    """
     chance, where = random.Random(zone), ZoneInfo(zone)
     offsets = [
         (datetime(2026, 1, 1, tzinfo=UTC) + timedelta(days=day)).astimezone(where).utcoffset()
@@ -178,7 +181,11 @@ def schedule(plan: pb.Schedule, next_us: int) -> Schedule:
     ],
 )
 def test_missed_occurrences_follow_catch_up_policy(catch_up: str, late_us: int, expected: list[int]) -> None:
-    """The schedule is hourly, and ``expected`` lists hours after the first occurrence."""
+    """After an outage, the ``catch_up`` setting determines which missed occurrences of a schedule get a task.
+
+    The schedule is hourly. ``expected`` lists the occurrences that get a task, in hours after the first
+    missed occurrence.
+    """
     due_us = us("2026-06-01T00:00")
     for plan in (
         pb.Schedule(cron="0 * * * *", catch_up=catch_up),
@@ -406,7 +413,10 @@ def test_last_occurrence_of_an_outage_equals_that_of_a_linear_search(zone: str) 
 def test_rare_expression_is_evaluated_without_testing_every_day(
     monkeypatch: pytest.MonkeyPatch, days: str, zone: str
 ) -> None:
-    """The first two expressions never match. The times must equal those of cronsim's own search."""
+    """Finding the occurrences of a cron expression that rarely or never matches tests fewer than 1,000 days.
+
+    The occurrences must equal those that the cronsim library finds with its own search.
+    """
     cron, start = f"30 2 {days}", datetime(2026, 12, 24, tzinfo=ZoneInfo(zone))
     expected = [round(at.timestamp() * 1e6) for at in islice(CronSim(cron, start), 5)]
     tested, match_day = [], CronSim.match_day

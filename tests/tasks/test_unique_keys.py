@@ -1,6 +1,7 @@
-"""Tests that one task at a time holds a unique key, across retries, periods, retention and redrives.
+"""Tests that only one task at a time holds a unique key.
 
-Each seed generates one history. To replay it, run ``pytest "tests/tasks/test_unique_keys.py::NAME[SEED]"``.
+The tests cover retries, ``unique_for`` periods, the deletion of finished tasks, and redrives. Each seed
+generates one history. To replay it, run ``pytest "tests/tasks/test_unique_keys.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ KEYS = ("k", "kk", "é")
 
 @dataclass
 class ModelTask:
-    """The model's view of one task."""
+    """The state of one task in the reference model of unique keys."""
 
     key: str
     state: State = State.SCHEDULED
@@ -47,7 +48,10 @@ class ModelTask:
     expire_us: int | None = None
 
     def expire(self, now_us: int) -> None:
-        """Expire the task if it is scheduled and past its expiry time, as a request for its key does."""
+        """Mark the task as expired if it is scheduled and its expiry time has passed.
+
+        The real state machine does the same when another task requests this task's unique key.
+        """
         if self.state is State.SCHEDULED and self.expire_us is not None and self.expire_us <= now_us:
             self.state = State.EXPIRED
 

@@ -14,7 +14,7 @@ from h2rpc.grpc_app import GrpcApp
 from h2rpc.listener import Listener, ListenerConfig
 
 SEEN: list[str] = []
-"""Start and stop events recorded by the long-running handlers."""
+"""The events that the long-running test handlers record when they start and stop."""
 
 
 async def echo(data: bytes, context: Any) -> bytes:
@@ -73,7 +73,7 @@ async def twice(data: bytes, _context: Any) -> AsyncIterator[bytes]:
 
 
 async def ignore(_requests: object, _context: Any) -> None:
-    """Keep the call open for a minute without reading any request."""
+    """Handle a call by keeping it open for a minute without reading any of its request messages."""
     await asyncio.sleep(60)
 
 

@@ -28,7 +28,10 @@ ANSWER = ((b":status", b"400"), (b"x", b"what is wrong"))
 
 
 class Requests:
-    """An engine callback handler that counts requests and body bytes, and lists malformed streams."""
+    """A receiver of the HTTP/2 engine's callbacks that records what the engine reports.
+
+    It counts requests and body bytes, and lists the streams that were malformed.
+    """
 
     def __init__(self) -> None:
         self.begun = self.data_bytes = 0

@@ -59,7 +59,10 @@ async def test_responses_that_arrive_together_with_goaway_are_delivered() -> Non
 def test_connect_canceled_just_as_it_succeeds_causes_no_later_errors(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """uvloop closes such a connection and notifies only the task that was waiting for it."""
+    """Canceling a connection attempt just as it succeeds does not cause an error later.
+
+    In that case, uvloop closes the connection and notifies only the task that was waiting for the connection.
+    """
     made: list[Http2Connection] = []
     connection_made = Http2Connection.connection_made
 

@@ -1,4 +1,4 @@
-"""Tests that callback-based unary calls behave like any other gRPC call for the client."""
+"""Tests that unary calls whose handlers respond through a callback look like ordinary gRPC calls."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ WAIT_S = 20.0
 
 
 class CallRecorder:
-    """A handler that echoes, rejects or holds a call, depending on the request."""
+    """A test handler that echoes the request, rejects the call or leaves the call pending.
+
+    The content of the request selects the behavior.
+    """
 
     def __init__(self) -> None:
         self.pending: list[UnaryCall] = []

@@ -54,7 +54,11 @@ def test_oversized_or_truncated_compressed_message_is_rejected(size: int) -> Non
 async def test_message_is_rejected_when_the_decompression_queue_is_too_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Every queued message is held in memory, so an unbounded queue would allow a flood to exhaust it."""
+    """A compressed message is rejected if it would wait too long to be decompressed.
+
+    Every waiting message is held in memory, so without this limit a flood of messages could exhaust the
+    memory.
+    """
     monkeypatch.setattr(grpc_messages, "_MAX_DECOMPRESSION_WAIT_S", 0.5)
     go_on = threading.Event()
 

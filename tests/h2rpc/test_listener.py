@@ -130,7 +130,10 @@ async def test_thousand_open_connections_do_not_block_a_new_client(listener: Lis
 
 
 async def test_oldest_unauthenticated_connections_are_evicted_at_the_limit() -> None:
-    """In this test, a client is unauthenticated unless it sends the token."""
+    """At the connection limit, the server closes the oldest unauthenticated connections first.
+
+    In this test, a client counts as authenticated once it has sent the expected token.
+    """
     config = ListenerConfig(
         is_authenticated=lambda headers: (b"x-token", b"right") in headers,
         max_unauthenticated_connections=20,
@@ -153,7 +156,11 @@ async def test_oldest_unauthenticated_connections_are_evicted_at_the_limit() -> 
 
 
 async def test_connection_limit_leaves_file_descriptors_free(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Storage fails permanently if it cannot open a file, so connections must leave descriptors free."""
+    """The server accepts fewer connections than the process has file descriptors.
+
+    The storage layer fails permanently if it cannot open a file, so connections must not use up all
+    descriptors.
+    """
     async with serving() as listener:
         with tempfile.TemporaryFile() as file:
             room = file.fileno() + 60
@@ -241,7 +248,10 @@ async def test_graceful_stop_serves_requests_sent_before_the_client_saw_goaway()
 
 
 async def test_graceful_stop_serves_http1_requests_that_are_not_yet_read() -> None:
-    """HTTP/1.1 has no way to tell a client that it should retry."""
+    """A graceful stop still serves HTTP/1.1 requests that were sent but that the server has not read.
+
+    The server cannot reject these requests safely, because HTTP/1.1 has no way to tell a client to retry.
+    """
     listener = Listener(told, "127.0.0.1", 0)
     await listener.start()
     clients = []
@@ -330,7 +340,10 @@ async def test_ambiguous_or_malformed_http1_request_is_rejected(request_text: by
 
 
 async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> float:
-    """Send ``beginning``, then ``more`` byte by byte, and return the seconds until disconnection."""
+    """Act as a slow client, and return the number of seconds until the server disconnects it.
+
+    The client sends ``beginning`` in one piece, and then ``more`` one byte at a time.
+    """
     loop = asyncio.get_running_loop()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     started_s = loop.time()
@@ -351,7 +364,10 @@ async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> flo
 
 
 async def test_every_phase_of_a_request_has_a_timeout() -> None:
-    """Each timeout is compared with that of a connection that sends nothing."""
+    """The server disconnects a client that stalls in any phase of a request.
+
+    The time until each disconnection is compared with the time for a client that sends nothing at all.
+    """
 
     async def application(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] == "/unread":
@@ -393,7 +409,11 @@ async def test_every_phase_of_a_request_has_a_timeout() -> None:
 
 @pytest.mark.parametrize("secured", [False, True], ids=["plain", "TLS"])
 async def test_client_is_disconnected_when_it_reads_none_of_a_response(secured: bool, tmp_path: Path) -> None:
-    """This covers fully written and unfinished HTTP/1.1 responses. A slow reader gets the whole body."""
+    """The server disconnects an HTTP/1.1 client that reads nothing of a large response.
+
+    This applies whether or not the application has finished writing the response. A client that reads slowly
+    still gets the whole body.
+    """
     server_tls = client_tls = None
     if secured:
         create_certificates(tmp_path, ["server"], ["localhost", "127.0.0.1"])
@@ -430,7 +450,11 @@ async def test_client_is_disconnected_when_it_reads_none_of_a_response(secured: 
 
 
 async def test_early_response_reaches_a_client_that_is_still_uploading() -> None:
-    """Python's urllib reads only after its upload, so an immediate close would reset the connection."""
+    """A client that is still uploading receives a response that the server sent before the upload ended.
+
+    Python's urllib reads only after its upload. If the server closed the connection immediately, urllib would
+    see a connection reset instead of the response.
+    """
 
     async def application(_scope: Scope, _receive: Receive, send: Send) -> None:
         await send({"type": "http.response.start", "status": 413, "headers": [(b"content-length", b"3")]})
@@ -448,7 +472,10 @@ async def test_early_response_reaches_a_client_that_is_still_uploading() -> None
 
 
 async def test_unparsed_body_buffer_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each append copies the whole unparsed buffer, so that buffer must stay small."""
+    """The buffer of received but unparsed body bytes stays small.
+
+    Appending new data copies the whole buffer, so a large buffer would make every read slow.
+    """
     # This exceeds what uvicorn buffers for the application.
     monkeypatch.setattr(http1, "_PART_BYTES", 70_000)
     monkeypatch.setattr(read_scheduler, "_AUTHENTICATED_BUDGET_S", 1e-4)
@@ -544,7 +571,10 @@ async def test_unread_responses_apply_backpressure_to_new_requests() -> None:
 async def test_slowest_reader_is_disconnected_when_send_buffers_are_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """This applies when the unsent responses of all connections together exceed the memory limit."""
+    """When unsent responses exceed the memory limit, the server disconnects the slowest reader.
+
+    The limit applies to all connections together. The other clients still receive their responses.
+    """
     monkeypatch.setattr(connection, "MAX_UNSENT_RESPONSE_BYTES", 2 * Pages.SIZE)
     pages = Pages()
     listener = Listener(pages, "127.0.0.1", 0)
@@ -564,7 +594,10 @@ async def test_slowest_reader_is_disconnected_when_send_buffers_are_full(
 async def test_stream_with_the_oldest_unread_body_is_reset_at_the_memory_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A handler may wait for a minute without reading while its client keeps sending."""
+    """When unread request bodies exceed the memory limit, the stream with the oldest one is reset.
+
+    Unread data can accumulate because a handler may wait for a minute while its client keeps sending.
+    """
     monkeypatch.setattr(asgi, "MAX_UNREAD_BYTES", 25_000)
     read, cancelled = asyncio.Event(), asyncio.Event()
 
@@ -595,7 +628,11 @@ async def test_stream_with_the_oldest_unread_body_is_reset_at_the_memory_limit(
 
 @pytest.mark.parametrize("path", [b"/answered", b"/given-up"])
 async def test_finished_request_is_freed_without_garbage_collection(path: bytes) -> None:
-    """Requests must not rely on the cycle collector, which can leave hundreds of megabytes uncollected."""
+    """Reference counting alone frees a finished request.
+
+    If requests were part of reference cycles, hundreds of megabytes could accumulate before the garbage
+    collector ran.
+    """
     started: asyncio.Queue[weakref.ref[object]] = asyncio.Queue()
 
     async def application(scope: Scope, receive: Receive, send: Send) -> None:
@@ -637,7 +674,10 @@ async def test_slow_requests_start_in_separate_loop_iterations() -> None:
 
 
 async def test_authenticated_requests_take_priority_over_an_unauthenticated_flood() -> None:
-    """This holds for HTTP/1.1 and HTTP/2, even on a new connection."""
+    """Authenticated requests are served ahead of a flood of unauthenticated ones.
+
+    This applies to both HTTP/1.1 and HTTP/2, even if the authenticated request arrives on a new connection.
+    """
     grpc_app = GrpcApp()
     grpc_app.add_generic_rpc_handlers((HANDLERS,))
     mark_responded: list[str] = []
@@ -684,7 +724,10 @@ async def test_http1_header_size_is_limited() -> None:
 async def test_call_with_large_headers_does_not_affect_others_on_its_connection(
     is_authenticated: bool,
 ) -> None:
-    """Some authentication tokens are 20 kB long."""
+    """A call with a 20 kB header does not disturb another call on the same connection.
+
+    Some real authentication tokens are that long.
+    """
     config = ListenerConfig(is_authenticated=lambda _headers: is_authenticated)
     async with (
         serving(config) as listener,
@@ -702,7 +745,10 @@ async def test_call_with_large_headers_does_not_affect_others_on_its_connection(
 def test_immediate_client_reset_leaks_no_connection_and_logs_nothing(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Peers run on uvloop, which reports no remote address for such a client."""
+    """A client that resets its connection right after connecting leaves no open connection or log entry.
+
+    The test uses uvloop, as z4 servers do, because uvloop reports no remote address for such a client.
+    """
     uvloop.run(resets())
     assert not caplog.records
 
@@ -777,7 +823,10 @@ async def test_stop_during_tls_handshakes_closes_all_connections(tmp_path: Path,
 
 
 async def certified_name(port: int, context: ssl.SSLContext) -> str:
-    """Return the client certificate name that the application sees, or "" if the handshake fails."""
+    """Connect over TLS, and return the name that the application reads from the client's certificate.
+
+    Return an empty string if the handshake fails.
+    """
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
         writer.write(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
@@ -822,7 +871,11 @@ async def test_expect_100_continue_gets_an_interim_response() -> None:
 @pytest.mark.parametrize("value", [b"Bearer ", b" a", b"a\t", b"a\x01"])
 @pytest.mark.parametrize("table_bytes", [4_096, 0])
 async def test_malformed_header_gets_the_configured_error_response(value: bytes, table_bytes: int) -> None:
-    """A shell command sends `Bearer ` if its token variable is empty."""
+    """A request with a malformed header value gets the error response that is set in the configuration.
+
+    This happens in practice: a shell command sends "Bearer " with a trailing space if its token variable is
+    empty.
+    """
     words = b"what is wrong, at length: " + b"x" * 200
     answer = ((b":status", b"401"), (b"content-type", b"application/grpc"), (b"grpc-message", words))
     async with serving(ListenerConfig(malformed=answer)) as listener, conversation(listener.port) as client:
@@ -839,7 +892,10 @@ async def test_malformed_header_gets_the_configured_error_response(value: bytes,
 
 
 async def test_early_response_is_sent_well_before_the_stream_reset() -> None:
-    """While curl is still sending, it discards a response that arrives together with a reset."""
+    """If the server responds before an upload has finished, it waits before resetting the stream.
+
+    While curl is still uploading, it discards a response that arrives together with a stream reset.
+    """
     async with (
         serving(ListenerConfig(limits=ConnectionLimits(ping_s=0.8))) as listener,
         conversation(listener.port) as client,

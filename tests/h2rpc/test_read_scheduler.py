@@ -87,7 +87,10 @@ async def test_light_client_is_served_before_flooding_clients(clock: Clock, is_a
 
 
 async def test_new_client_is_served_before_clients_with_earlier_requests(clock: Clock) -> None:
-    """This holds even if the other clients submit requests again after the new client arrives."""
+    """A new client is served before the existing clients, although their requests arrived earlier.
+
+    This is true even if the existing clients submit more requests after the new client arrives.
+    """
     shared = ReadScheduler()
     crowd = [
         Caller(clock, 1_000, is_authenticated=False, part_s=read_scheduler.HTTP1_REQUEST_S)
@@ -106,7 +109,11 @@ async def test_new_client_is_served_before_clients_with_earlier_requests(clock: 
 
 
 async def test_new_connections_are_accepted_fairly_by_address_during_a_request_flood(clock: Clock) -> None:
-    """A flood from one address blocks neither other addresses nor, through its requests, its own accepts."""
+    """New connections are accepted during a flood, and each client address gets a fair share.
+
+    A flood of requests does not stop the server from accepting connections. A flood of connections from one
+    address does not delay a connection from another address.
+    """
     shared = ReadScheduler()
     for _ in range(300):
         shared.read(Caller(clock, 1_000, is_authenticated=False))
@@ -141,7 +148,11 @@ async def test_authenticated_clients_get_most_of_the_read_time(clock: Clock) -> 
 
 
 async def test_slow_read_is_followed_by_iterations_without_reads(clock: Clock) -> None:
-    """A few kilobytes of input can decompress to many megabytes."""
+    """After a read that took a long time, the scheduler reads nothing for several loop iterations.
+
+    This leaves time for other work. One read can be slow because a few kilobytes can decompress to many
+    megabytes.
+    """
     shared = ReadScheduler()
     heavy = Caller(clock, 50, is_authenticated=True, part_s=0.1)
     shared.read(heavy)
@@ -195,7 +206,10 @@ async def longest_turn_s(clock: Clock, answering: Iterable[Awaitable[None]]) -> 
 async def test_open_streams_are_subject_to_the_per_iteration_time_limit(
     clock: Clock, is_authenticated: bool
 ) -> None:
-    """One stream can carry thousands of messages, each handled in a step of its handler or of a subtask."""
+    """The time limit per loop iteration also applies to the handlers of streams that are already open.
+
+    One stream can carry thousands of messages, which its handler or the handler's subtasks must process.
+    """
     shared = ReadScheduler()
 
     async def answer() -> None:
@@ -214,7 +228,11 @@ async def test_open_streams_are_subject_to_the_per_iteration_time_limit(
 
 
 async def test_unexpectedly_slow_steps_do_not_run_in_one_iteration(clock: Clock) -> None:
-    """The duration of a caller's recent steps does not predict the duration of its next ones."""
+    """If many handlers suddenly become slow, their slow steps are spread over several loop iterations.
+
+    A step is the code between two awaits. The scheduler must not assume that a step is fast because earlier
+    ones were.
+    """
     shared, share = ReadScheduler(), Share(is_authenticated=True)
 
     async def answer() -> None:
@@ -226,7 +244,7 @@ async def test_unexpectedly_slow_steps_do_not_run_in_one_iteration(clock: Clock)
 
 
 async def test_many_subtasks_of_one_call_do_not_block_a_new_call(clock: Clock) -> None:
-    """This holds even if all the subtasks were queued before the new call."""
+    """A new call is not delayed by the many subtasks of another call, even if those were queued first."""
     shared, mark_responded = ReadScheduler(), 0
 
     async def part() -> None:
@@ -249,7 +267,10 @@ async def test_many_subtasks_of_one_call_do_not_block_a_new_call(clock: Clock) -
 async def test_call_canceled_while_queued_does_not_start_unless_the_server_is_stopping(
     clock: Clock, is_stopping: bool, told: int
 ) -> None:
-    """During a server shutdown, the handler must still run so that it can notify the client."""
+    """The handler of a call that is canceled while it is queued never starts, except during shutdown.
+
+    During a server shutdown, the handler must still run so that it can notify the client.
+    """
     shared, seen = ReadScheduler(), []
     shared.is_stopping = is_stopping
 
@@ -272,9 +293,10 @@ async def test_call_canceled_while_queued_does_not_start_unless_the_server_is_st
 
 
 async def test_open_stream_is_not_starved_by_clients_that_reconnect_for_each_request(clock: Clock) -> None:
-    """New connections have almost no recorded usage.
+    """A long-lived stream gets its share of time when other clients use a new connection per request.
 
-    A consumer must still get a share comparable to one of them.
+    The scheduler favors connections that have used little time, which is true of every new connection. The
+    stream must still get about as much time as one of those clients.
     """
     shared, steps, requests = ReadScheduler(), 0, 0
 

@@ -1,4 +1,4 @@
-"""Tests that the bus lets any host propose to and query any shard, even without a local replica."""
+"""Tests that any host can send commands and queries to any shard, even without a local replica."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests for combining the hosts' replica reports to find leaders, lost replicas and stray replicas."""
+"""Tests for combining the reports in which each host lists its replicas.
+
+The combined reports show the leader of each shard, the replicas that were lost, and the replicas that still
+run although they are no longer members.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests that placement steps reach any desired state, preserve quorum and terminate."""
+"""Tests for the planner that decides which hosts hold replicas and which replicas vote.
+
+The planned membership changes must reach any desired state in a finite number of steps, without losing
+quorum.
+"""
 
 from __future__ import annotations
 
@@ -36,13 +40,16 @@ pytestmark = pytest.mark.fast
 
 NAMES = ("a", "b", "c", "d", "e", "f", "g")
 FIRST, KEYS, SESSIONS = ShardId(1), ShardId(3), ShardId(4)
-"""Shard IDs: the task shard, another shard that every host has, and one that only some hosts have."""
+"""The IDs of the three test shards.
+
+Every host has a replica of the first two, but only some hosts have a replica of `SESSIONS`.
+"""
 ZONES = (("a", "zone=1"), ("b", "zone=1"), ("c", "zone=2"), ("d", "zone=2"), ("e", "zone=3"))
 MAX_STEPS = 100
 
 
 def membership(voters: str, learners: str = "", ids: int = 1) -> Membership:
-    """Return a membership with one host per letter of ``voters`` and ``learners`` (the learners).
+    """Build a Raft membership in which each letter of ``voters`` and ``learners`` names one host.
 
     Node IDs start at ``ids``, so that different shards can use different IDs.
     """
@@ -59,7 +66,7 @@ def voting(members: Membership) -> str:
 
 
 class Cluster:
-    """A model cluster that applies each planned step immediately and checks that the step is safe."""
+    """A model of a cluster that applies each planned placement change and checks that it is safe."""
 
     def __init__(self, voting: str, learners: str = "", **desired: int) -> None:
         self.now = 0
@@ -83,18 +90,21 @@ class Cluster:
         return [member.name for member in self.observed.first.members]
 
     def look(self) -> None:
-        """Update the observed state with the reachable hosts and their last contact times."""
+        """Update the planner's input with the hosts that are reachable and the time of their last contact."""
         present = [name for name in self.names if name not in self.down]
         last_contact_us = {name: self.down.get(name, self.now) for name in self.names}
         self.observed = replace(self.observed, present=present, last_contact_us=last_contact_us)
 
     def spare(self, members: Membership) -> int:
-        """Return how many more voters can fail without losing quorum. It is negative if quorum is lost."""
+        """Return how many more voters of ``members`` can fail without a loss of quorum.
+
+        The result is negative if quorum is already lost.
+        """
         voters = voting(members)
         return len(voters) - sum(name in self.down for name in voters) - (len(voters) // 2 + 1)
 
     def settle(self) -> None:
-        """Apply planned steps until none remain, checking that each preserves fault tolerance."""
+        """Plan and apply placement changes until no more are needed. Each must preserve fault tolerance."""
         for _ in range(MAX_STEPS):
             self.look()
             step = next_step(self.desired, self.observed, self.now)
@@ -170,7 +180,11 @@ class Cluster:
     # -- events
 
     def fail(self, name: str) -> None:
-        """Mark a host as down, unless a shard would lose quorum and no step could be planned."""
+        """Mark the host ``name`` as down, and replace it as leader where necessary.
+
+        Do nothing if the failure would cost any shard its quorum, because the planner could then make no
+        progress.
+        """
         if name in self.down:
             return
         self.down[name] = self.now
@@ -228,7 +242,10 @@ class Cluster:
             self._want(replace(former, copies=former.copies + 1, voters=voters, avoided=avoided))
 
     def remove_replica_from(self, name: str) -> None:
-        """If a `SESSIONS` replica is pinned to ``name``, unpin it and avoid that host."""
+        """Change the desired state so that the replica of `SESSIONS` moves away from the host ``name``.
+
+        This has an effect only if the desired state explicitly requires a replica on that host.
+        """
         former = self.desired.shards.get(SESSIONS, DesiredShard("sessions", 1))
         if name in former.voters:
             copies, voters = max(1, former.copies - 1), former.voters - {name}
@@ -292,7 +309,7 @@ def test_steps_reach_the_desired_state_and_terminate(
 
 
 def take_a_vote_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None:
-    """Plant NATS #8258: demote a voter before its replacement is ready."""
+    """Inject a bug that demotes a voter before its replacement is ready (NATS #8258)."""
     original = placement._VoterPlanner.__init__
 
     def init(self: placement._VoterPlanner, *given: object) -> None:
@@ -303,7 +320,10 @@ def take_a_vote_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None:
 
 
 def spread_votes_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
-    """Plant Cockroach #104292: keep moving votes for a negligible gain, so that steps never stop."""
+    """Inject a bug that keeps changing the voters for a negligible gain (CockroachDB #104292).
+
+    With this bug, the planner never runs out of steps.
+    """
     original = placement._VoterPlanner.steps
 
     def steps(self: placement._VoterPlanner) -> object:
@@ -315,7 +335,7 @@ def spread_votes_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
 
 
 def remove_a_copy_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None:
-    """Plant NATS #4420: remove a replica before its replacement exists."""
+    """Inject a bug that removes a replica before its replacement exists (NATS #4420)."""
     original = placement._ReplicaPlanner.steps
 
     def steps(self: placement._ReplicaPlanner) -> object:
@@ -327,7 +347,10 @@ def remove_a_copy_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None
 
 
 def move_copies_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
-    """Plant Cockroach #51867: keep adding replicas to hosts that have fewer, so that they oscillate."""
+    """Inject a bug that makes replicas move back and forth between hosts (CockroachDB #51867).
+
+    The buggy planner keeps adding replicas to any host that has fewer than the others.
+    """
     original = placement._ReplicaPlanner.steps
 
     def steps(self: placement._ReplicaPlanner) -> object:
@@ -470,7 +493,11 @@ def test_replicas_are_assigned_in_host_name_order() -> None:
 
 @pytest.mark.parametrize("named", ["b", "c", "bc"])
 def test_reducing_the_replica_count_keeps_pinned_replicas(named: str) -> None:
-    """The leader is not pinned. If it kept its replica, another would be added and removed forever."""
+    """When the replica count is reduced, the replicas on explicitly requested hosts remain.
+
+    The leader's host is not among the requested ones, so the leader must give up its replica. Otherwise the
+    planner would add and remove another replica forever.
+    """
     cluster = Cluster("abc")
     wanted = DesiredShard("sessions", 1)
     cluster.desired = replace(cluster.desired, shards={KEYS: DesiredShard(), SESSIONS: wanted})
@@ -484,7 +511,11 @@ def test_reducing_the_replica_count_keeps_pinned_replicas(named: str) -> None:
 
 @pytest.mark.parametrize("named", "abc")
 def test_replica_is_removed_from_the_named_host(named: str) -> None:
-    """This holds even if the host is the leader, or if removing another replica would do equally well."""
+    """A request to remove the replica on a given host removes exactly that replica.
+
+    This is true even if that host is the leader, or if removing another replica would balance the cluster
+    equally well.
+    """
     cluster = Cluster("abc")
     cluster.set_replica_count("c")
     cluster.settle()
@@ -527,7 +558,11 @@ def test_sole_replica_is_moved_before_its_host_is_removed() -> None:
 
 
 def test_unknown_shard_is_left_unchanged_and_stray_replicas_are_stopped() -> None:
-    """The leader's view of the registry may be out of date."""
+    """The planner does not change the members of a shard that is missing from the desired state.
+
+    The shard may be missing only because the leader's information is out of date. A replica that is not a
+    member of the shard is still stopped.
+    """
     cluster = Cluster("abc")
     cluster.observed = replace(
         cluster.observed,

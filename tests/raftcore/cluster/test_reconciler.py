@@ -1,6 +1,7 @@
-"""Tests that the `Reconciler` keeps every shard's membership in line with the first shard.
+"""Tests that the `Reconciler` keeps the members of every shard consistent with the cluster's members.
 
-Hosts join, leave, change addresses and lose their disks. Voters and leadership must follow the desired state.
+The cluster's members are those of its first shard. In these tests, hosts join, leave, change addresses and
+lose their disks. The voters and leaders must follow the desired state.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ async def reconciling(
     desired: Callable[[], DesiredState] = DesiredState,
     recorded: Callable[[], Mapping[ShardId, ShardPlacement]] = dict,
 ):
-    """Run a reconciler on every host, and yield them by host. Only the leader's takes action."""
+    """Run a reconciler on every host, and yield a mapping from each host to its reconciler.
+
+    Only the reconciler on the leader makes changes.
+    """
     shards = {host: create_reconciler(host, desired, recorded) for host in hosts}
     tasks = [asyncio.create_task(each.run()) for each in shards.values()]
     try:
@@ -64,7 +68,10 @@ def voters(host: Host, shard: ShardId) -> set[str]:
 
 
 async def leader_of(hosts: Sequence[Host]) -> Host:
-    """Wait for a host that leads both shards and return it. Under load, it may lose that role at any time."""
+    """Wait until one host is the leader of both shards, and return that host.
+
+    On a busy machine, the host may lose its leadership again at any time.
+    """
     await until(lambda: any(leads(host, FIRST) and leads(host, CHILD) for host in hosts))
     return next(host for host in hosts if leads(host, FIRST) and leads(host, CHILD))
 
@@ -130,14 +137,22 @@ async def test_leader_of_the_first_shard_also_leads_the_others(tmp_path: Path) -
 
 
 async def lead_all(hosts: Sequence[Host], heir: Host) -> None:
-    """Transfer the first shard to ``heir``, repeatedly if needed, until it also leads `CHILD`."""
+    """Make the host ``heir`` the leader of both the first shard and the `CHILD` shard.
+
+    Only the leadership of the first shard is transferred here, repeatedly if necessary. The reconciler moves
+    the other.
+    """
     while not leads(heir, CHILD):
         await hand_over(hosts, heir)
         await until(lambda: leads(heir, CHILD) or not leads(heir, FIRST))
 
 
 async def test_first_shard_leader_joins_and_leads_a_shard_it_has_no_replica_of(tmp_path: Path) -> None:
-    """Found by the simulator: no other host would add the replica, leaving that shard unmanaged."""
+    """If the leader of the first shard has no replica of another shard, it gets one and leads that shard.
+
+    The simulator found a bug in which no host added the missing replica, so the other shard was never
+    managed.
+    """
     async with cluster(tmp_path, 3) as hosts:
         leader = await create(hosts)
         heir = next(host for host in hosts if host is not leader)
@@ -190,7 +205,10 @@ def addresses(host: Host, shard: ShardId) -> set[str]:
 
 
 async def test_voters_and_leadership_follow_the_desired_state(tmp_path: Path) -> None:
-    """Three of four hosts vote. One is drained, and later replaces a voter that becomes unreachable."""
+    """The voters and the leader change to match the desired state.
+
+    Three of four hosts are voters. One host is drained, and later replaces a voter that becomes unreachable.
+    """
     desired = DesiredState({f"peer{number}": DesiredHost() for number in range(1, 5)}, voters=3)
 
     def vote(*numbers: int) -> bool:
@@ -213,7 +231,10 @@ async def test_voters_and_leadership_follow_the_desired_state(tmp_path: Path) ->
 
 @pytest.mark.long
 async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_data(tmp_path: Path) -> None:
-    """Writes survive as hosts are drained, stopped and removed. Finally, the shard is deleted."""
+    """A shard that has replicas on only some hosts keeps its data as hosts are drained, stopped and removed.
+
+    At the end, the test deletes the shard.
+    """
     sessions = ShardId(4)
     wanted = DesiredShard("sessions", copies=2)
     desired = DesiredState(
@@ -230,7 +251,11 @@ async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_dat
         desired = replace(desired, hosts={**desired.hosts, **hosts}, shards={sessions: shard})
 
     def placed(voting: set[str], listening: set[str] = frozenset()) -> bool:
-        """Return True if the shard has one leader and exactly these voters and learners have replicas."""
+        """Return True if the test shard has one leader and is placed as expected.
+
+        The hosts in ``voting`` must be its voters, the hosts in ``listening`` must also have replicas, and no
+        other host may have one.
+        """
         led = [host for host in there() if leads(host, sessions)]
         having = {host.config.name for host in there() if host.status(sessions) is not None}
         return len(led) == 1 and voters(led[0], sessions) == voting and having == voting | listening
@@ -272,7 +297,11 @@ async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_dat
 
 @pytest.mark.long
 async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(tmp_path: Path) -> None:
-    """The new leader has never seen a leader of that shard, whose members have changed since its creation."""
+    """A new cluster leader does not remove a host that a shard without a leader still needs.
+
+    The shard's members have changed since it was created, and the new cluster leader has never seen a leader
+    of that shard.
+    """
     sessions = ShardId(4)
     calm = {f"peer{number}": DesiredHost() for number in range(1, 5)}
     desired = DesiredState(calm, shards={sessions: DesiredShard("sessions", copies=2)})

@@ -51,7 +51,10 @@ def membership_of(*voters: int, learners: Iterable[int] = (), outgoing: Iterable
 
 
 def entries_of(lo: int, *terms: int) -> list[Entry]:
-    """Return one entry for each of ``terms``, starting at index ``lo``, with the data "term/index"."""
+    """Build one log entry for each term in ``terms``, starting at index ``lo``.
+
+    The data of each entry is its term and index, in the form "term/index".
+    """
     return [
         Entry(Term(term), Index(index), EntryKind.COMMANDS, b"%d/%d" % (term, index))
         for index, term in enumerate(terms, lo)
@@ -108,7 +111,10 @@ def core_of(recovered: Recovered, config: CoreConfig = CONFIG, seed: int = 1) ->
 
 
 def voter_of(node: int, *voters: int, terms: Iterable[int] = (1,), **fields: int) -> RaftCore:
-    """Return a core whose log has one entry for each of ``terms``. The first configures ``voters``."""
+    """Return a Raft core that has the given ``voters`` and one log entry for each term in ``terms``.
+
+    The first log entry is the membership entry that lists the voters.
+    """
     first, *rest = terms
     entries = [config_entry(first, 1, membership_of(*voters)), *entries_of(2, *rest)]
     fields.setdefault("term", entries[-1].term)
@@ -116,7 +122,7 @@ def voter_of(node: int, *voters: int, terms: Iterable[int] = (1,), **fields: int
 
 
 def drain(core: RaftCore) -> Ready:
-    """Return the core's next `Ready`, after reporting its write as persisted."""
+    """Take the core's pending output (a `Ready`) and return it, after reporting its writes as durable."""
     ready = core.ready() or Ready()
     if ready.write is not None:
         core.persisted(ready.write.token)
@@ -124,9 +130,9 @@ def drain(core: RaftCore) -> Ready:
 
 
 def lead(core: RaftCore, *voters: int) -> RaftCore:
-    """Make ``core`` win an election with the votes of ``voters``, and return it.
+    """Make ``core`` win an election with the votes of ``voters``, and return the core.
 
-    The new leader's first entry is durable, and its outgoing messages have been drained.
+    The new leader's first log entry is durable, and it has no outgoing messages left to send.
     """
     core.observe(Instant(core.deadline()))
     core.expire()
@@ -176,7 +182,7 @@ class Node:
     unsynced: deque[tuple[Token, list[Message]]] = field(default_factory=deque)
     """The writes that are not yet durable, each with the messages to send after it is synced."""
     is_slow: bool = False
-    """Whether writes are synced only when the test calls `Cluster.sync`."""
+    """True if the node simulates a slow disk, whose writes become durable only through `Cluster.sync`."""
     is_up: bool = True
     now: int = START
     """The node's own clock in microseconds, for scripts that advance each clock separately."""
@@ -274,7 +280,9 @@ class Cluster:
         return True
 
     def carry_out(self, node: Node, ready: Ready) -> None:
-        """Process ``ready`` in the same order as a real host."""
+        """Perform the writes, sends and other actions that ``ready`` requests, in the order of a real
+        host.
+        """
         self.send(ready.messages)
         if ready.write is not None:
             node.unsynced.append((ready.write.token, ready.messages_after_persist))
@@ -293,7 +301,7 @@ class Cluster:
         self.snapshot(node, ready.snapshot)
 
     def note(self, node: Node, text: str) -> None:
-        """Report an action other than a send or a write. Subclasses override this to record it."""
+        """Do nothing. Subclasses override this hook to record node actions other than sends and writes."""
 
     def sync(self, node: Node, writes_max: int = 1_000) -> None:
         for _ in range(min(writes_max, len(node.unsynced))):

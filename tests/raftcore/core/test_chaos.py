@@ -150,7 +150,7 @@ class World(Cluster):
         raise AssertionError("no convergence")
 
     def partition(self) -> None:
-        """Replace the current network partition with a random set of one-way cuts."""
+        """Replace the current network partition with a random one, in which links fail in one direction."""
         pairs = [(a, b) for a in self.nodes for b in self.nodes if a != b]
         self.cuts = {pair for pair in pairs if self.random.random() < 0.15}
 

@@ -46,7 +46,7 @@ def time_out(core: RaftCore) -> None:
 
 
 def candidate_of(node: int, *voters: int) -> RaftCore:
-    """Return a candidate whose vote requests have been drained."""
+    """Return a Raft core that has just become a candidate and has no outgoing messages left to send."""
     core = voter_of(node, *voters)
     time_out(core)
     for voter in voters:
@@ -178,7 +178,10 @@ def test_pre_vote_rejection_advances_the_candidate_term() -> None:
     [(3, 2, True), (4, 2, True), (2, 3, True), (2, 2, False), (9, 1, False)],
 )
 def test_vote_is_granted_only_to_an_up_to_date_log(last_index: int, last_term: int, granted: bool) -> None:
-    """The log with the later last term wins, and then the longer log (Raft thesis §3.6.1)."""
+    """A replica votes only for a candidate whose log is at least as up to date as its own.
+
+    Logs are compared by the term of their last entry, and then by length (Raft thesis §3.6.1).
+    """
     for request, reply in (
         (Vote(1, 1, 2, 9, last_index, last_term, False), VoteReply(1, 2, 1, 9, granted)),
         (PreVote(1, 1, 2, 9, last_index, last_term), PreVoteReply(1, 2, 1, 9 if granted else 2, granted)),
@@ -404,7 +407,10 @@ def test_queued_heartbeat_prevents_an_election_after_a_pause() -> None:
 
 
 def test_replica_that_receives_no_messages_does_not_depose_the_leader() -> None:
-    """Replica 3 can send but not receive. The others ignore its pre-votes while they have a leader."""
+    """A replica that can send messages but not receive any does not force the leader to step down.
+
+    The other replicas ignore its pre-vote requests as long as they have a leader.
+    """
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
     term = leader.state.term
@@ -414,7 +420,11 @@ def test_replica_that_receives_no_messages_does_not_depose_the_leader() -> None:
 
 
 def test_pre_vote_is_granted_in_the_requested_term() -> None:
-    """A grant with the voter's older term would be discarded as stale (canonical/raft #279)."""
+    """A reply that grants a pre-vote carries the term from the request.
+
+    If the reply carried the voter's own, older term, the candidate would discard it as stale (canonical/raft
+    #279).
+    """
     voter = voter_of(2, 1, 2, 3)
     voter.step(PreVote(1, 1, 2, 9, 1, 1))
     assert drain(voter).messages == [PreVoteReply(1, 2, 1, 9, True)] and voter.state.term == 1

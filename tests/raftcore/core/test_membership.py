@@ -254,7 +254,10 @@ def test_removed_replica_does_not_disrupt_the_cluster() -> None:
 
 
 def test_two_consecutive_leader_removals_complete() -> None:
-    """Two of four voters are removed, and one of them must still vote (Raft thesis §4.2.2, figure 4.6)."""
+    """Two successive leaders can each remove themselves from a cluster of four voters.
+
+    A removed replica may still be needed to vote (Raft thesis §4.2.2, figure 4.6).
+    """
     cluster = Cluster(1, 2, 3, 4)
     leader = cluster.elect(1).core
     leader.change_membership(Remove(NodeId(1)), leader.state.membership_index)

@@ -35,7 +35,10 @@ def test_snapshot_lost_at_its_source_is_replaced_by_one_with_the_same_index() ->
 
 
 def test_newer_snapshot_is_offered_when_the_log_is_compacted_during_a_transfer() -> None:
-    """The log was compacted further during the snapshot transfer. Found by simulator seeds 144 and 237."""
+    """If the leader compacts its log further during a snapshot transfer, it then offers a newer snapshot.
+
+    The simulator found this bug with seeds 144 and 237.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.cut = {3}

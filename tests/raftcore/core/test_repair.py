@@ -1,4 +1,4 @@
-"""Replicas whose logs have lost acknowledged entries, and replicas that have diverged from their leader."""
+"""Tests for replicas that have lost acknowledged log entries or whose log conflicts with the leader's."""
 
 from __future__ import annotations
 
@@ -70,7 +70,10 @@ def test_idle_leader_resends_entries_that_a_follower_acknowledged_and_lost(
 def test_diverged_follower_stops_and_the_leader_continues(
     own_count: int, leader_count: int, is_compacted: bool
 ) -> None:
-    """Replicas 2 and 3 have undetectably lost entries that replica 1 has committed."""
+    """A follower whose committed entries conflict with the leader's log stops, and the leader continues.
+
+    In the scenario, replicas 2 and 3 have lost entries that replica 1 committed, without noticing the loss.
+    """
     cluster = Cluster(1, 2, 3)
     for node in (2, 3):
         cluster.start(recovered_of(node, term=2, commit=1, entries=[FIRST]))

@@ -104,7 +104,11 @@ def test_figure_3_7_entries_of_older_terms_are_not_committed_by_counting() -> No
 
 
 def test_figure_3_7_uncommitted_entry_is_overwritten_by_a_new_leader() -> None:
-    """S1 replicates entry 2 of term 2 to S2 and fails; S5 overwrites it; nothing committed is lost."""
+    """A new leader may overwrite an uncommitted entry, and no committed entry is lost.
+
+    As in figure 3.7 of the Raft thesis, server 1 replicates entry 2 to server 2 and fails. Server 5 then
+    becomes the leader and overwrites that entry.
+    """
     cluster = Cluster(1, 2, 3, 4, 5)
     cluster.elect(1)
     for id in (3, 4, 5):
@@ -275,7 +279,10 @@ def test_unreachable_peers_are_probed() -> None:
 def test_diverged_logs_converge_with_at_most_one_probe_per_term(
     leader_terms: tuple[int, ...], follower_terms: tuple[int, ...], probes_max: int
 ) -> None:
-    """See the Raft thesis §3.5. The first case uses the terms of figure 3.6."""
+    """The leader finds where a follower's log diverges with at most one `Append` per conflicting term.
+
+    See the Raft thesis §3.5. The first case uses the terms of figure 3.6.
+    """
     leader = lead(voter_of(1, 1, 2, 3, terms=leader_terms, term=8), 3)
     follower = voter_of(2, 1, 2, 3, terms=follower_terms, term=leader.state.term)
     probes = appends(drain_all(leader), 2) or [first_probe(leader)]
@@ -296,7 +303,7 @@ def test_diverged_logs_converge_with_at_most_one_probe_per_term(
 
 
 def first_probe(leader: RaftCore) -> Append:
-    """Make the leader resend its initial probe to replica 2, and return that `Append`."""
+    """Make the leader resend the first `Append` that checks replica 2's log, and return that message."""
     leader.step(HeartbeatReply(1, 2, leader.state.node, leader.state.term, 0))
     return appends(drain_all(leader), 2)[0]
 

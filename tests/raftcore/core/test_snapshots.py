@@ -32,7 +32,7 @@ def meta_of(index: int, membership: Membership, *, term: int = 1, id: str = "s")
 
 
 def leader_with_lagging_peer() -> RaftCore:
-    """Return replica 1 as a leader that has requested a snapshot for replica 3 but has none yet."""
+    """Return a leader (replica 1) that is waiting for a snapshot to send to the lagging replica 3."""
     core = lead(voter_of(1, 1, 2, 3, terms=(1,) * 6, commit=6, applied=6), 2)
     ack(core, 2, 7)
     core.compacted(Index(6))
@@ -51,7 +51,10 @@ def leader_with_lagging_peer() -> RaftCore:
     ],
 )
 def test_snapshot_membership_takes_effect_after_installation(membership: Membership) -> None:
-    """A snapshot may demote a voter, remove it, or put it in a joint membership (etcd #10864)."""
+    """Once a replica has installed a snapshot, it uses the membership that the snapshot contains.
+
+    That membership may demote a voter, remove a voter, or be a joint configuration (etcd #10864).
+    """
     core = voter_of(2, 1, 2, 3, term=3)
     meta = replace(meta_of(20, membership, term=3), membership_index=Index(17))
     core.step(Snapshot(core.state.shard, NodeId(1), core.state.node, core.state.term, meta))
@@ -98,7 +101,10 @@ def test_only_a_newer_snapshot_supersedes_the_one_in_progress() -> None:
 
 
 def test_snapshot_transfer_outcome_does_not_count_as_peer_contact() -> None:
-    """Only a message from the peer counts as contact (etcd #5879)."""
+    """The end of a snapshot transfer does not update the time of the leader's last contact with the peer.
+
+    Only a message from the peer counts as contact (etcd #5879).
+    """
     for ok in (True, False):
         core = leader_with_lagging_peer()
         core.snapshot_ready(NodeId(3), meta_of(6, membership_of(1, 2, 3)))
@@ -113,7 +119,7 @@ def test_snapshot_transfer_outcome_does_not_count_as_peer_contact() -> None:
 
 
 def test_heartbeats_and_replies_do_not_restart_a_snapshot_transfer() -> None:
-    """Heartbeats continue during the transfer, and no reply restarts it (etcd #9962)."""
+    """Heartbeats continue during a snapshot transfer, and no reply restarts the transfer (etcd #9962)."""
     core = leader_with_lagging_peer()
     meta = meta_of(6, membership_of(1, 2, 3))
     core.snapshot_ready(NodeId(3), meta)
@@ -131,7 +137,11 @@ def test_heartbeats_and_replies_do_not_restart_a_snapshot_transfer() -> None:
 
 
 def test_installing_replica_replies_to_heartbeats_and_ignores_pre_votes() -> None:
-    """The reply counts for quorum contact, reads and leases. It does not access the log or the state."""
+    """A replica that is installing a snapshot replies to its leader's heartbeats but ignores pre-votes.
+
+    The leader needs the replies to confirm its quorum, reads and leases. The replica can reply without
+    accessing its log or its state.
+    """
     core = voter_of(3, 1, 2, 3, term=2)
     core.step(Heartbeat(core.state.shard, NodeId(1), core.state.node, core.state.term, Index(0), 0))
     drain(core)
@@ -179,7 +189,11 @@ def test_snapshot_that_ends_before_the_log_starts_is_not_offered() -> None:
 
 
 def test_learner_added_while_unreachable_catches_up_by_snapshot() -> None:
-    """The entry that adds the learner is compacted before it receives any message (openraft #1828)."""
+    """A learner that was added while it was unreachable catches up from a snapshot.
+
+    The leader compacts the log entry that adds the learner before the learner has received any message
+    (openraft #1828).
+    """
     cluster = Cluster(1, 2, 3)
     core = cluster.elect(1).core
     for n in range(10):
@@ -200,7 +214,10 @@ def test_learner_added_while_unreachable_catches_up_by_snapshot() -> None:
 
 
 def test_lagging_peer_catches_up_despite_continuous_compaction() -> None:
-    """The peer must not need one snapshot after another (hashicorp/raft #212)."""
+    """A lagging peer catches up although the leader keeps compacting its log.
+
+    The peer must not get stuck in a loop in which it needs one snapshot after another (hashicorp/raft #212).
+    """
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)
     cluster.isolate(3)

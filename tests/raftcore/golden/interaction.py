@@ -269,7 +269,7 @@ class Interaction(Cluster):
     # Processing a node's output
 
     def _turn(self, node: Node) -> bool:
-        """Process each `Ready` until none remain, and return True if there was at least one."""
+        """Process all pending output of the node's Raft core, and return True if there was any."""
         busy = False
         while node.is_up and (ready := node.core.ready()) is not None:
             busy = True

@@ -155,7 +155,8 @@ def die_at(step: str) -> None:
     """Patch a function so that calling it terminates the process with exit code 9.
 
     Args:
-        step: The function as "module:name", or as "module:name:2" to exit on the second call.
+        step: The function to patch, as "module:name". With "module:name:2", the process exits on the second
+            call.
     """
     module_name, name, *count = step.split(":")
     module = importlib.import_module(module_name)

@@ -30,10 +30,10 @@ TROUBLE_S = 25.0
 CALM_S = 60.0
 _TOLD_MAX = 60
 LIST_KINDS = ("all", "all", "all", "one", "some", "others")
-"""Kinds of join list.
+"""The ways to assign join lists (the addresses that a host contacts at startup) to the hosts.
 
-With "all", "one" or "some", every host gets the same list, which names that many hosts. With "others", the
-hosts get different lists that share one address.
+With "all", "one" or "some", every host gets the same list, which names all, one or some of the hosts. With
+"others", the hosts get different lists that have one address in common.
 """
 
 
@@ -190,7 +190,10 @@ class SimHost:
 
 
 class _Context:
-    """A view of a `SimHost` for its own components, in which ``hello`` returns the host's own info."""
+    """A proxy for a `SimHost` that is passed to the joining code under test.
+
+    The proxy forwards every attribute to the host, except that ``hello`` is the host's description of itself.
+    """
 
     def __init__(self, host: SimHost) -> None:
         self._host = host
@@ -308,9 +311,10 @@ class World:
         assert len(able) <= 1, f"two clusters: {able}"
 
     def claim(self) -> None:
-        """Simulate members contacting their configured peers.
+        """Simulate each cluster member contacting the peers that its membership lists.
 
-        A reachable peer that is not in the member's cluster receives a `MembershipClaim`.
+        If such a peer is reachable but does not belong to the member's cluster, it receives a
+        `MembershipClaim`.
         """
         for host in self.hosts:
             if host.runs and host.replica is not None and host.view is not None:
@@ -323,7 +327,9 @@ class World:
                         )
 
     def bring_old_data(self) -> None:
-        """Give one or two hosts the data of a single-host cluster that predates the join list."""
+        """Make one or two hosts start with existing data, as if each had earlier run as a single-host
+        cluster.
+        """
         for host in self.rng.sample(self.hosts, self.rng.randint(1, min(2, len(self.hosts)))):
             member = Member(NodeId(1), host.config.name, host.address)
             cluster = Cluster(f"old{host.config.name[-1]}", {member.id: member}, {member.id})

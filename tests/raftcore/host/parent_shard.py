@@ -29,7 +29,10 @@ CHILD = ShardId(2)
 
 
 class Parent(TableMachine):
-    """A state machine that sums numbers. A command that starts with "b" creates a new shard."""
+    """A test state machine that adds up the numbers in its commands.
+
+    A command that starts with "b" creates a new shard instead.
+    """
 
     created_shards: tuple[CreatedShard, ...] = ()
     terms: Mapping[Index, Term] = {}
@@ -98,7 +101,7 @@ async def create(hosts: Sequence[Host]) -> Host:
 
 
 async def add_up_to(number: int, hosts: Sequence[Host], shard: ShardId) -> None:
-    """Bring the shard's running total to ``number``."""
+    """Submit additions to the shard's state machine until its sum is ``number``."""
 
     async def add(leader: Host) -> None:
         # Adding zero returns the current total, ordered after any commands with an unknown outcome.
@@ -110,7 +113,7 @@ async def add_up_to(number: int, hosts: Sequence[Host], shard: ShardId) -> None:
 
 
 async def total(host: Host, shard: ShardId) -> bytes | None:
-    """Return the shard's total on ``host`` after the host has applied all earlier writes."""
+    """Wait until ``host`` has applied all earlier writes, and return the sum in its state machine."""
     return (await caught_up(host, shard)).table.get(b"total")
 
 
@@ -152,7 +155,11 @@ def create_reconciler(
     desired: Callable[[], DesiredState] = DesiredState,
     recorded: Callable[[], Mapping[ShardId, ShardPlacement]] = dict,
 ) -> Reconciler:
-    """Return a reconciler that puts `CHILD` on every host and reads its records from the two functions."""
+    """Return a reconciler for ``host`` that puts a replica of `CHILD` on every host.
+
+    The reconciler calls ``desired`` to get the desired state, and ``recorded`` to get the recorded shard
+    placements.
+    """
     commands = SimpleNamespace(create_shard=lambda shard, members: create_child(members, shard))
     records = SimpleNamespace(desired_state=desired, placements=recorded)
     return Reconciler(host, [CHILD], commands, SimpleNamespace(is_ready_leader=True), records)

@@ -1,4 +1,4 @@
-"""Tests for membership changes that are conditional on the current membership index."""
+"""Tests for membership changes that apply only if the membership is still the one the caller saw."""
 
 from __future__ import annotations
 

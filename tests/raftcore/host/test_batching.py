@@ -127,7 +127,10 @@ class Always(BatchDelay):
 
 
 class Batches:
-    """An `OpenBatch` that records its batch sizes. Its delay is one day, so its timer never fires."""
+    """An `OpenBatch` that records the size of each batch of commands that it submits.
+
+    Its batching delay is one day, so a timer never submits a batch during a test.
+    """
 
     def __init__(self) -> None:
         self.gathered = 0

@@ -1,6 +1,7 @@
-"""Tests for the catch-up timeout of a new member.
+"""Tests for the time that a new member is given to catch up with the leader's log.
 
-The timeout is extended while the member makes progress, unless it is consistently slower than the write rate.
+The timeout is extended while the member makes progress, unless the member consistently replicates entries
+more slowly than they are written.
 """
 
 from __future__ import annotations

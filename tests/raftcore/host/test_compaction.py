@@ -1,4 +1,4 @@
-"""Tests for `LogSizes`, which estimates the size of the log after an index."""
+"""Tests for `LogSizes`, which estimates the total size of the log entries that follow a given index."""
 
 from __future__ import annotations
 

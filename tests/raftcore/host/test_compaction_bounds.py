@@ -44,7 +44,11 @@ def test_compaction_retains_entries_not_yet_durable_or_needed_by_reachable_peers
     offered: list[tuple[int, int]],
     peers: list[tuple[int, ProgressState, int, bool]],
 ) -> None:
-    """Each item of ``peers`` is (match index, progress state, microseconds since contact, is reader)."""
+    """Compaction keeps the entries that are not yet durable in the state or that a reachable peer needs.
+
+    Each item of ``peers`` describes one peer: its match index, its replication state, the microseconds since
+    its last contact, and whether it is a read-only peer.
+    """
     sizes = LogSizes()
     for index in range(1, LAST + 1):
         sizes.note(Index(index), index * entry_bytes)

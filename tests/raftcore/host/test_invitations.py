@@ -1,4 +1,4 @@
-"""Tests that an invitation cannot make a host discard a replica that its cluster still uses."""
+"""Tests that an invitation to join a cluster cannot make a host discard a replica that is still in use."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ async def ask(peer: Peer, method: str, request: bytes) -> bytes:
 
 
 async def invite(peer: Peer, node: int) -> None:
-    """Send a forged invitation, using the cluster ID that the host reports to any caller on its port."""
+    """Send ``peer`` a forged invitation to join its own cluster as the replica ``node``.
+
+    An attacker could do the same, because a host reports its cluster ID to any caller.
+    """
     hello = json.loads(await ask(peer, "Hello", b"{}"))
     fields = {"cluster_id": hello["cluster_id"], "shard": 1, "node": node, "name": hello["name"]}
     await ask(peer, "Join", json.dumps(fields).encode())
@@ -89,7 +92,10 @@ async def test_learner_can_rejoin_after_being_removed_while_paused(peers: list[P
 
 
 async def test_replica_is_replaced_when_it_stops_while_an_invitation_is_pending(tmp_path: Path) -> None:
-    """This happens when a removed host learns of its removal just as it is being added again."""
+    """If a replica stops while an invitation to rejoin is pending, the host replaces it with a new replica.
+
+    This happens when a removed host learns of its removal just as it is being added again.
+    """
     host = Host(config_of(tmp_path), lambda shard, node: DictMachine(tmp_path / f"state-{shard}-{node}"))
     await host.start(bootstrap=True)
     node = NodeId((await led(host)).status().node + 1)

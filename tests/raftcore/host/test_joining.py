@@ -1,4 +1,4 @@
-"""Tests for automatic cluster formation by hosts that share a join list."""
+"""Tests that hosts form a cluster automatically when they are given the same list of addresses to join."""
 
 from __future__ import annotations
 

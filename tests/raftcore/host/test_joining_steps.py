@@ -1,4 +1,8 @@
-"""Tests for the decisions that a host makes from the responses of the hosts on its join list."""
+"""Tests for how a starting host decides to form a cluster, join one or wait.
+
+The host decides from the responses of the hosts on its join list, the addresses that it is configured to
+contact.
+"""
 
 from __future__ import annotations
 
@@ -106,13 +110,19 @@ def test_host_with_restored_state_waits_instead_of_joining_a_cluster() -> None:
 
 
 def test_load_balancer_address_does_not_let_a_host_form_a_cluster() -> None:
-    """Each host could reach itself through the load balancer and then form a separate cluster."""
+    """A host does not form a cluster if it reaches itself through the address of a load balancer.
+
+    Otherwise every host behind the load balancer could form a separate cluster.
+    """
     for own in (replace(A, join=("z4:1",)), replace(B, join=("z4:1",))):
         assert isinstance(step(own, own, at=("z4:1",)), Wait)
 
 
 def test_restored_copy_neither_stops_nor_replaces_the_original_cluster() -> None:
-    """This happens when a backup is restored for a drill at the address of a member that is down."""
+    """A cluster that was restored from a backup neither stops nor replaces the running original.
+
+    The two can meet when an operator tests a restore at the address of a member that is down.
+    """
     original = replace(MEMBER, members=(1, 2))
     copy = replace(C, cluster_id="y", members=(1,), commit=9, leader="c:1", former_cluster_ids=("x",))
     alone = replace(original, members=(1,), commit=3)
@@ -123,7 +133,11 @@ def test_restored_copy_neither_stops_nor_replaces_the_original_cluster() -> None
 
 
 def test_restored_copy_yields_when_original_on_its_join_list_has_a_leader() -> None:
-    """This happens when the original members return after a backup was restored to replace them."""
+    """A cluster that was restored from a backup gives way to the original cluster if that has a leader.
+
+    This applies only if the original is at one of the addresses that the restored host is configured to join.
+    It happens when the original members return after a backup was restored to replace them.
+    """
     copy = replace(A, cluster_id="y", members=(1,), commit=9, leader="a:1", former_cluster_ids=("x",))
     for members in ((1, 2, 3), (2,)):
         original = replace(MEMBER, members=members)

@@ -1,4 +1,7 @@
-"""Tests for when `LogWriter` releases messages, using a real store whose syncs the test controls."""
+"""Tests that `LogWriter` holds back messages until the log writes that they depend on are durable.
+
+The tests use a real log store and control when each of its syncs completes.
+"""
 
 from __future__ import annotations
 

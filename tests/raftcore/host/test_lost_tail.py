@@ -1,7 +1,8 @@
 """Tests for a follower that loses synced log entries while it is down and returns to a new leader.
 
-The follower detects the loss by its watermarks, and the leader sends the entries again. If the watermarks are
-lost too, a follower whose state is ahead of its log refuses to run.
+The follower detects the loss by comparing its log with its watermarks, a separate record of how much it had
+synced. The leader then sends the entries again. If the watermarks are lost too, a follower whose state is
+ahead of its log refuses to run.
 """
 
 from __future__ import annotations

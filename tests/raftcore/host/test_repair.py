@@ -1,4 +1,7 @@
-"""Damaged states are found and restored from healthy replicas, with real files and connections."""
+"""Tests that a replica detects damage to its state and restores the state from a healthy replica.
+
+The tests use real files and real connections.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ def rows_of(machine: Any) -> dict[bytes, bytes]:
 
 
 class Cluster:
-    """Hosts whose logs are compacted, so that a state cannot be rebuilt by replaying the log."""
+    """A test cluster whose logs are compacted, so that a damaged state cannot be rebuilt from the log."""
 
     def __init__(self, directory: Path, count: int, **settings: float) -> None:
         self._directory = directory
@@ -125,7 +128,11 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
 
 
 def kinds(*fast: str, without: str | None = None) -> list[Any]:
-    """Return the kinds of damage as parameters. All but those in ``fast`` are long tests."""
+    """Return the kinds of damage in `DAMAGE` as pytest parameters.
+
+    Kinds that are not listed in ``fast`` are marked as long tests. Kinds whose name ends with ``without`` are
+    omitted.
+    """
     chosen = [kind for kind in DAMAGE if without is None or not kind.endswith(without)]
     return [pytest.param(kind, marks=() if kind in fast else long) for kind in chosen]
 
@@ -149,7 +156,11 @@ async def test_replica_restores_a_state_that_was_damaged_while_it_was_down(tmp_p
 
 @pytest.mark.parametrize("kind", kinds("flipped table", without="current"))
 async def test_scrub_makes_a_running_leader_step_down_and_restore_itself(tmp_path: Path, kind: str) -> None:
-    """A running store does not use its CURRENT file, so damage to it is found at the next start."""
+    """A leader whose periodic checksum scan finds damage steps down and restores its state.
+
+    Damage to RocksDB's CURRENT file is not covered. A running store does not use that file, so such damage is
+    found only at the next start.
+    """
     async with cluster_of(tmp_path, 3, scrub_interval_s=0.1) as cluster:
         DAMAGE[kind](cluster.store(0))
         await cluster.wait_restored(cluster.hosts[0])
@@ -176,7 +187,10 @@ async def test_damage_is_repaired_without_a_scrub(tmp_path: Path, finder: str, n
 
 @long
 async def test_halted_replica_with_the_newest_entries_brings_the_others_up_to_date(tmp_path: Path) -> None:
-    """The only surviving copy of an acknowledged entry is in the log of the damaged replica."""
+    """A replica that stopped because its state is damaged still passes on its newest log entries.
+
+    In the scenario, the damaged replica's log holds the only surviving copy of an acknowledged entry.
+    """
     async with cluster_of(tmp_path, 3, state_sync_interval_s=0.1) as cluster:
         await cluster.hosts[2].stop()
         for host in cluster.hosts[:2]:
@@ -252,7 +266,10 @@ async def test_single_host_reports_an_unusable_state_and_deletes_nothing(tmp_pat
 async def test_damaged_snapshot_is_never_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sender_verifies: bool
 ) -> None:
-    """A sender of release 0.2.0 does not verify its snapshots, so the receiver must."""
+    """The receiver of a damaged snapshot does not install it.
+
+    The receiver must verify snapshots itself, because a sender that runs release 0.2.0 does not verify them.
+    """
 
     async def skip(*_: object) -> None: ...
 

@@ -42,7 +42,10 @@ async def write(peer: Peer, lo: int, hi: int) -> None:
 
 
 async def compacted(peer: Peer) -> int:
-    """Write padding until all current entries are compacted, and return the log's new first index."""
+    """Write filler data until the peer has compacted all of its current log entries.
+
+    Return the index of the first entry that remains in the log.
+    """
     last_index = (await peer.call("report"))["last_index"]
     async with asyncio.timeout(30):
         number = 0
@@ -141,7 +144,10 @@ STEPS = (
     "raftcore.host.runner:ReplicaRunner.installed",
     "raftcore.host.snapshots:shutil.rmtree:2",
 )
-"""The steps of a snapshot installation at which the process is killed, in HOST_DIE_AT format."""
+"""The functions of a snapshot installation before which the test kills the process.
+
+Each name is a value for the HOST_DIE_AT environment variable of the host process.
+"""
 
 
 @pytest.mark.parametrize("steps", [STEPS[2::4], pytest.param(STEPS, marks=pytest.mark.long)])
@@ -243,7 +249,10 @@ async def test_killed_follower_resumes_snapshot_transfer_and_detects_corruption(
 
 
 async def with_a_slow_snapshot(leader: Peer, newcomer: Peer, *, bytes_per_s: int = 4 << 20) -> None:
-    """Start both peers, giving the leader 12 MiB of compacted state and a snapshot rate limit."""
+    """Start both peers so that sending a snapshot from ``leader`` to ``newcomer`` will be slow.
+
+    The leader gets 12 MiB of state, compacts its log, and sends snapshots at no more than ``bytes_per_s``.
+    """
     slow = {**ENVIRONMENT, "HOST_CONFIG": json.dumps({**SETTINGS, "snapshot_bytes_per_s": bytes_per_s})}
     await leader.start(bootstrap=True, **slow)
     await leader.until(lambda status: status["role"] == "LEADER")
@@ -322,6 +331,6 @@ async def test_random_kills_during_compaction_and_installation_lose_no_writes(
 
 
 async def add(leader: Peer, count: int) -> int:
-    """Increment the sum ``count`` times, and return the number of acknowledged increments."""
+    """Submit ``count`` commands that increment a counter, and return how many were acknowledged."""
     outcomes = await leader.call("propose", [["add", "sum", 1]] * count)
     return sum(isinstance(outcome, int) for outcome in outcomes)

@@ -149,7 +149,10 @@ async def test_histories_are_linearizable_under_partitions(made, request, seed: 
 
 
 async def test_checker_flags_stale_follower_reads_but_not_linearizable_ones(made) -> None:
-    """This validates the checker: stale reads from a just-resumed follower must be reported."""
+    """The linearizability checker reports stale reads from a follower, and accepts linearizable reads.
+
+    This validates the checker itself. The follower is paused during a write and is read just as it resumes.
+    """
     cluster = await made(3)
     leader = await cluster.leader()
     follower = next(node for node in cluster.nodes if node is not leader)

@@ -95,7 +95,10 @@ def test_violation_reports_the_value_and_the_conflicting_call() -> None:
 
 
 def test_long_history_with_unknown_writes_needs_few_steps() -> None:
-    """Most writes with an unknown outcome are never read, and must not enlarge the search."""
+    """The checker needs few search steps for a long history with many writes whose outcome is unknown.
+
+    No read ever returns the value of most of these writes, so they must not enlarge the search.
+    """
     history = []
     for number in range(2_000):
         at = number * 10.0
@@ -107,7 +110,11 @@ def test_long_history_with_unknown_writes_needs_few_steps() -> None:
 
 
 def test_many_concurrent_register_calls_are_decided_without_search() -> None:
-    """This history is too hard for the search: the writes overlap, and only the last reads order them."""
+    """The checker decides a history of many concurrent reads and writes of one key without searching.
+
+    Searching for a valid order would take too long, because all writes overlap and only the last reads
+    constrain their order.
+    """
     many = [write(number, number / 100, 100 + number / 100) for number in range(60)]
     many += [read(number, 40 + number / 100, 101 + number) for number in range(0, 60, 7)]
     assert check(many, max_steps=1) is None
@@ -149,7 +156,10 @@ def histories(draw: st.DrawFn) -> list[Operation]:
 
 
 def effect(operation: Operation, value: object) -> tuple[object, object]:
-    """Return the register's new value and the operation's result, as a reference specification."""
+    """Apply ``operation`` to a register that holds ``value``, and return the new value and the result.
+
+    This is the specification that the brute-force checker uses.
+    """
     if operation.kind is CallKind.READ:
         return value, value
     if operation.kind is CallKind.WRITE:
@@ -196,7 +206,10 @@ def test_search_agrees_with_brute_force(history: list[Operation]) -> None:
 
 @st.composite
 def registers(draw: st.DrawFn) -> list[Operation]:
-    """Generate a history of unique writes and plausible reads, so that many are linearizable."""
+    """Generate a history of reads and writes of one key, in which every written value is unique.
+
+    The reads return plausible values, so that many of the histories are linearizable.
+    """
     operations: list[Operation] = []
     count = draw(st.integers(1, 7))
     for process in range(count):

@@ -1,4 +1,4 @@
-"""Tests that `KvMachine` behaves the same for every table type, log batching and crash point."""
+"""Tests that `KvMachine` gives the same results regardless of its storage, batching and crashes."""
 
 from __future__ import annotations
 
@@ -128,7 +128,10 @@ LOGS = st.lists(st.lists(COMMANDS, max_size=4), max_size=12)
 
 
 class Model:
-    """A reference model of the commands, with no storage and no limit except on request history."""
+    """A simple in-memory model of the key-value commands, which the real state machine is compared with.
+
+    The only limit that the model enforces is on the number of remembered request IDs.
+    """
 
     def __init__(self) -> None:
         self.clock = self.version = self.index = self.leases_begun = 0
@@ -388,7 +391,11 @@ def test_repeated_request_is_deduplicated_until_evicted(driver: Driver) -> None:
 def test_scoped_request_id_is_applied_once_and_does_not_affect_other_keys(
     build, first_is_scoped: bool, retry_is_scoped: bool, tmp_path: Path
 ) -> None:
-    """During an upgrade, a write and its retry can pass through peers that disagree about scoping."""
+    """A request ID that is scoped to its key deduplicates retries, and can be reused for another key.
+
+    A retry is recognized even if only one of the two attempts is marked as scoped. That can happen during an
+    upgrade, when the attempts pass through peers of different releases.
+    """
     driver = Driver(MemoryTable(tmp_path / "state"), BOUNDS)
 
     def send(key: bytes, *, is_scoped: bool) -> WriteResult:
@@ -483,7 +490,11 @@ def test_checkpoint_installs_into_either_table_type(driver: Driver, other_kind, 
 def test_crash_during_install_leaves_the_old_or_the_new_state(
     driver: Driver, other_kind, step: int, tmp_path: Path, monkeypatch
 ) -> None:
-    """Crash before each rename in turn. If the old state survives, the snapshot files must too."""
+    """A crash during a snapshot installation leaves either the complete old state or the new one.
+
+    The test crashes before each file rename in turn. If the old state remains, the snapshot's files must
+    remain too.
+    """
     driver.do(Set(b"new", b"v"))
     driver.do(Set(b"new", b"v"))
     driver.machine.sync()

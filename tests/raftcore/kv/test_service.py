@@ -106,7 +106,11 @@ async def test_every_command_returns_its_documented_exit_code(cluster: Cluster, 
 
 
 async def test_client_can_run_many_concurrent_calls_on_one_connection(tmp_path: Path) -> None:
-    """Unlike members, a client sends no cluster ID. The limits for unknown peers must not apply to it."""
+    """A client can run many calls concurrently on one connection.
+
+    A client sends no cluster ID, but the server must not apply the strict limits that are meant for peers of
+    unknown clusters.
+    """
     address = free_address()
     node = KvNode(HostConfig(name="n1", address=address, listen=address, data_dir=tmp_path / "log"))
     await node.start(bootstrap=True)
@@ -186,7 +190,10 @@ async def test_watch_fails_over_when_its_node_is_removed(cluster: Cluster) -> No
 
 @pytest.mark.long
 async def test_nodes_join_by_snapshot_across_both_table_types(nodes: list[NodeProcess]) -> None:
-    """The first and third nodes store their state in RocksDB, and the second in memory."""
+    """A node can join from the snapshot of a node that uses the other kind of storage.
+
+    The first and third nodes store their state in RocksDB, and the second node stores its state in memory.
+    """
     for number, node in enumerate(nodes):
         await node.start(bootstrap=number == 0)
     async with KvClient([nodes[0].address], timeout_s=30) as client:

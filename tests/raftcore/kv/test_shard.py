@@ -194,7 +194,9 @@ async def test_watch_check_detects_an_inconsistent_initial_state(written, tmp_pa
     scan = KvMachine.scan
 
     def late_scan(self: KvMachine, prefix: bytes, limit: int, after: bytes = b"") -> pb.Items:
-        """Return a page from the state as it was when the first page was read (the planted bug)."""
+        """Replace the scan method with a buggy one whose later pages ignore writes made since the first
+        page.
+        """
         if not after:
             self.seen = scan(self, prefix, 10_000)
         items = [item for item in self.seen.items if item.key > after]
@@ -366,7 +368,10 @@ async def test_ttl_keys_and_unrenewed_leases_expire(tmp_path: Path, monkeypatch)
 
 
 async def test_key_expires_despite_frequent_leader_changes(tmp_path: Path, monkeypatch) -> None:
-    """Each simulated leader lasts less than the key's TTL, and there are no other writes."""
+    """A key expires even if every leader is replaced before the key's TTL has elapsed.
+
+    There are no other writes in the meantime.
+    """
     monkeypatch.setattr(LeaderClock, "GRACE_US", 0)
     monkeypatch.setattr(shard, "_CLOCK_PERSIST_INTERVAL_US", 50_000)
     async with serving(tmp_path) as store:

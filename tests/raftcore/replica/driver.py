@@ -123,7 +123,7 @@ class Cluster:
 
 
 class Calls:
-    """A collector of call outcomes, which asserts that each call completes at most once."""
+    """A recorder of the outcomes of calls to a replica. It asserts that no call completes twice."""
 
     def __init__(self) -> None:
         self.outcomes: dict[object, object] = {}

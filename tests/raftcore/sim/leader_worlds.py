@@ -16,10 +16,10 @@ _POLL_US = 200
 
 
 class LeadersArePaused(World):
-    """A scenario that pauses or isolates the leader, and then reads from it after it may be deposed.
+    """A scenario that pauses or isolates the leader, and then sends reads to that possibly stale leader.
 
-    Every read that it serves must be confirmed by a quorum. Replies to the messages that it sent before the
-    pause are still waiting when it resumes.
+    The leader must confirm every read with a quorum. When it resumes, it finds replies to the messages that
+    it sent before the pause, and these replies must not count as confirmation.
     """
 
     def choose(self, duration_us: int) -> Swarm:
@@ -81,7 +81,9 @@ class LeadersChangeMembers(World):
         self._asked: set[tuple[NodeId, Term]] = set()
 
     def choose(self, duration_us: int) -> Swarm:
-        """Return settings with four voters and frequent membership changes, which replace removed voters."""
+        """Return simulation settings with four voters, in which voters are frequently removed and
+        replaced.
+        """
         chosen = swarm.choose(self.rng, duration_us)
         faults = swarm.Faults(
             delay_us=1_000, sync_us=50, partition_interval_us=700_000, membership_interval_us=50_000
@@ -116,7 +118,10 @@ class CommandsPileUp(World):
     """A scenario with a slow disk and state machine, so that thousands of commands are left queued."""
 
     def choose(self, duration_us: int) -> Swarm:
-        """Return settings with one command per round, three voters and no other faults."""
+        """Return simulation settings in which three voters replicate only one command at a time.
+
+        The disks and state machines are slow, and there are no other faults.
+        """
         chosen = swarm.choose(self.rng, duration_us)
         limits = replace(
             chosen.limits, max_queued_commands=100_000, max_group_commands=1, max_rounds_in_flight=1

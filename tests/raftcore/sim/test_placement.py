@@ -29,7 +29,7 @@ def test_placement_reaches_the_desired_state_and_stays_there(first: int) -> None
 
 
 def test_simulation_detects_a_surplus_replica(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the planted bug, a drained host retains its replica after another host has taken over."""
+    """The simulation fails if a bug makes a drained host keep a replica that another host has taken over."""
     original = placement._ReplicaPlanner.steps
 
     def steps(self: placement._ReplicaPlanner) -> object:

@@ -1,4 +1,4 @@
-"""Tests that the simulator detects planted bugs, including known bugs of other Raft libraries."""
+"""Tests that the simulator detects injected bugs, including known bugs of other Raft libraries."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ SEEDS = 120
 
 
 class LosesVote(SimHost):
-    """A host that loses its vote on restart. PySyncObj persists neither the term nor the vote."""
+    """A buggy host that forgets its vote when it restarts, as the PySyncObj library does."""
 
     def recover(self) -> Recovered:
         recovered = super().recover()
@@ -55,7 +55,7 @@ class LosesVote(SimHost):
 
 
 class RepliesBeforeSync(SimHost):
-    """A host that sends acknowledgments and votes before the fsync."""
+    """A buggy host that sends acknowledgments and votes before it has synced its log."""
 
     def await_sync(self, awaiting: AwaitedSync) -> None:
         self.send(awaiting.messages)
@@ -63,7 +63,7 @@ class RepliesBeforeSync(SimHost):
 
 
 class ReportsUnsyncedWrites(SimHost):
-    """A host that reports writes to the core as durable before they are synced."""
+    """A buggy host that reports writes to the Raft core as durable before they are synced."""
 
     def _release_persisted(self, replica: Replica) -> None:
         for awaiting in self._awaiting:
@@ -72,7 +72,7 @@ class ReportsUnsyncedWrites(SimHost):
 
 
 class SkipsAnEntry(SimHost):
-    """A host whose apply loop skips an entry in a large batch."""
+    """A buggy host that skips one log entry when it applies a large batch."""
 
     def execute_actions(self, turn) -> None:  # type: ignore[no-untyped-def]
         if len(turn.apply) > 3:
@@ -81,7 +81,7 @@ class SkipsAnEntry(SimHost):
 
 
 class RepliesAfterFailedSync(SimHost):
-    """A host that sends its replies after a failed sync, although the writes may not be durable."""
+    """A buggy host that sends its replies after a failed sync, although the writes may not be durable."""
 
     def _sync_failed(self) -> None:
         for awaiting in self._awaiting:
@@ -90,14 +90,20 @@ class RepliesAfterFailedSync(SimHost):
 
 
 class IgnoresPendingInstall(SimHost):
-    """A host that ignores the pending-install marker after a crash between the state and log updates."""
+    """A buggy host that does not finish a snapshot installation that a crash interrupted.
+
+    The crash happens after the state was replaced and before the log was updated to match.
+    """
 
     def _finish_install(self) -> None:
         pass
 
 
 def commit_old_terms_by_counting(patch: pytest.MonkeyPatch) -> None:
-    """Commit entries of earlier terms by counting replicas (Raft thesis fig. 3.7, PySyncObj #169)."""
+    """Inject a bug that commits an entry of an earlier term as soon as a majority has stored it.
+
+    See the Raft thesis, figure 3.7, and PySyncObj #169.
+    """
 
     def advance_commit(self: Leader) -> None:
         raft = self._raft
@@ -114,7 +120,7 @@ def commit_old_terms_by_counting(patch: pytest.MonkeyPatch) -> None:
 
 
 def count_the_leaders_unsynced_log(patch: pytest.MonkeyPatch) -> None:
-    """Count the leader's unsynced entries toward the commit quorum."""
+    """Inject a bug that counts the leader toward the commit quorum for entries that it has not synced."""
 
     def advance_durable(self: RaftLog, index: Index) -> None:
         self.durable = self.last
@@ -123,9 +129,9 @@ def count_the_leaders_unsynced_log(patch: pytest.MonkeyPatch) -> None:
 
 
 def read_without_confirmation(patch: pytest.MonkeyPatch) -> None:
-    """Serve reads without a quorum check, so that a deposed leader returns stale state.
+    """Inject a bug that serves reads without a quorum check, so that a deposed leader returns stale data.
 
-    The leader still waits for a commit in its own term.
+    The leader still waits until it has committed an entry of its own term.
     """
 
     def read(self: Leader, read: PendingRead) -> None:
@@ -138,7 +144,7 @@ def read_without_confirmation(patch: pytest.MonkeyPatch) -> None:
 
 
 def reused_read_position(patch: pytest.MonkeyPatch) -> None:
-    """Let replies to messages sent before a read confirm that read (etcd #20418)."""
+    """Inject a bug that confirms a read with replies to messages sent before the read (etcd #20418)."""
     original = ReadQueue.add
 
     def add(self: ReadQueue, read: PendingRead, commit: Index) -> None:
@@ -150,7 +156,7 @@ def reused_read_position(patch: pytest.MonkeyPatch) -> None:
 
 
 def reused_replica_id(patch: pytest.MonkeyPatch) -> None:
-    """Give a new member the next free ID, even if a removed member had it before."""
+    """Inject a bug that can give a new member the ID of a member that was removed."""
     original = Changer.__init__
 
     def init(self: Changer, current: Membership, index: Index) -> None:
@@ -160,9 +166,9 @@ def reused_replica_id(patch: pytest.MonkeyPatch) -> None:
 
 
 def change_before_own_commit(patch: pytest.MonkeyPatch) -> None:
-    """Allow a membership change before the leader has committed an entry of its own term.
+    """Inject a bug that lets a leader change the membership before committing an entry of its own term.
 
-    This omits Ongaro's 2015 correction to single-server changes on raft-dev.
+    Ongaro's 2015 correction to single-server changes, on the raft-dev mailing list, forbids this.
     """
     original = Leader.change_membership
 
@@ -175,7 +181,9 @@ def change_before_own_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def read_before_applied(patch: pytest.MonkeyPatch) -> None:
-    """Complete a read when its index is confirmed, without waiting until that index is applied."""
+    """Inject a bug that completes a read before the state machine has applied the log up to the read
+    index.
+    """
 
     def confirmed(self: ReadTable, id: int, index: Index) -> None:
         waiting = self._unconfirmed.pop(id, None)
@@ -186,7 +194,10 @@ def read_before_applied(patch: pytest.MonkeyPatch) -> None:
 
 
 def truncate_without_a_conflict(patch: pytest.MonkeyPatch) -> None:
-    """Truncate the log on an old `Append` even without a conflict (RaftOS #26, PySyncObj)."""
+    """Inject a bug in which a delayed `Append` truncates a log that it does not conflict with.
+
+    See RaftOS #26. PySyncObj has the same bug.
+    """
 
     def merge(self: Follower, entries: Sequence[Entry]) -> None:
         raft = self._raft
@@ -201,7 +212,7 @@ def truncate_without_a_conflict(patch: pytest.MonkeyPatch) -> None:
 
 
 def count_votes_per_message(patch: pytest.MonkeyPatch) -> None:
-    """Count a duplicated vote reply twice, as PySyncObj does."""
+    """Inject a bug that counts a duplicated vote reply twice, as PySyncObj does."""
     original = Candidate.step
     counts: dict[tuple[NodeId, Term], int] = {}
 
@@ -220,7 +231,10 @@ def count_votes_per_message(patch: pytest.MonkeyPatch) -> None:
 
 
 def commit_unverified_entries(patch: pytest.MonkeyPatch) -> None:
-    """Accept the leader's commit index for entries that the append did not verify (WRaft #118)."""
+    """Inject a bug in which a follower commits entries that it has not checked against the leader's log.
+
+    See WRaft #118.
+    """
     original = Follower._on_append
 
     def append(self: Follower, message: Append) -> None:
@@ -233,12 +247,12 @@ def commit_unverified_entries(patch: pytest.MonkeyPatch) -> None:
 
 
 def vote_for_a_shorter_log(patch: pytest.MonkeyPatch) -> None:
-    """Ignore the election restriction (Raft thesis §3.6.1)."""
+    """Inject a bug that grants votes to candidates whose logs are out of date (Raft thesis §3.6.1)."""
     patch.setattr(RaftLog, "is_up_to_date", lambda self, last_index, last_term: True)
 
 
 def count_learners(patch: pytest.MonkeyPatch) -> None:
-    """Count learners toward the commit quorum."""
+    """Inject a bug that counts learners toward the commit quorum."""
 
     def quorum_reached(membership: Membership, match: Mapping[NodeId, int]) -> int:
         everybody = membership.voters | membership.learners
@@ -249,7 +263,10 @@ def count_learners(patch: pytest.MonkeyPatch) -> None:
 
 
 def change_the_membership_while_a_change_is_pending(patch: pytest.MonkeyPatch) -> None:
-    """Allow two uncommitted membership changes, whose majorities may not overlap (Raft thesis §4.1)."""
+    """Inject a bug that starts a membership change while the previous change is still uncommitted.
+
+    The majorities of the resulting memberships may not overlap (Raft thesis §4.1).
+    """
 
     def change_membership(self: Leader, change: ConfigChange, based_on: Index) -> EntryId:
         raft = self._raft
@@ -260,7 +277,7 @@ def change_the_membership_while_a_change_is_pending(patch: pytest.MonkeyPatch) -
 
 
 def apply_before_durable(patch: pytest.MonkeyPatch) -> None:
-    """Apply committed entries before they are durable locally (etcd #14370)."""
+    """Inject a bug that applies committed entries before they are durable locally (etcd #14370)."""
 
     def next_apply_range(self: RaftLog, max_bytes: int) -> Range | None:
         if self.applying >= self.commit:
@@ -273,7 +290,7 @@ def apply_before_durable(patch: pytest.MonkeyPatch) -> None:
 
 
 def read_before_the_first_own_commit(patch: pytest.MonkeyPatch) -> None:
-    """Let a new leader serve reads before it knows the commit index (etcd #7331)."""
+    """Inject a bug that lets a new leader serve reads before it knows the commit index (etcd #7331)."""
 
     def read(self: Leader, read: PendingRead) -> None:
         self.reads.add(read, self._raft.log.commit)
@@ -282,7 +299,10 @@ def read_before_the_first_own_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def reject_pending_proposals(patch: pytest.MonkeyPatch) -> None:
-    """Report pending writes as rejected when leadership is lost (hashicorp/raft #561)."""
+    """Inject a bug in which a deposed leader reports its pending writes as rejected (hashicorp/raft #561).
+
+    Such writes may still be committed by the next leader.
+    """
 
     def lose_leadership(self: PendingTable, leading_in: Term | None, now: int) -> None:
         if self._own and self._own[0].term != leading_in:
@@ -293,7 +313,7 @@ def reject_pending_proposals(patch: pytest.MonkeyPatch) -> None:
 
 
 def match_proposals_by_index_only(patch: pytest.MonkeyPatch) -> None:
-    """Match applied entries to proposals by index alone, ignoring the term."""
+    """Inject a bug that matches applied entries to proposals by log index alone, ignoring the term."""
     original = PendingTable.decided
 
     def decided(
@@ -308,7 +328,10 @@ def match_proposals_by_index_only(patch: pytest.MonkeyPatch) -> None:
 
 
 def invite_blank_voters(patch: pytest.MonkeyPatch) -> None:
-    """Give an invited replica the membership directly, so that it joins elections too early (TiKV #529)."""
+    """Inject a bug that lets a new, empty replica take part in elections too early (TiKV #529).
+
+    The replica gets the membership when it is invited, instead of from the log.
+    """
 
     def invite(self: World, node: NodeId) -> None:
         self._add_host(node, self._membership)
@@ -318,16 +341,20 @@ def invite_blank_voters(patch: pytest.MonkeyPatch) -> None:
 
 
 class IgnoresWatermarks(SimHost):
-    """A host that does not check its log against the watermarks, so that lost entries go unnoticed."""
+    """A buggy host that does not notice lost log entries.
+
+    It skips the comparison of its log with its watermarks, the separate record of how much it had synced.
+    """
 
     def open_log(self) -> None:
         self.disk.opened()
 
 
 class RecordsWatermarksBeforeTheSync(SimHost):
-    """A host that records watermarks before the sync, so that a torn write looks like damage.
+    """A buggy host that records log entries as synced before the sync has completed.
 
-    With this bug, a power failure on all hosts would require an operator.
+    An ordinary incomplete write then looks like lost data, so the cluster would need an operator after a
+    power failure on all hosts.
     """
 
     def crash(self) -> None:
@@ -373,7 +400,7 @@ def lose_the_vote_with_the_log(patch: pytest.MonkeyPatch) -> None:
 
 
 def trust_acknowledgements_of_lost_entries(patch: pytest.MonkeyPatch) -> None:
-    """Prevent the leader from resending entries below a follower's match index."""
+    """Inject a bug in which the leader never resends entries that a follower acknowledged and then lost."""
     patch.setattr(Progress, "reset_match", lambda self, next: None)
 
 

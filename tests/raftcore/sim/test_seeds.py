@@ -26,7 +26,10 @@ def test_every_seed_is_safe_and_converges(first: int) -> None:
 def test_liveness_deadline_allows_time_for_queued_commands(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Found by the simulator: the liveness deadline must allow for queued and unapplied commands."""
+    """The time that the simulator allows for recovery grows with the number of commands still queued.
+
+    Without this extra time, a correct but slow cluster would be reported as stuck.
+    """
     CommandsPileUp(3, duration_us=1_400_000).run()
     monkeypatch.setattr(world, "_QUEUED_COMMAND_US", 0)
     with pytest.raises(SimulationFailed, match="the cluster must recover"):
@@ -44,14 +47,12 @@ def test_successive_leaders_change_the_membership_safely(seed: int) -> None:
 
 
 def test_every_seed_enables_membership_changes_and_compaction() -> None:
-    """Every seed includes membership changes and compaction, regardless of which other faults it omits."""
     for seed in range(1, 101):
         faults = World(seed).swarm.faults
         assert faults.membership_interval_us and faults.compaction_interval_us, f"seed {seed}: {faults}"
 
 
 def test_simulations_exercise_many_kinds_of_event() -> None:
-    """The simulator can find bugs only if its runs exercise many kinds of event."""
     summaries = [World(seed, duration_us=3_000_000).run() for seed in range(1, 31)]
 
     def total(name: str) -> int:
@@ -76,7 +77,7 @@ def test_same_seed_gives_the_same_trace(seed: int) -> None:
 
 
 def test_trace_is_independent_of_the_hash_seed() -> None:
-    """The result must not depend on the interpreter's hash seed."""
+    """A simulation produces the same trace regardless of the interpreter's hash seed."""
     command = [sys.executable, "-m", "raftcore.sim", "--seed", "5", "--duration-ms", "1000"]
     outputs = []
     for hash_seed in ("1", "2"):

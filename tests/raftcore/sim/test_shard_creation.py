@@ -25,7 +25,7 @@ DURATION_US = 2_000_000
 
 
 class MemberIsDown(ParentWorld):
-    """A scenario in which one voter is isolated during the creation and catches up by a later snapshot."""
+    """A scenario in which one voter is isolated while a shard is created, and later gets a snapshot."""
 
     def choose(self, duration_us: int) -> Swarm:
         """Return settings with three voters and frequent log compaction."""
@@ -56,21 +56,23 @@ class IgnoresCreationInSnapshot(ParentHost):
 
 
 class VotesBeforeItsReplicaIsDurable(ParentHost):
-    """A buggy host whose new replica participates before it is durable."""
+    """A buggy host whose replica of a new shard takes part in Raft before the replica is durable."""
 
     def await_creation(self, written_count: int) -> None:
         self._parent_world.replica_created(self)
 
 
 class AllowsConcurrentRemoval(ParentHost):
-    """A buggy host that allows membership changes while a creation command is not yet applied."""
+    """A buggy host that allows membership changes while a command to create a shard is still pending."""
 
     def can_change_members(self) -> bool:
         return self.replica is not None and not self.machine.created_shards
 
 
 def forget_the_replica(patch: pytest.MonkeyPatch) -> None:
-    """Plant a bug in which a host creates a replica each time it finds the new shard in its state."""
+    """Inject a bug in which a host forgets that it created its replica of a new shard, and creates it
+    again.
+    """
     original = shard_creation.is_due
 
     def is_due(

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.fast
 
 
 class Cut(BaseException):
-    """A simulated process crash."""
+    """The exception that simulates a process crash."""
 
 
 def filled(path: Path, content: str) -> Path:

@@ -306,7 +306,11 @@ def test_reopen_waits_until_scans_of_the_closed_store_are_released(tmp_path: Pat
 
 
 def test_flush_is_not_retried_while_rocksdb_recovers_from_a_full_disk(tmp_path: Path) -> None:
-    """RocksDB recovers only when no flush is running, so a flush every second would block it forever."""
+    """The store does not retry a flush while RocksDB is recovering from a full disk.
+
+    RocksDB recovers only when no flush is running, so a retry every second would prevent the recovery
+    forever.
+    """
     tried = 0
 
     def flush() -> None:

@@ -192,7 +192,10 @@ def test_space_of_compacted_entries_is_reclaimed(tmp_path: Path) -> None:
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small file system")
 def test_store_reopens_without_delay_after_a_full_disk(tmp_path: Path) -> None:
-    """Closing would block, because RocksDB sleeps for a second before it reports that it cannot flush."""
+    """After a write has failed on a full disk, reopening the log store does not block.
+
+    An ordinary close would block, because RocksDB sleeps for a second before it reports that it cannot flush.
+    """
     written: dict[bytes, bytes] = {}
 
     def write() -> None:
@@ -317,7 +320,11 @@ def test_kill_9_keeps_synced_entries_and_leaves_a_log_prefix(tmp_path: Path, lin
 def test_store_recovers_after_reopening_fails_on_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The store is reopened after a write fails on a full disk, and the disk may be full again by then."""
+    """The log store recovers even if its first attempt to reopen fails.
+
+    The store reopens itself after a write fails on a full disk, and the disk may be full again at that
+    moment.
+    """
     store = filled(tmp_path / "log")
     kept = store.entries(SHARD, NODE, Index(2), Index(20), 1 << 20)
     rejected = [(SHARD, NODE, write_of(entries_in(20, 22, 2)))]

@@ -1,4 +1,4 @@
-"""Tests that a `MemoryLogStore` crash leaves a prefix of the batches that includes all synced ones."""
+"""Tests that a simulated crash of a `MemoryLogStore` loses only the newest unsynced batches of writes."""
 
 from __future__ import annotations
 

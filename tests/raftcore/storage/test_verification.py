@@ -1,4 +1,4 @@
-"""Verification of checkpoints: a store that passes returns exactly what was written."""
+"""Tests for checkpoint verification: a store that passes it returns exactly the data that was written."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def create_checkpoint(directory: Path, random: Random, value_bytes: int) -> dict
 
 
 def damaged_copies(directory: Path, random: Random, count: int) -> Iterator[tuple[Path, str]]:
-    """Yield copies in which one file is missing, truncated, or has one flipped byte."""
+    """Yield damaged copies of a checkpoint. In each, one file is missing, truncated or has a changed byte."""
     copy = directory / "damaged"
     for file in sorted((directory / "copy").iterdir()):
         size_bytes = file.stat().st_size
@@ -74,7 +74,10 @@ def test_damage_is_detected_or_harmless(tmp_path: Path, count: int) -> None:
 
 @pytest.mark.parametrize("backwards", [False, True])
 def test_reads_of_a_damaged_store_fail_or_are_complete(tmp_path: Path, backwards: bool) -> None:
-    """Rows that are written during a scan must not hide that it stopped at a damaged block."""
+    """Reading a store with a damaged block raises an error instead of returning incomplete results.
+
+    A scan must report the damage even if rows are written while the scan is running.
+    """
     print(f"seed {(seed := first_seed())}")
     random = Random(seed)
     rows = create_checkpoint(tmp_path, random, 100)

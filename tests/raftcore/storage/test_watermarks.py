@@ -1,4 +1,8 @@
-"""Tests that watermarks detect lost synced writes in real log stores, and ignore torn writes."""
+"""Tests for watermarks, a record outside the log of how much of the log has been synced.
+
+With real log stores, the watermarks must reveal the loss of synced writes. An incomplete write that was never
+synced must not be reported as a loss.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +32,12 @@ IDENTITY = HostIdentity("cluster", "peer1", REPLICAS)
 
 @dataclass
 class Crashed:
-    """A store's directory as a crash left it, with a record of what the store had synced."""
+    """A log store's directory as a crash left it, with a record of what the store had synced."""
 
     path: Path
     synced: dict[ReplicaId, Recovered]
     recorded: list[Watermarks]
-    """The watermarks after each sync."""
+    """The store's watermarks (its record of how much of the log is durable) after each sync."""
     wal_sizes: list[int]
     """The size of the newest write-ahead log after each sync, in bytes."""
 
@@ -62,7 +66,7 @@ def write_randomly(store: RocksLogStore, rng: Random) -> None:
 
 
 def crash(directory: Path, rng: Random, *, voters: tuple[int, ...] = (1, 2, 3), unsynced: int = 0) -> Crashed:
-    """Write a random history with restarts, and copy the files of the open store."""
+    """Simulate a crash: make random writes and restarts, then copy the store's files while it is open."""
     path, file = directory / "live", WatermarkFile(directory / "watermark")
     store = RocksLogStore(path)
     for replica in REPLICAS:
@@ -94,7 +98,10 @@ def choose_file(crashed: Crashed, rng: Random) -> Path:
 
 
 def choose_offset(crashed: Crashed, file: Path, rng: Random) -> int:
-    """Return any offset, or one in the header of a record of the write-ahead log."""
+    """Choose a random byte offset at which to damage ``file``.
+
+    The offset is either anywhere in the file or inside a record header of the write-ahead log.
+    """
     if file.suffix == ".log" and rng.random() < 0.5:
         return rng.choice(crashed.wal_sizes[:-1]) + rng.choice((0, 0, 4, 5, 6))
     return rng.randrange(file.stat().st_size)
@@ -178,7 +185,10 @@ def test_torn_write_needs_no_repair_however_stale_the_watermarks_are(
 
 
 def test_discarding_a_store_leaves_other_files_in_its_directory(tmp_path: Path) -> None:
-    """The application stores files there, such as the marker that makes peer authentication mandatory."""
+    """Discarding a log store does not delete other files in its directory.
+
+    The application keeps files there, such as the marker file that makes peer authentication mandatory.
+    """
     crashed = crash(tmp_path, Random(1))
     marker = crashed.path / "marker"
     marker.touch()

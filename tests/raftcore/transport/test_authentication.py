@@ -128,7 +128,11 @@ async def test_hosts_stay_connected_through_every_step_of_a_rotation(tls: dict[s
 async def test_open_streams_are_closed_in_both_directions_when_trust_ends(
     tls: dict[str, Any], is_upgrade: bool
 ) -> None:
-    """The other host has no secret during an upgrade, or keeps a secret that is then withdrawn."""
+    """A host closes its incoming and outgoing streams with another host that it no longer trusts.
+
+    In one case, the other host has no secret, which was allowed only during an upgrade. In the other case, it
+    uses a secret that is withdrawn.
+    """
     own, others = ["old", "new"], [] if is_upgrade else ["old"]
     async with (
         station("c", "peer1", secrets=lambda: own, **tls) as (one, here, address1),

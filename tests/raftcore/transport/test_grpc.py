@@ -148,7 +148,10 @@ async def test_heartbeats_overtake_appends() -> None:
 async def test_lost_peer_is_logged_once_then_periodically_and_when_it_returns(
     monkeypatch: pytest.MonkeyPatch, rejected: bool
 ) -> None:
-    """This also applies to a peer that is reachable but rejects every stream."""
+    """An unreachable peer is logged once at first, then periodically, and again when it returns.
+
+    A peer that accepts connections but rejects every stream is logged in the same way.
+    """
     settings = {"initial_backoff_s": 0.005, "max_backoff_s": 0.005}
     with capture_logs() as lines:
 
@@ -260,7 +263,7 @@ async def test_non_peer_server_is_distinguished_from_an_unreachable_address() ->
 
 
 async def test_transport_interoperates_with_grpcio() -> None:
-    """The first release used grpcio's server and client."""
+    """The transport can communicate with grpcio's server and client, which z4's first release used."""
     frames: list[bytes] = []
 
     async def receive(_requests: object, context: Any) -> None:

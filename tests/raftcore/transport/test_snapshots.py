@@ -18,7 +18,10 @@ NODE = NodeId(7)
 
 
 class FakeSnapshotSource:
-    """A source of snapshot "a" with one file, "f". Clearing ``gate`` pauses its chunks."""
+    """A fake source that serves one snapshot, "a", which consists of one file, "f".
+
+    A test can pause the transfer by clearing the ``gate`` event.
+    """
 
     def __init__(self) -> None:
         self.ended: list[tuple[str, int, bool]] = []

@@ -1,4 +1,8 @@
-"""Tests for callers from outside a host's cluster: request size limits and membership claims."""
+"""Tests for callers that do not belong to a host's cluster.
+
+The tests cover the size limits on their requests, and their claims that the host is a member of their
+cluster.
+"""
 
 from __future__ import annotations
 

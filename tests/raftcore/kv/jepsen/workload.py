@@ -20,10 +20,10 @@ from raftcore.sim.linearizability import CallKind, Operation
 KEYS = 4
 GENERATION_S = 2.0
 TIMEOUTS_S = (3.0, 0.3)
-"""Client timeouts in seconds.
+"""The two timeouts that the test clients use, in seconds.
 
-With the long timeout, a client retries a write until it knows the outcome. With the short one, some outcomes
-remain unknown.
+With the long timeout, a client retries a write until it knows the outcome. With the short timeout, the
+outcomes of some writes remain unknown.
 """
 OWNER_TTL_MS = 2_000
 """The lease duration in milliseconds. It exceeds the time a client needs to fail over to another node."""
@@ -90,8 +90,9 @@ class Recorder:
                 await self.record(process, CallKind.SWAP, key, (seen.value, value), call)
 
     async def get(self, process: str, client: KvClient, key: str, *, stale: bool = False):
-        """Read ``key``, record the read and return the item. Return None if it is absent or the read
-        fails.
+        """Read ``key``, record the read in the history, and return the stored item.
+
+        Return None if the key does not exist or the read fails.
         """
         invoked_at = time.monotonic()
         try:
@@ -120,7 +121,9 @@ class Recorder:
             self._add(read)
 
     async def exchange(self, process: str, client: KvClient, dice: random.Random, prefix: str) -> None:
-        """Write a pair of keys atomically. Half of the writes require that one key is unchanged."""
+        """Write two keys in one atomic batch. Half of the batches apply only if one of the keys is
+        unchanged.
+        """
         seen = await self.read_pair(process, client, prefix)
         value, conditions, kind, wanted = _value(), [], CallKind.WRITE, None
         if seen is not None and dice.random() < 0.5:
@@ -193,15 +196,16 @@ class Recorder:
                 await asyncio.sleep(OWNER_TTL_MS / 6_000)
 
     async def until_ended(self, endpoints: list[str]) -> None:
-        """Wait until all TTL and lease keys have expired. Call this after renewals and faults have
-        stopped.
+        """Wait until all keys that have a TTL or belong to a lease have expired.
+
+        Call this after the lease renewals and the fault injection have stopped.
         """
         async with KvClient(endpoints, timeout_s=10) as client, asyncio.timeout(20):
             while (await client.scan(b"session/", 1)).items or (await client.scan(b"owned", 1)).items:
                 await asyncio.sleep(0.05)
 
     async def follow(self, endpoints: list[str]) -> None:
-        """Update `mirror` from a watch, across reconnects.
+        """Watch the store and apply every change to the local copy in `mirror`, reconnecting as needed.
 
         Raises:
             AssertionError: If the watch skips a change.

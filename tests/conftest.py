@@ -54,7 +54,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Apply the ``long_after`` marker before ``-m`` selects tests, and interleave the modules."""
+    """Mark the tests that the ``long_after`` marker designates as long, and interleave the test modules.
+
+    This hook runs before the ``-m`` option selects tests.
+    """
     cases: Counter[str] = Counter()
     for item in items:
         marker = item.get_closest_marker("long_after")
@@ -80,7 +83,7 @@ def forbid_subprocesses(event: str, _arguments: tuple[object, ...]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Freeze the collected tests, which live until exit, so that garbage collection skips them."""
+    """Exclude all existing objects from garbage collection, because the collected tests live until exit."""
     gc.collect()
     gc.freeze()
 

@@ -279,7 +279,10 @@ def defined_in(path: Path) -> set[str]:
 
 @pytest.mark.parametrize("page", ["concepts/architecture.md", "how-to/extend-z4.md"])
 def test_architecture_guide_links_to_existing_files_and_names(page: str) -> None:
-    """Moving a module or renaming a class fails this test until the page is updated."""
+    """Every file and name that the architecture guide refers to exists.
+
+    If this test fails after you move a module or rename a class, update the guide.
+    """
     guide = ROOT / "docs" / page
     links = re.findall(r"\[([^\]]+)\]\(([^)#]+)\)", guide.read_text())
     assert len(links) > 20
@@ -292,7 +295,10 @@ def test_architecture_guide_links_to_existing_files_and_names(page: str) -> None
 
 
 def test_comments_refer_to_existing_modules_and_members() -> None:
-    """Moving a module or renaming a member fails this test until the comments are updated."""
+    """Every module and member that a comment refers to exists.
+
+    If this test fails after you move a module or rename a member, update the comments.
+    """
     paths = {
         ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
         for path in MODULES

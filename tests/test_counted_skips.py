@@ -1,4 +1,7 @@
-"""Tests that skips are counted by reason, and that skipped root tests are listed when run as root."""
+"""Tests for the summary of skipped tests that pytest prints.
+
+The summary counts skips by reason. When run as root, it also lists the skipped tests that require root.
+"""
 
 from __future__ import annotations
 

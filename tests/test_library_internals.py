@@ -74,7 +74,10 @@ def test_uvicorn_protocol_has_the_members_that_the_http1_server_uses() -> None:
 
 
 def test_sqlglot_parser_has_the_methods_that_the_dialect_extends() -> None:
-    """A renamed method would silently turn our override into dead code."""
+    """The sqlglot parser still has every method that z4's SQL dialect overrides.
+
+    If sqlglot renamed one of them, z4's override would silently stop being called.
+    """
     from sqlglot.parsers.mysql import MySQLParser
 
     from z4sql.sql.parser import grammar
@@ -93,7 +96,10 @@ def test_sqlglot_parser_has_the_methods_that_the_dialect_extends() -> None:
 
 @pytest.mark.parametrize("module", ["session", "schema"])
 def test_mysql_mimic_reaches_the_sqlglot_executor_only_through_the_disabled_name(module: str) -> None:
-    """The executor evaluates Python generated from client SQL, so z4 replaces this name with a stub."""
+    """The mysql_mimic library can reach sqlglot's query executor only through the name that z4 disables.
+
+    That executor evaluates Python code generated from the client's SQL, so z4 replaces the name with a stub.
+    """
     source = inspect.getsource(__import__(f"mysql_mimic.{module}", fromlist=["*"]))
     assert re.findall(r"^.*sqlglot\.executor.*$", source, re.MULTILINE) in (
         ["from sqlglot.executor import execute"],

@@ -66,7 +66,11 @@ NOT_FOR_SCHEDULES = {
 def check(
     options: set[str], offered: Iterable[str], renamed: dict[str, str], omitted: dict[str, str]
 ) -> None:
-    """Assert that each option is offered under its own or its `renamed` name, or `omitted` for a reason."""
+    """Assert that an interface supports each of `options`, unless `omitted` lists the option with a reason.
+
+    `offered` holds the names that the interface supports. `renamed` maps an option to its name there, if that
+    differs.
+    """
     assert {renamed.get(name, name) for name in options - omitted.keys()} - set(offered) == set()
     assert (renamed.keys() | omitted.keys()) - options == set(), "these options no longer exist"
 

@@ -1,4 +1,4 @@
-"""Per-user shares of connections and streams, on in-process servers."""
+"""Tests with in-process servers that limit how many connections and streams one user can hold."""
 
 from __future__ import annotations
 

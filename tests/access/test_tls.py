@@ -35,7 +35,10 @@ def file(tmp_path: Path) -> Path:
 
 
 def _rewrite_in_place(file: Path, text: str) -> None:
-    """Rewrite a file without changing its size or modification time, to look like a `chmod`."""
+    """Replace a file's content without changing its size or modification time.
+
+    Only the file's ctime changes, as it would after `chmod`.
+    """
     before = file.stat()
     # Repeat, because file timestamps have a coarse resolution.
     while file.stat().st_ctime_ns == before.st_ctime_ns:
@@ -117,7 +120,11 @@ def test_session_is_not_resumed_after_its_ca_is_removed(tmp_path: Path, version:
 
 
 def test_client_is_disconnected_when_it_floods_key_updates(tmp_path: Path) -> None:
-    """A key update costs OpenSSL as much as 30 kB of data, and it would process all that are buffered."""
+    """The server disconnects a client that floods it with TLS key updates.
+
+    One key update costs OpenSSL as much time as 30 kB of data, and OpenSSL would process all buffered updates
+    without a pause.
+    """
     create_certificates(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
     client = ssl.create_default_context(cafile=files.authority)
@@ -142,7 +149,11 @@ def test_client_is_disconnected_when_it_floods_key_updates(tmp_path: Path) -> No
 def test_only_flooding_client_is_disconnected_for_tiny_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All buffered records are read in one loop iteration, and 1 byte costs as much as 1 kB."""
+    """A client that floods the server with tiny TLS records is disconnected, and other clients are not.
+
+    All buffered records are read in one event loop iteration, and a record of 1 byte costs as much time as
+    one of 1 kB.
+    """
     monkeypatch.setattr(tls, "_WINDOW_S", 60.0)
     create_certificates(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")

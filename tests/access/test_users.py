@@ -143,7 +143,10 @@ def test_z4_access_prints_valid_access_file_table(
 
 @pytest.mark.long
 def test_adding_tokens_to_user_preserves_access_file(tmp_path: Path) -> None:
-    """Appending a second table for the same user would prevent every peer from starting."""
+    """The access file stays valid when more tokens are added for a user that already exists.
+
+    If the command appended a second TOML table for the same user, no peer could start with the file.
+    """
     path = tmp_path / "access.toml"
     path.write_text('peer_token = "secret"  # of all peers\n')
 

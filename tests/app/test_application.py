@@ -197,7 +197,11 @@ async def use() -> None:
 
 
 def test_mypy_reports_wrong_arguments_and_options(tmp_path: Path) -> None:
-    """Strict mode fails if an ignore comment is unused, so each commented line must be an error."""
+    """Mypy reports wrong arguments and options in calls of typed tasks.
+
+    Each wrong line in the sample has an ignore comment. Mypy's strict mode fails if one of these comments is
+    unnecessary.
+    """
     (tmp_path / "typed.py").write_text(TYPED)
     command = [sys.executable, "-m", "mypy", str(tmp_path / "typed.py")]
     checked = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)

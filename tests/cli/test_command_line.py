@@ -134,7 +134,10 @@ def test_misspelled_server_flag_suggests_the_correct_one() -> None:
 
 
 def test_no_command_argument_shares_a_destination_with_a_global_flag() -> None:
-    """Regression test: `z4t kv get KEY` stored its argument in `--key FILE`, which broke TLS."""
+    """No argument of a command is stored under the same name as a global flag.
+
+    `z4t kv get KEY` once overwrote the value of `--key FILE` with its argument, which broke TLS.
+    """
 
     def taken(parser: argparse.ArgumentParser, flags: dict[str, list[str]], path: str) -> Iterator[str]:
         for action in parser._actions:
@@ -158,7 +161,9 @@ def test_unreachable_peer_prints_one_line_and_exits_4() -> None:
 def test_peer_ignores_sighup_during_startup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """This happens when `systemctl reload` runs right after boot."""
+    """A peer ignores a SIGHUP that arrives during startup, as when `systemctl reload` runs right after
+    boot.
+    """
     former, met = signal.getsignal(signal.SIGHUP), []
     monkeypatch.setattr(
         "z4sql.server.main.run", lambda _settings, **_: met.append(signal.getsignal(signal.SIGHUP)) or 0
@@ -201,7 +206,11 @@ def test_produce_reports_lines_whose_tasks_would_expire_before_delivery(tmp_path
 
 
 def test_local_clock_skew_is_reported() -> None:
-    """Relative times use the local clock, so a one-hour pause could already be over."""
+    """The command line reports when the local clock differs from the cluster's clock.
+
+    Relative times are computed from the local clock. If it is an hour behind, a one-hour pause would already
+    be over.
+    """
     now, hour = datetime.now(UTC), timedelta(hours=1)
     assert "is 1 h behind the cluster's" in describe_clock_skew(now, now + hour)
     assert "is 1 h ahead of the cluster's" in describe_clock_skew(now, now - hour)
@@ -211,7 +220,10 @@ def test_local_clock_skew_is_reported() -> None:
 
 
 def test_peer_starts_when_standard_streams_are_closed() -> None:
-    """Exit code 2 shows that the peer got as far as reporting a missing setting."""
+    """A peer can start with its standard input, output and error closed.
+
+    The expected exit code 2 shows that the peer got as far as reporting a missing setting.
+    """
     words = ["bash", "-c", 'exec "$@" <&- >&- 2>&-', "bash", sys.executable, "-m", "z4sql.cli.z4", "server"]
     clean = {key: value for key, value in os.environ.items() if not key.startswith("Z4_")}
     assert subprocess.run(words, env=clean, timeout=60, check=False).returncode == 2

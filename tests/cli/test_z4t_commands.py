@@ -183,7 +183,11 @@ def test_invalid_limit_error_uses_the_client_parameter_name(
 
 
 def test_minimum_rate_limit_is_enforced(client: Client) -> None:
-    """A value that overflowed its stored field would crash every peer on every restart."""
+    """An extremely low rate limit is accepted and enforced.
+
+    If a value derived from it overflowed its stored field, every peer would crash, and would crash again on
+    each restart.
+    """
     client.namespaces.set("seldom", rate_limit=1e-7)
     client.namespaces.set_limit("seldom", "key", rate_limit=1e-7)
     for _ in range(2):

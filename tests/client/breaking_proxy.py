@@ -13,9 +13,11 @@ class BreakingProxy:
 
     def __init__(self, target: str, address: str = "127.0.0.1:0") -> None:
         self.target = target
-        """Where new connections are forwarded."""
+        """The address to which the proxy forwards new connections."""
         self.drops_all = False
-        """Whether everything is dropped in both directions, including the end of a connection."""
+        """True if the proxy discards all traffic in both directions, and does not even pass on a
+        disconnection.
+        """
         self.received = bytearray()
         """All bytes that clients have sent."""
         self._address = address
@@ -74,7 +76,7 @@ class BreakingProxy:
 
 
 def pin(client: AsyncClient, proxy: BreakingProxy | str) -> None:
-    """Send all calls of `client` to one address, without probing it."""
+    """Make `client` send all its calls to the address `proxy`, without checking that address first."""
 
     async def find_pinned_address(_: float) -> str:
         return proxy if isinstance(proxy, str) else proxy.address

@@ -16,7 +16,10 @@ from z4sql.client import Client
 
 RELAY = Path(__file__).resolve().parents[2] / "examples" / "outbox" / "relay.py"
 STEPS = 14
-"""The number of kill points: before and after each operation for the connection and one batch."""
+"""The number of points at which the relay can be killed.
+
+There is one before and one after each operation that the relay needs to connect and to process one batch.
+"""
 
 
 def load() -> Any:

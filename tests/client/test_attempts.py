@@ -42,7 +42,10 @@ TIMEOUT = timedelta(milliseconds=300)
 def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
     cluster: TestCluster, kind: str, cause: str
 ) -> None:
-    """The lease lasts five minutes, so only a notification can stop the handler in time."""
+    """When a handler is interrupted, the next task of its group starts only after that handler has stopped.
+
+    The lease lasts five minutes, so the handler stops in time only if the worker is notified.
+    """
     client, namespace, events = cluster.client, f"{kind}.{cause}", []
     client.namespaces.set(
         namespace, max_attempts=1, attempt_timeout=TIMEOUT if cause == "namespace_timeout" else None

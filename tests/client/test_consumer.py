@@ -207,7 +207,11 @@ async def test_background_tasks_stop_when_a_consumer_or_mirror_is_canceled_durin
 async def test_consumer_stream_stops_when_canceled_while_it_is_breaking(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """On exit, `asyncio.run` cancels each task only once and then waits for all of them."""
+    """A consumer's stream stops if it is canceled while it is already handling a broken connection.
+
+    The cancellation must not get lost, because on exit `asyncio.run` cancels each task only once and then
+    waits for it.
+    """
     breaks = asyncio.Event()
 
     async def write(_: ConsumeStream, call: object) -> None:
@@ -357,7 +361,10 @@ async def test_ack_times_out_as_unknown_when_its_response_is_lost(
 
 
 async def test_timed_out_ack_is_resent_until_it_is_applied(cluster: TestCluster, client: AsyncClient) -> None:
-    """The caller receives UNKNOWN, but the client keeps resending, so the task does not run twice."""
+    """After an ack times out, the client keeps resending it until it is applied.
+
+    The caller receives the outcome UNKNOWN, but the task does not run twice.
+    """
     task_id = await client.create("unheard")
     async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=0.5) as proxied:
         pin(proxied, proxy)

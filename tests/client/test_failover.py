@@ -42,9 +42,10 @@ def leader(cluster: LocalCluster) -> PeerProcess:
 
 @pytest.mark.parametrize("how", ["kill", pytest.param("stop", marks=pytest.mark.long)])
 def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, how: str) -> None:
-    """The worker finishes without waiting for the five-minute leases and handles no task twice.
+    """A worker handles each task exactly once when the leader fails.
 
-    A one-second schedule neither skips nor duplicates an occurrence.
+    The worker finishes without waiting for the five-minute leases to expire. A schedule that runs every
+    second neither skips nor duplicates an occurrence.
     """
     namespace, count = f"failover-{how}", 3_000
     calls: Counter[str] = Counter()

@@ -108,7 +108,11 @@ client.close()
 
 @pytest.mark.long
 def test_fork_works_while_a_worker_runs_and_after_it_stops(cluster: TestCluster) -> None:
-    """A child that does not use the client always works. After the worker stops, a child can use it."""
+    """A process can fork both while a worker is running and after the worker has stopped.
+
+    A child that does not use the client always works. After the worker has stopped, a child can also use the
+    client.
+    """
     _run(
         cluster,
         """
@@ -189,7 +193,11 @@ asyncio.run(main())
 
 
 def test_client_works_in_a_child_forked_with_another_grpc_channel_open(cluster: TestCluster) -> None:
-    """Only streams need gRPC. They fail instead of hanging."""
+    """A forked child can create tasks even if the parent had an unrelated gRPC channel open.
+
+    In that child, gRPC is unusable. Only streaming calls need gRPC, and they raise an error instead of
+    hanging.
+    """
     _run(
         cluster,
         """

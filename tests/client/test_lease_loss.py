@@ -1,4 +1,7 @@
-"""A holder that is cut off learns from its own clock that its lease may be lost, before a rival gets it."""
+"""Tests that a disconnected client learns that it may have lost a lease before another client gets it.
+
+The disconnected client has only its own clock to rely on.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ async def proxy(cluster: TestCluster) -> AsyncIterator[BreakingProxy]:
 
 @pytest.fixture(autouse=True)
 def hide_advertised_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a holder would bypass the proxy once that fails."""
+    """Make clients ignore the addresses that peers advertise, so that they cannot bypass a failed proxy."""
     monkeypatch.setattr("z4sql.client.discovery.Discovery.addresses", property(lambda self: self.endpoints))
 
 
@@ -91,7 +94,11 @@ async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
 async def test_delivery_is_lost_before_a_rival_receives_the_task(
     rival: AsyncClient, proxy: BreakingProxy, lease: timedelta, fault: str
 ) -> None:
-    """The leader releases the tasks of a disconnected consumer long before a long lease would expire."""
+    """A disconnected consumer considers its task lost before another consumer receives the task.
+
+    It cannot rely on the lease duration, because the leader releases a disconnected consumer's tasks long
+    before a long lease would expire.
+    """
     namespace = f"consumer-{lease.seconds}-{fault}"
     await rival.create(namespace)
     async with (
@@ -197,7 +204,11 @@ async def test_process_is_stopped_before_a_rival_receives_its_task(
 async def test_connected_worker_keeps_its_leases_across_a_stall_and_a_reconnect(
     rival: AsyncClient, proxy: BreakingProxy
 ) -> None:
-    """The leader extends the leases of a worker whose interpreter lock is held, so no handler is stopped."""
+    """A worker keeps its leases while its process is stalled, and across a reconnect.
+
+    While a handler holds the interpreter lock, the worker cannot renew its leases. The leader extends them
+    instead, so no handler is stopped.
+    """
     worker = Worker(proxy.address, timeout_s=60)
     calls: list[int] = []
 

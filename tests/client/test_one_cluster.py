@@ -1,4 +1,4 @@
-"""A client talks to one cluster, wherever the addresses that its peers advertise lead."""
+"""Tests that a client stays with one cluster, even if an advertised address leads to a different cluster."""
 
 from __future__ import annotations
 
@@ -143,7 +143,11 @@ async def test_client_rejects_a_cluster_that_takes_over_one_of_its_endpoints(
 
 
 async def test_consumer_abandons_its_leases_when_all_endpoints_move_to_a_new_cluster(tmp_path: Path) -> None:
-    """New clusters issue the same lease tokens, so an old ack would complete a task that has not run."""
+    """A consumer abandons its leases if all its endpoints start to lead to a different cluster.
+
+    Every new cluster issues the same lease tokens, so an ack for the old cluster could complete a task that
+    has not run.
+    """
     with two_clusters(tmp_path) as (old, new):
         for peer in (old, new):
             async with AsyncClient(peer.service_address, timeout_s=60) as client:

@@ -125,7 +125,10 @@ def test_each_committed_row_creates_one_task_when_the_relay_is_killed_at_any_ste
 
 
 def test_relay_creates_no_duplicates_after_a_long_outage(address: str, cluster: TestCluster) -> None:
-    """The outage outlasts the retention of both the request IDs and the completed tasks."""
+    """The relay creates no duplicate tasks after a long outage.
+
+    The outage is longer than the time for which the cluster retains request IDs and completed tasks.
+    """
     client = cluster.client
     client.namespaces.set("rested", retention=timedelta(seconds=1))
     with psycopg.connect(address) as database:
@@ -142,7 +145,10 @@ def test_relay_creates_no_duplicates_after_a_long_outage(address: str, cluster: 
 
 
 def test_problem_row_does_not_block_other_rows(address: str, cluster: TestCluster) -> None:
-    """This covers rows with unusual or invalid values, and rows relayed during a cluster outage."""
+    """An outbox row that cannot be relayed does not block the other rows.
+
+    The test covers rows with unusual or invalid values, and rows that are relayed during a cluster outage.
+    """
     insert = "INSERT INTO z4_outbox (namespace, metadata, deliver_at) VALUES ('odd', %s, %s)"
 
     class Interrupted:

@@ -17,7 +17,7 @@ from z4sql.proto import z4_pb2 as pb
 
 
 def leave_an_orphan(_: Task) -> str:
-    """Leave an orphan process, and return its ID and that of the process that forks handlers."""
+    """Start a process and abandon it. Return its ID and the ID of the process that forks the handlers."""
     argv = ["sh", "-c", "sleep 1000 >&2 & echo $!"]
     orphan = subprocess.run(argv, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
     return f"{orphan} {os.getppid()}"
@@ -25,7 +25,10 @@ def leave_an_orphan(_: Task) -> str:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others leave orphans to the first process")
 def test_orphan_processes_of_handlers_are_reaped() -> None:
-    """A worker may run as PID 1 in a container, where no other process reaps orphans."""
+    """Processes that a handler leaves behind do not remain as zombies after they exit.
+
+    A worker may run as PID 1 in a container, where no other process would reap them.
+    """
     with HandlerProcesses([leave_an_orphan]) as processes:
         call = ProcessCall(processes, leave_an_orphan)
         orphan, template = call(Task.from_message(pb.Task())).decode().split()

@@ -308,7 +308,10 @@ def test_unresolvable_endpoints_and_invalid_client_options_raise_clear_errors() 
 
 
 def test_closing_a_client_fails_pending_calls_with_client_errors() -> None:
-    """A `CancelledError` that the caller did not request would propagate through its whole task."""
+    """Closing a client makes its pending calls raise client errors, not `CancelledError`.
+
+    A `CancelledError` that the caller did not request would silently end the caller's whole asyncio task.
+    """
 
     async def run_scenario() -> list[object]:
         unresponsive = await asyncio.start_server(lambda _reader, _writer: None, "127.0.0.1", 0)

@@ -86,7 +86,10 @@ async def test_progress_reaches_readers_and_next_attempt(cluster: TestCluster, n
 
 
 async def test_concurrent_large_results_are_stored_and_counted(cluster: TestCluster, name: str) -> None:
-    """Together, the results exceed the limits of one request and of one command."""
+    """Large task results that are reported concurrently are all stored and counted.
+
+    Together, the results exceed the size limits of one request and of one log command.
+    """
     payloads = [b"", b"inline", b"p" * 5000] * 90
     results = [b"%05d" % number + b"\xff" * 65531 for number in range(len(payloads))]
     async with cluster.async_client() as client, client.consume(name, prefetch=300) as deliveries:
@@ -240,7 +243,11 @@ def test_bulk_change_continues_or_reports_how_far_it_got(cluster: TestCluster, n
 
 @pytest.mark.long
 def test_responses_fit_the_default_limit_of_a_grpc_client(cluster: TestCluster, name: str) -> None:
-    """Each collection holds more than 4 MiB, in the field that its page limit is most likely to overlook."""
+    """Paginated responses stay below the 4 MiB that a gRPC client accepts by default.
+
+    Each listing has more than 4 MiB of data, stored in the field that a page size check is most likely to
+    overlook.
+    """
     client, metadata, megabyte = cluster.client, {"text": "\U0001f600" * 4_000}, bytes(1 << 20)
     client.create_many([NewTask(name, metadata=metadata)] * 400 + [NewTask(name, payload=megabyte)] * 5)
     for number in range(5):

@@ -53,7 +53,10 @@ def test_clock_advances_and_rejects_negative_steps_and_naive_times(cluster: Test
 def test_restart_during_a_handler_does_not_use_an_attempt(
     cluster: TestCluster, crash: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The lease survives the restart, so the ack succeeds. The worker logs the outage."""
+    """Restarting the test cluster while a handler is running does not cost the task an attempt.
+
+    The lease survives the restart, so the handler's ack succeeds. The worker logs the outage.
+    """
     monkeypatch.setattr("z4sql.client.consumer.stream._OUTAGE_S", 0.0)
     caplog.set_level(logging.INFO, "z4.worker")
     namespace = f"restarted_{crash}"

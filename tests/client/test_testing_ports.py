@@ -39,7 +39,10 @@ def test_port_in_use_is_not_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_port_is_not_allocated_to_two_live_processes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A port is reserved even before a server binds it, because test runners use several processes."""
+    """A port that was allocated to one running process is not allocated to another.
+
+    The port must be reserved even before a server binds it, because test runners use several processes.
+    """
     # Use a random range, because a live process from another run of this test still holds its ports.
     first = 10_000 + 20 * secrets.randbelow(1_000)
     some = range(first, first + 20)
@@ -64,7 +67,10 @@ input()
 
 
 def test_clusters_that_start_concurrently_get_different_ports() -> None:
-    """Checking for a listener is not enough, because neither cluster has bound its ports yet."""
+    """Two test clusters that start concurrently get different ports.
+
+    Checking whether a port is in use is not enough, because neither cluster has bound its ports yet.
+    """
     program = """
 from z4sql.cli.dev.local_cluster import free_ports, reserve_ports
 own = free_ports(1)

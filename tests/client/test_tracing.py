@@ -24,7 +24,10 @@ TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
 class Threads(SpanProcessor):
-    """A span processor that records the thread in which each span ends, where exporters may block."""
+    """An OpenTelemetry span processor that records the thread in which each span ends.
+
+    The thread matters because an exporter may block it.
+    """
 
     names: ClassVar[dict[str, str]] = {}
 

@@ -334,7 +334,10 @@ def test_worker_retries_tasks_when_a_thread_cannot_be_started(
 def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
-    """With all handlers in one worker, none causes another to lose its lease or delays shutdown."""
+    """A worker survives handlers that misbehave, and reports their errors.
+
+    All handlers run in one worker. None of them may cause another to lose its lease, or delay the shutdown.
+    """
     client = cluster.client
     created_ids = {}
     for namespace in (*KINDS, *ENDLESS, BLOCKING):
@@ -382,7 +385,10 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
 
 
 def test_coroutine_returned_by_a_sync_handler_is_awaited(cluster: TestCluster) -> None:
-    """A wrapper around an async handler returns a coroutine, which must run before the ack."""
+    """If a synchronous handler returns a coroutine, the worker awaits it before acking the task.
+
+    This happens when a synchronous decorator wraps an async handler.
+    """
     client = cluster.client
     worker = Worker(cluster.address)
     ran: list[str] = []

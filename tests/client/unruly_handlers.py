@@ -157,7 +157,7 @@ KINDS = {
     **{f"process.{name}": kind for name, kind in (ANYWHERE | CRASHES).items()},
     **{f"{form}.{name}": kind for name, (_, kind) in ASYNC_ONLY.items() for form in ("async", "process")},
 }
-"""The expected outcome for each namespace."""
+"""A mapping from each test namespace to the behavior of its handler and the expected outcome."""
 
 
 async def _ignore_cancellation() -> None:

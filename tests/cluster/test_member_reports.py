@@ -22,7 +22,9 @@ pytestmark = pytest.mark.fast
 
 
 class Follower:
-    """A fake follower host that also acts as its leader, which reports that other peers have space."""
+    """A fake host that is a follower. It also simulates the leader's reply that other peers have disk
+    space.
+    """
 
     is_disk_full = False
     config = SimpleNamespace(name="peer2")
@@ -72,7 +74,10 @@ class Leader(Follower):
 
 
 def build_reports(host: Any, disks: Disks) -> MemberReports:
-    """Return the reports of a peer whose SQL process is down. `host` also acts as its leader and registry."""
+    """Create a `MemberReports` for a peer whose SQL process is not running.
+
+    The fake `host` also stands in for the peer's leader and for the cluster registry.
+    """
     peer: Any = SimpleNamespace(
         latest=None, state="", certificate_expiry_us=lambda: 0, describe=tuple, running=False
     )

@@ -93,7 +93,10 @@ async def test_upgrade_waits_for_unreachable_older_or_misidentified_member(
 async def test_upgrade_waits_for_older_member_that_is_being_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A peer that lost its disk is briefly not a member, between its removal and its readmission."""
+    """The cluster version is not raised while a member that runs an older release is being replaced.
+
+    A peer that lost its disk is briefly not a member, between its removal and its readmission.
+    """
     monkeypatch.setattr(upgrade, "_POLL_S", 0.001)
     cluster = Cluster()
     builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)

@@ -71,7 +71,11 @@ def check_calls(client: Client) -> None:
 
 
 def check_invalid_arguments(client: Client) -> None:
-    """These errors inspect field descriptors, whose interface differs between protobuf releases."""
+    """Check that invalid arguments raise errors that name the argument.
+
+    The client builds these errors from protobuf field descriptors, whose interface differs between protobuf
+    releases.
+    """
     with raises(TypeError, "payload:"):
         client.create(NAMESPACE, payload="text")
     with raises(TypeError, "metadata:"):

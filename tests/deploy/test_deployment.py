@@ -202,7 +202,10 @@ ILL = {
     "Z4SchedulesSkipping": {"z4_schedule_skipped": "0+1x60"},
     "Z4DeadTasksIncreasing": {"z4_tasks": "0+1x60"},
 }
-"""For each alert, the values that trigger it, keyed by the prefix of the series to override."""
+"""For each alert, the metric values that trigger it.
+
+The values replace those of the healthy cluster in every series whose name starts with the given key.
+"""
 
 
 def fires(name: str, otherwise: Mapping[str, str]) -> dict[str, object]:

@@ -30,7 +30,10 @@ def normalized(distribution: str) -> str:
 
 @pytest.mark.long
 def test_every_import_is_provided_by_a_declared_dependency() -> None:
-    """This includes imports inside functions, because every command must work after `pip install .`."""
+    """Every module that z4 imports comes from a declared dependency.
+
+    This includes imports inside functions, because every command must work after `pip install .`.
+    """
     brought = {normalized(re.split(r"[\[<>=~! ]", one)[0]) for one in PROJECT["dependencies"]}
     imported = set()
     for path in (path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):

@@ -9,7 +9,10 @@ from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[1]
 RANDOM_WORLDS = "raftcore/sim/test_seeds.py::test_every_seed_is_safe_and_converges"
-"""The general randomized simulation test, which is not sufficient evidence for a specific rule."""
+"""The ID of the general randomized simulation test.
+
+A document may not cite this test as the only evidence for a specific guarantee.
+"""
 
 
 def require_shown(shown: str) -> None:

@@ -44,7 +44,10 @@ def test_every_rpc_of_the_proto_file_is_declared_once_under_its_own_name() -> No
 
 @pytest.mark.parametrize("rpc", [rpc for rpc in Rpc if rpc.declaration.role not in (None, "admin")])
 def test_scope_includes_every_request_field_that_names_a_namespace_or_key(rpc: Rpc) -> None:
-    """An omitted field would let a restricted user reach beyond its grant."""
+    """The permission check of each RPC covers every request field that names a namespace or a key.
+
+    If a field were omitted, a restricted user could use it to access data without permission.
+    """
     declaration, method = rpc.declaration, METHODS[rpc]
     if method.containing_service.name == "KeyValue":
         names, declared, others = (

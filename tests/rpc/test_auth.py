@@ -210,7 +210,10 @@ _STREAM = "/z4.Collection/GetTaskStream"
 
 
 def test_no_encoding_of_subscription_bypasses_authorization(file: Path) -> None:
-    """The guard checks the same namespace that the handler reads, whatever else the message contains."""
+    """A client cannot subscribe to a forbidden namespace by encoding its request in an unusual way.
+
+    The permission check must see the same namespace as the handler, whatever else the message contains.
+    """
     guard = Guard(UserStore(file))
     plain = pb.StreamTasksRequest(request_id="r", namespace="other").SerializeToString()
     garbage = b"\x7a\x01\xff"
@@ -242,7 +245,10 @@ _SCOPED = [
 
 @pytest.mark.parametrize("path", _SCOPED)
 def test_undecodable_request_is_rejected_by_every_scoped_method(tmp_path: Path, path: str) -> None:
-    """The guard rejects the request, because a handler must never receive one that was not checked."""
+    """Every method that checks permissions on its request rejects a request that cannot be decoded.
+
+    A handler must never receive a request that was not checked.
+    """
     file = tmp_path / "access.toml"
     replace_file(file, CONTENT.replace('"produce", "consume"', '"operate"'))
     for data in (b"\xff", b"\x0a\x05\xff", b"\x12\xff"):
@@ -309,7 +315,10 @@ def _message(number: int, inner: bytes) -> bytes:
 
 @pytest.mark.parametrize("is_direct", [False, True])
 async def test_unauthenticated_call_is_rejected_before_body_is_received(file: Path, is_direct: bool) -> None:
-    """Otherwise an unauthenticated client could fill the memory that all messages share."""
+    """The server rejects an unauthenticated call without waiting for its body.
+
+    Otherwise an unauthenticated client could fill the memory that all incoming messages share.
+    """
     methods = Methods(Guard(UserStore(file)))
 
     def begin(data: bytes, _headers: CallHeaders, answer: ResponseCallback) -> None:
@@ -338,7 +347,10 @@ async def test_unauthenticated_call_is_rejected_before_body_is_received(file: Pa
 async def test_unauthenticated_request_is_not_decompressed(
     file: Path, is_direct: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A few compressed kilobytes could block the event loop while they expand to megabytes."""
+    """The server does not decompress the request of an unauthenticated client.
+
+    A few compressed kilobytes could block the event loop while they expand to megabytes.
+    """
     methods = Methods(Guard(UserStore(file)))
     methods.unary_direct(_CREATE, lambda data, _headers, answer: answer(data))
     services, application = Services(methods), GrpcApp(admit=make_admission_check(methods))

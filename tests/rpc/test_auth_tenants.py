@@ -49,7 +49,7 @@ Json = dict[str, Any]
 
 @pytest.fixture(scope="module")
 def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess]]:
-    """Two peers, so that one of them forwards. Only the first serves SQL."""
+    """Provide two peers, so that one of them forwards calls to the leader. Only the first serves SQL."""
     directory = tmp_path_factory.mktemp("tenants")
     access = directory / "access.toml"
     hashed = format_password_hashes(password_hashes(PASSWORD))
@@ -142,13 +142,19 @@ PERMITTED_FIELDS = {
     *("etag", "version", "index"),
     *("forwarded_to", "leader_service_address", "status", "message", "reason", "field"),
 }
-"""IDs, states, etags, and the routing and outcome of the call itself."""
+"""The response fields that a user without the read role may see.
+
+They hold IDs, states and etags, or describe the routing and outcome of the call itself.
+"""
 DELIVERY_STREAMS = {"/z4.Queue/Pull", "/z4.Collection/GetTaskStream"}
-"""Their only responses are deliveries."""
+"""The streaming methods whose responses contain nothing but delivered tasks."""
 
 
 def plant_secrets(peer: PeerProcess, namespace: str) -> Mapping[str, list[Json]]:
-    """Store the marker in tasks, a schedule and a key. Return the requests that touch them, by method."""
+    """Store a recognizable secret string in tasks, a schedule and a key of `namespace`.
+
+    Return the requests that access these objects, grouped by method.
+    """
     content = {"payload": encode(MARKER), "metadata": {MARKER: MARKER}, "limit_key": MARKER, "priority": 7}
     ids = [
         succeed(
@@ -218,7 +224,11 @@ def plant_secrets(peer: PeerProcess, namespace: str) -> Mapping[str, list[Json]]
 def test_responses_reveal_no_stored_data_without_the_read_role(
     peers: list[PeerProcess], index: int, protocol: str
 ) -> None:
-    """Every method is covered: one without a request in `plant_secrets` must deny both users."""
+    """No response reveals stored data to a producer or consumer that lacks the read role.
+
+    Every method is covered. If `plant_secrets` has no request for a method, both users must be denied access
+    to it.
+    """
     peer = peers[index]
     requests = plant_secrets(peer, f"a_{protocol}{index}")
     users = ("producer", "consumer")
@@ -268,7 +278,11 @@ def test_tenant_cannot_end_leases_with_the_session_or_token_of_another(
 
 
 def test_follower_forwards_each_user_over_a_separate_connection(peers: list[PeerProcess]) -> None:
-    """The leader divides its time among connections. No other test forwards a call of this user."""
+    """A follower uses a separate connection to the leader for each user whose calls it forwards.
+
+    The leader divides its time among connections, so this keeps users from delaying each other. The test
+    relies on no other test forwarding a call of the same user.
+    """
     request = {"namespace": "a_connections", "change": "cancel", "dry_run": True}
     responses = [succeed(peer, "Collection/ChangeTasks", "root", request) for peer in peers]
     leader, follower = peers if "forwarded_to" in responses[1] else reversed(peers)

@@ -28,9 +28,9 @@ T = TypeVar("T")
 FAR = 4_000_000_000
 LARGE = 1 << 20
 ELECTING = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
-"""The status codes of a create that an election interrupts.
+"""The status codes with which a request to create a task can fail when an election interrupts it.
 
-Without a request ID, only the client can decide whether to retry.
+If the request has no request ID, only the client can decide whether to retry it.
 """
 _names = count()
 
@@ -110,9 +110,10 @@ def term(channel: grpc.Channel) -> int:
 
 
 def wait_for_election(channel: grpc.Channel, since: int, problem: str) -> None:
-    """Wait for a term after ``since``, and fail with ``problem`` if there is none.
+    """Wait for a Raft term later than ``since``, and fail with ``problem`` if no election has happened.
 
-    A busy machine can cause an election at any time, and only an election justifies the failed call.
+    Use this after a failed call. The failure is acceptable only if an election caused it, which can happen at
+    any time on a busy machine.
     """
     wait_for(lambda: term(channel) > since, 15, f"an election, the only valid cause of this error: {problem}")
 
@@ -223,7 +224,11 @@ def test_oversized_task_does_not_fail_other_stream_items(peers: Peers, namespace
 def test_stream_succeeds_when_json_escaping_inflates_metadata(
     peers: Peers, namespace: str, role: str
 ) -> None:
-    """A control character takes six bytes in JSON, so a batch can fit one message but not one command."""
+    """A stream can create tasks whose metadata becomes much larger when it is encoded as JSON.
+
+    A control character takes six bytes in JSON, so a batch that fits in one gRPC message may not fit in one
+    log command.
+    """
     request = task(namespace, metadata={"k": "\x01" * 2700}, payload=b"x" * 6000)
     responses_received = create_on_stream(peers.channel(role), [request] * 600)
     assert {(one.status, one.message) for one in responses_received} == {(0, "")}
@@ -260,7 +265,10 @@ def test_errors_include_reason_and_field_for_unary_stream_and_batch(
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_retried_batch_matches_when_map_order_differs(peers: Peers, namespace: str, role: str) -> None:
-    """Protobuf libraries in other languages may encode a map in a different order each time."""
+    """A retried batch is recognized as a duplicate even if its metadata entries are in a different order.
+
+    Protobuf libraries in other languages may encode a map in a different order each time.
+    """
 
     def field(number: int, data: bytes) -> bytes:
         assert len(data) < 128
@@ -347,7 +355,10 @@ def test_metrics_count_each_created_task_of_a_batch(peers: Peers, namespace: str
 
 
 def test_keys_are_written_read_and_watched_at_any_peer(peers: Peers, namespace: str) -> None:
-    """The leader of the task shard also leads the key store, and the other peers forward writes to it."""
+    """Keys can be written, read and watched through any peer.
+
+    The leader of the task shard also leads the key-value store, and the other peers forward writes to it.
+    """
     at, elsewhere = peers.channel("follower"), peers.channel("leader")
     watching = elsewhere.stream_stream("/z4.KeyValue/WatchKeys")
     read_term = watching(iter([pb.WatchKeysRequest(prefix=namespace).SerializeToString()]), timeout=60)

@@ -117,7 +117,10 @@ def test_create_fails_as_unavailable_when_leader_is_unreachable() -> None:
 
 
 async def test_withdrawn_create_is_never_sent() -> None:
-    """The caller gives up while there is no leader. The other waiting creates are still sent."""
+    """A request to create a task is never forwarded if its caller gives up while there is no leader.
+
+    The other requests that were waiting for a leader are still forwarded.
+    """
     sent: list[str] = []
     ended: list[object] = []
 
@@ -191,7 +194,10 @@ def test_forwarded_range_change_has_longer_timeout(
 
 
 def test_forwarded_stream_is_unavailable_when_leader_aborts_during_write() -> None:
-    """If a write fails, gRPC reports INTERNAL and drops the leader's status, so the client must retry."""
+    """A forwarded stream fails with UNAVAILABLE if the leader aborts it while the follower is writing to it.
+
+    In that case, gRPC reports INTERNAL and drops the leader's status. UNAVAILABLE tells the client to retry.
+    """
 
     class EndlessSender(LocalCall):
         async def read(self) -> bytes:

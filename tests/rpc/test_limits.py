@@ -26,7 +26,10 @@ from z4sql.web.json_messages import MAX_MEMBERS
 
 METHODS = [method for service in pb.DESCRIPTOR.services_by_name.values() for method in service.methods]
 MARK = "\N{SECTION SIGN}"
-"""Fills oversized values. It takes two bytes, so a check that counts characters lets the value through."""
+"""The character from which oversized values are built.
+
+It takes two bytes in UTF-8, so the tests catch a limit check that counts characters instead of bytes.
+"""
 Path = tuple[FieldDescriptor, ...]
 
 
@@ -88,7 +91,10 @@ def build_case(kind: Descriptor, path: Path, values: list[str]) -> Case:
 
 
 def test_every_request_field_has_a_limit() -> None:
-    """If this fails for a new field, add the field to `z4sql.rpc.limits.LIMITS`."""
+    """Every variable-size request field has a size limit.
+
+    If this test fails for a new field, add the field to `z4sql.rpc.limits.LIMITS`.
+    """
     kinds = [pb.PullRequest.DESCRIPTOR, *(method.input_type for method in METHODS)]
     fields = {path[-1] for kind in kinds for path in walk(kind)}
     listed = {(message, name) for message, limits in LIMITS.items() for name in limits}
@@ -126,7 +132,10 @@ def get_path(method: MethodDescriptor) -> str:
 
 
 def send_grpc(channel: grpc.Channel, method: MethodDescriptor, request: Message) -> str:
-    """Return the error message for a request, which is a call's status or the result of its first item."""
+    """Send a request over gRPC and return the error message.
+
+    The message comes from the status of the call, or from the result of the first item in the response.
+    """
     responses = channel.stream_stream(get_path(method))(
         iter([request.SerializeToString()]), timeout=60, metadata=[("queue", "limits")]
     )
@@ -164,7 +173,11 @@ def find_item_error(response: Message) -> str:
 def test_peer_rejects_each_oversized_field_without_quoting_it(
     address: str, channel: grpc.Channel, protocol: str
 ) -> None:
-    """Every other field is empty, so the error also shows that the limit is checked before anything else."""
+    """A peer rejects each oversized field with an error that does not repeat the value.
+
+    All other fields of the request are empty, so the error also shows that sizes are checked before anything
+    else.
+    """
     for method in METHODS:
         if protocol == "json" and (method.client_streaming or method.server_streaming):
             continue
@@ -202,7 +215,11 @@ def test_oversized_result_is_rejected_and_oversized_error_is_truncated(channel: 
 
 
 def test_acknowledging_task_stream_has_limits() -> None:
-    """`PullRequest` is the second form of `GetTaskStream`, so no method declares it."""
+    """The size limits also apply to the fields of `PullRequest`.
+
+    This message needs a separate test. `GetTaskStream` accepts it as an alternative request type, so no
+    method declares it.
+    """
     for request, path in build_cases(pb.PullRequest.DESCRIPTOR, 1):
         with pytest.raises(CallError) as rejected:
             parse(pb.PullRequest, request.SerializeToString())

@@ -32,7 +32,10 @@ def test_largest_valid_batch_is_decoded() -> None:
     ids=["empty tasks", "texts", "unknown numbers", "4 bytes", "8 bytes"],
 )
 def test_request_with_too_many_fields_is_rejected_before_decoding(kind: type[Message], field: bytes) -> None:
-    """Sixteen thousand compressed bytes can hold eight million empty tasks."""
+    """A request with too many fields is rejected before it is decoded.
+
+    Decoding would be expensive: 16 kB of compressed data can hold eight million empty tasks.
+    """
     with pytest.raises(CallError, match="smaller requests"):
         parse(kind, field * 600_000)
 
@@ -46,7 +49,10 @@ def test_request_with_too_many_fields_is_rejected_before_decoding(kind: type[Mes
     ],
 )
 def test_nested_fields_are_counted_before_decoding(kind: type[Message], tags: bytes) -> None:
-    """``tags`` lead from a list or map outward to the request."""
+    """The limit on the number of fields in a request also counts the fields of nested messages.
+
+    ``tags`` holds the protobuf tag of a list or map, followed by the tags of the messages that enclose it.
+    """
     data = (tags[:1] + b"\x00") * 600_000
     for tag in tags[1:]:
         data = bytes((tag,)) + varint(len(data)) + data

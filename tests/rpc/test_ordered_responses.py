@@ -1,4 +1,4 @@
-"""Tests for the in-flight limits of create streams, and for the polling rate of calls that wait."""
+"""Tests for the limits on pending requests in task creation streams, and for how often waiting calls poll."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.fast
 
 
 class Creator:
-    """A fake creator that holds each create in ``pending`` until the test completes it."""
+    """A fake task creator that holds each request in ``pending`` until the test completes it."""
 
     def __init__(self) -> None:
         self.pending: list[Any] = []
@@ -81,7 +81,11 @@ async def run_pending_callbacks() -> None:
 
 
 async def test_streams_share_in_flight_window_fairly(creator: Creator, start_stream: StartStream) -> None:
-    """A single stream gets the whole window, so that it needs as few commit rounds as possible."""
+    """Streams that create tasks get fair shares of the limit on pending requests.
+
+    A stream that is alone may use the whole limit, so that its tasks are committed in as few batches as
+    possible.
+    """
     streams = [start_stream(Sender("0"))]
     await run_pending_callbacks()
     assert creator.count("0") == STREAMS_WINDOW
@@ -149,7 +153,11 @@ class StalledReader(Sender):
 
 
 async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Streams that do not read are closed to free memory for others, unless they hold very little."""
+    """All streams that create batches of tasks share one memory limit.
+
+    At the limit, the server closes streams whose clients do not read their responses, unless a stream uses
+    very little memory.
+    """
     monkeypatch.setattr(create_tasks, "MAX_CREATE_BUFFER_BYTES", 2_000_000)
     batches = TaskCreates(
         Batches(),  # type: ignore[arg-type]

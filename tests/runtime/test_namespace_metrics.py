@@ -1,4 +1,4 @@
-"""The limit on namespace labels in the metrics."""
+"""Tests for the limit on the number of namespaces that get their own label in the metrics."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ from z4sql.runtime.namespace_metrics import (
 
 
 def run_survey(survey: NamespaceSurvey, ages_s: dict[str, float]) -> list[dict[str, float]]:
-    """Survey namespaces with one task each. Return the task counts and the ages by label."""
+    """Report namespaces with one task each to `survey`, and return the resulting metrics.
+
+    `ages_s` maps each namespace to the seconds for which its task has been due. The result has two mappings
+    by namespace label: the task counts and the ages.
+    """
     for name, age_s in ages_s.items():
         survey.add(name, {"scheduled": 1}, age_s)
     survey.publish()

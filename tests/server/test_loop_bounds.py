@@ -1,4 +1,7 @@
-"""The work in one loop iteration is bounded. These tests count it, and `benchmarks.stalls` times it."""
+"""Tests that a peer does a bounded amount of work in one event loop iteration.
+
+These tests count operations. `benchmarks.stalls` measures the actual time.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,11 @@ class IterationCounter:
         self._iteration += 1
 
     def check(self, total: int, per_iteration: int) -> None:
-        """This counter's iterations start at other points than the code's, so one can span two budgets."""
+        """Assert that there were ``total`` events, and at most twice ``per_iteration`` in any loop iteration.
+
+        The factor of two is needed because one iteration as counted here can overlap two iterations of the
+        code under test.
+        """
         assert self._counts.total() == total
         assert max(self._counts.values()) <= 2 * per_iteration < total
 
@@ -129,7 +136,11 @@ def test_expensive_commands_do_not_share_an_entry(build: Callable[[TaskLog], byt
 
 
 def test_expensive_entries_are_applied_one_at_a_time(tmp_path: Path) -> None:
-    """A follower that catches up receives many small entries together."""
+    """Log entries that are expensive to apply are applied one at a time, not in a batch with others.
+
+    The size of the entries is no guide: a follower that is catching up receives many small but expensive
+    entries together.
+    """
     log, machine = TaskLog(), opened(tmp_path / "state")
     runner = ReplicaRunner(ShardId(1), NodeId(1), Cluster(1)[1], machine, Index(0))
     cheap = log.builder.set_limit("a", "key", max_concurrency=1)
@@ -157,7 +168,10 @@ def test_entry_of_many_commands_expires_few_request_ids(tmp_path: Path) -> None:
 
 
 def test_namespace_with_many_limits_is_deleted_in_steps(tmp_path: Path) -> None:
-    """The results do not depend on how the entries are divided among calls of ``apply``."""
+    """Deleting a namespace with thousands of per-key limits takes several commands.
+
+    A replica that applies all these commands in one call of ``apply`` gets the same results.
+    """
     log, machine, replay = TaskLog(), opened(tmp_path / "state"), opened(tmp_path / "replay")
     machine.apply(
         [log.add(*(log.builder.set_limit("a", str(key), max_concurrency=1) for key in range(2_500)))]
@@ -202,7 +216,11 @@ def test_pattern_consumer_joins_its_queues_in_steps(
 
 
 def test_pattern_consumer_gets_tasks_of_a_recreated_namespace(tmp_path: Path) -> None:
-    """A namespace is offered to consumers once, and this consumer connects while it does not exist."""
+    """A consumer with a namespace pattern receives tasks from a namespace that was deleted and recreated.
+
+    Each new namespace is matched against the consumers only once, and this consumer connects while the
+    namespace does not exist.
+    """
 
     async def play() -> None:
         world = World(tmp_path / "state", 1)
@@ -238,7 +256,11 @@ def test_leases_of_a_departed_consumer_are_returned_in_steps(
 def test_settlements_yield_when_their_time_slice_is_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each unknown token can cost a read of the log."""
+    """A request with many acks, nacks and extensions is processed over several event loop iterations.
+
+    Each unknown lease token can require a read of the log, so processing them all together would block the
+    loop.
+    """
 
     async def play() -> None:
         world, tokens = World(tmp_path / "state", 1), count(1 << SEQUENCE_BITS)

@@ -43,7 +43,11 @@ def build_partial(kind: Any, **parts: object) -> Any:
 async def test_background_loops_continue_after_an_error(
     kind: Any, look: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While a snapshot replaces the state, the store is closed and its directory may briefly be missing."""
+    """A peer's background loops keep running after one iteration raises an error.
+
+    Such errors are expected while a snapshot replaces the state, because the store is closed and its
+    directory may be missing.
+    """
     loop, looked = asyncio.get_running_loop(), asyncio.Semaphore(0)
 
     def fail(*_: object) -> None:
@@ -80,7 +84,10 @@ async def test_background_loops_continue_after_an_error(
 
 
 def test_startup_is_rejected_when_log_is_missing_or_restore_is_incomplete(tmp_path: Path) -> None:
-    """Otherwise the peers could all form a new, empty cluster and delete the data of the old replicas."""
+    """A peer refuses to start if its log is missing or if a restore from a backup did not finish.
+
+    Otherwise the peers could all form a new, empty cluster and delete the data of the old replicas.
+    """
     state_dir, log_dir = tmp_path / "db", tmp_path / "log"
     given = {"peer_id": "peer1", "db_data_dir": state_dir, "peer_data_dir": log_dir}
     settings = load(given, {})

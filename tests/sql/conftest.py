@@ -41,7 +41,7 @@ def reference_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Refer
 
 @pytest.fixture(scope="module")
 def ours(request: pytest.FixtureRequest) -> Iterator[Z4Runner]:
-    """Provide z4's lowering and engine over the ``ROWS`` of the test module."""
+    """Provide a runner that executes queries with z4's SQL engine on the ``ROWS`` of the test module."""
     created = Z4Runner(request.module.ROWS)
     yield created
     created.close()

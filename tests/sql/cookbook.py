@@ -26,7 +26,7 @@ from z4sql.versions import NEWEST
 
 PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "query-tasks-with-sql.md"
 NOON_US = 1_649_937_600_000_000
-"""2022-04-14 12:00:00 UTC."""
+"""The timestamp 2022-04-14 12:00:00 UTC, in microseconds since the epoch."""
 NOW_US = NOON_US + 3600 * 1_000_000
 _SECOND_US = 1_000_000
 _RECIPE = re.compile(

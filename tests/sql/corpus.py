@@ -67,7 +67,10 @@ TASKS: Final = TableDefinition(
 )
 """The definition of the table that the MySQL results were recorded on."""
 STORED_AS: Final = {"id": "request_id", "last_retry": "last_attempt_at"}
-"""The task columns that store recorded columns which tasks lack, or which cannot hold arbitrary text."""
+"""A mapping from columns of the table used for the MySQL recording to the task columns that store them.
+
+It lists the columns that z4's tasks do not have, or that cannot hold arbitrary text in z4.
+"""
 
 Row = Mapping[str, Any]
 Answer = tuple[list[str], list[tuple[bytes | None, ...]]]
@@ -160,7 +163,9 @@ def _digest(rows: Sequence[tuple[bytes | None, ...]], *, ordered: bool) -> str:
 
 
 class _RecordedCatalog(Z4Catalog):
-    """A catalog with the system databases, in which `z4` contains only the recorded table."""
+    """A catalog that has the system databases, and only the table of the MySQL recording in the database
+    `z4`.
+    """
 
     def table(self, database: str, name: str) -> TableDefinition | None:
         if database.lower() != TASKS.database:
@@ -212,7 +217,8 @@ async def _serve(store: Store, now_us: int, ask: Callable[[int], list[Verdict]])
 
 @contextmanager
 def recorded_tasks(directory: Path, rows: Iterable[Row]) -> Iterator[Store]:
-    """Yield a store that holds ``rows`` as tasks, and patch scans to read the recorded columns.
+    """Yield a store that holds ``rows`` as tasks, which queries can read with the columns of the MySQL
+    recording.
 
     As in a real store, tasks with the same delivery time are ordered by ID.
     """
@@ -246,7 +252,7 @@ def recorded_tasks(directory: Path, rows: Iterable[Row]) -> Iterator[Store]:
 
 
 def _recorded(read: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a column reader so that it accepts the column names of the recorded table."""
+    """Wrap the column reader ``read`` so that it accepts the column names used in the MySQL recording."""
 
     def column(rows: Rows | SmallRowBatch, name: str, *payloads: Sequence[bytes]) -> Any:
         return read(rows, STORED_AS.get(name, name), *payloads)

@@ -37,7 +37,9 @@ async def _batches() -> AsyncIterator[pa.RecordBatch]:
 
 
 class NoCopy:
-    """A copy of the tasks that is always unavailable, as it is while a peer starts."""
+    """A stub for the SQL process's copy of the tasks that is always unavailable, as during a peer's
+    startup.
+    """
 
     activity = QueryActivity()
 
@@ -130,7 +132,7 @@ class RecordingRunner:
 
 
 class FixedConnections(ConnectionRegistry):
-    """A registry with two fixed connections: 1 belongs to root and 2 to ann."""
+    """A stub connection registry with two connections: number 1 of the user root, and number 2 of ann."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -178,7 +180,11 @@ class FrontDriver:
         return caught.value
 
     async def outcome(self, sql: str) -> str:
-        """Run ``sql`` and return ``ok``, ``rows``, ``error <code>``, or ``runner`` if it was recorded."""
+        """Run ``sql`` and return the kind of its result: ``ok``, ``rows``, ``error <code>`` or ``runner``.
+
+        The result ``runner`` means that the statement queries z4's tables, so it was only recorded and not
+        executed.
+        """
         ran = len(self.runner.texts)
         try:
             result = await self.run(sql)

@@ -84,7 +84,7 @@ def _engine() -> Engine:
 
 
 def only(sql: str, **settings: object) -> TablePlan:
-    """Return the plan for the only reference to `tasks` in ``sql``."""
+    """Plan the query ``sql``, which must refer to `tasks` exactly once, and return the plan for that scan."""
     created, _ = planned(sql, **settings)  # type: ignore[arg-type]  # the settings of `planned`
     (table,) = created.references.values()
     return table

@@ -22,7 +22,10 @@ from z4sql.tasks.machine import TaskMachine
 
 @dataclass
 class DirectCopy:
-    """A stand-in for the SQL copy that reads the machine's own store and counts active readers."""
+    """A stand-in for the SQL process's copy of the tasks that reads the state machine's store directly.
+
+    It also counts the readers that are active.
+    """
 
     machine: TaskMachine
     readers: int = 0

@@ -101,7 +101,11 @@ def wait_until_gone(watcher: Connection, connection_id: object) -> float:
 
 
 def assert_stops_soon(attempt: Callable[[], float]) -> None:
-    """Assert that one of `ATTEMPTS` attempts finishes within `WITHIN_S`, allowing for machine load."""
+    """Assert that a query stops within `WITHIN_S` seconds, in at least one of `ATTEMPTS` tries.
+
+    ``attempt`` performs one try and returns the seconds that it took. The limit is extended if the machine is
+    busy.
+    """
     tries = []
     for _ in range(ATTEMPTS):
         idle = IdleProcess()
@@ -230,7 +234,10 @@ def test_disconnect_cancels_a_query_during_a_large_result(port: int) -> None:
 
 
 def test_abandoned_queries_release_their_slots(port: int) -> None:
-    """Abandons more queries than the server runs concurrently."""
+    """Queries whose clients disconnect stop counting toward the limit on concurrent queries.
+
+    The test abandons more queries than the server can run concurrently.
+    """
     for _ in range(12):
         with connected(port) as connection:
             cursor = connection.cursor()

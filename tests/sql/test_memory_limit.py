@@ -23,12 +23,17 @@ ROWS: list[dict[str, object]] = []
 SMALL_LIMIT_MB = 64
 DEFAULT_LIMIT_MB = 512
 MARGIN_MB = 96
-"""Memory for parsing and planning a statement, and for the allocators' granularity."""
+"""The memory, in MB, by which the process may exceed the limit.
+
+It allows for parsing and planning the statement, and for allocators that reserve memory in large blocks.
+"""
 BACKSTOP_MB = 768
 TASKS = "tasks WHERE namespace = 'n' AND deliver_at > '2000-01-01'"
 MEGABYTE = "(SELECT CONCAT(REPEAT('a', 1000000), RAND() < 2) AS s) long_"
 SHARED = "COALESCE(NULLIF(LEFT(id, 0), ''), s)"
-"""The long string, in a form that the engine evaluates for each row."""
+"""A SQL expression that returns the one-megabyte test string, and that the engine must evaluate for each
+row.
+"""
 CASELESS_ID = "id COLLATE utf8mb4_0900_ai_ci"
 
 
@@ -148,7 +153,10 @@ class Server:
 
 @asynccontextmanager
 async def serve(folder: Path, limit_mb: int) -> AsyncIterator[tuple[Server, Server]]:
-    """Start a SQL process with 2,048 tasks, which is one vector of the engine, and connect twice."""
+    """Start a SQL process, and yield two connections to it.
+
+    The process has 2,048 tasks, which is the number of rows that the engine processes at a time.
+    """
     async with sql_process(folder, "--memory-limit-mb", str(limit_mb)) as (peer, supervisor):
         for _ in range(4):
             peer.add([NewTask("n", deliver_at_us=1 << 50)] * 512)
@@ -188,7 +196,10 @@ async def test_expression_stays_within_memory_limit(
 
 
 def hostile_calls(function: Signature) -> Iterator[str]:
-    """Yield calls with long strings, and with a large number in each position, that differ for each row."""
+    """Yield SQL calls of ``function`` that are designed to use a lot of memory.
+
+    The arguments are long strings, with a large number in each position in turn. They differ for each row.
+    """
     for count in {max(function.least, 1), min(function.most, max(function.least, 3))}:
         yield f"{function.name}({', '.join(['s'] * count)})"
         for position in range(count):
@@ -198,7 +209,11 @@ def hostile_calls(function: Signature) -> Iterator[str]:
 
 @pytest.mark.parametrize("step", [24, pytest.param(1, marks=pytest.mark.long)])
 async def test_every_function_stays_within_memory_limit(tmp_path: Path, step: int) -> None:
-    """The string exists once and is shared by 2,048 rows, so a single unchecked copy takes 400 MB."""
+    """No SQL function exceeds the memory limit when it is called with a long string.
+
+    All 2,048 rows share one string, so a function that copied the string for each row without a check would
+    use 400 MB.
+    """
     rows = (
         "(SELECT CONCAT('\"', REPEAT('a', 200000), '\"') AS s, 200000 + (RAND() > 2) AS n) long_,"
         f" (SELECT id FROM {TASKS}) ids"
@@ -215,7 +230,10 @@ async def test_every_function_stays_within_memory_limit(tmp_path: Path, step: in
 
 
 async def test_unaccounted_allocation_fails_only_its_query(tmp_path: Path) -> None:
-    """Grouping keys have no memory check, so the kernel has to reject the copies of the string."""
+    """A query that exceeds the memory limit in a way that z4 does not track fails without affecting others.
+
+    The engine does not check the memory of grouping keys, so the kernel's limit has to reject the allocation.
+    """
     sql = f"SELECT COUNT(DISTINCT {SHARED} COLLATE utf8mb4_0900_ai_ci) FROM {MEGABYTE}, {TASKS}"
     async with serve(tmp_path, SMALL_LIMIT_MB) as (server, other):
         attack = asyncio.create_task(server.run(sql))
@@ -229,7 +247,11 @@ async def test_unaccounted_allocation_fails_only_its_query(tmp_path: Path) -> No
 
 @pytest.mark.long
 async def test_payloads_may_add_up_to_more_than_memory_limit(tmp_path: Path) -> None:
-    """The filter sends the rows through the engine, whose usual batch would hold all 600 MB."""
+    """A query can read payloads whose total size exceeds the memory limit.
+
+    The query has a filter, so its rows pass through the engine. A batch of the usual size would hold all 600
+    MB.
+    """
     async with sql_process(tmp_path) as (peer, supervisor):
         assert supervisor.process_id is not None
         server = Server(supervisor.port, supervisor.process_id)

@@ -41,7 +41,7 @@ OF_TOOLS = sorted(
 )
 MINE = "namespace = 'mail_a' AND deliver_at >= '2023-01-01'"
 OTHERS = ("secret", "mail", "MAIL_A", "decoy", "mail%", "nosuch", "ſecret")
-"""Namespaces outside ann's grant. They exist on the first server, the second, both or neither."""
+"""Namespaces that the user ann may not read. Each exists on one of the two servers, on both or on neither."""
 
 
 class HiddenConnections(ConnectionRegistry):
@@ -74,7 +74,10 @@ class HiddenConnections(ConnectionRegistry):
 
 
 class Server:
-    """One of the two servers. ``hidden`` is the value that ann must not be able to learn."""
+    """One of two test servers that differ only in data that the user ann may not see.
+
+    ``hidden`` selects that data, so ann must not be able to find out its value.
+    """
 
     def __init__(self, folder: Path, hidden: str) -> None:
         self.hidden = hidden
@@ -237,7 +240,10 @@ async def test_servers_differ_for_root_and_user_sees_granted_data(servers: tuple
 
 
 async def test_caches_do_not_leak_results_between_users(servers: tuple[Server, Server]) -> None:
-    """All users share the caches of plans, statements and segments. Every query checks permissions."""
+    """A user cannot see another user's results through a cache.
+
+    All users share the caches of plans, statements and column data, so every query must check permissions.
+    """
     one, _ = servers
     for name in ("secret", "mail"):
         bound = f"namespace = '{name}' AND deliver_at >= '2023-01-01'"

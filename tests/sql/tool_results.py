@@ -127,7 +127,11 @@ async def record_result(front: Front, statement: Statement) -> Statement:
 
 
 def shorten_result(now: Statement, later: Statement) -> Statement:
-    """Return the result to record, with only a row count if the rows are long or vary over time."""
+    """Return the form of a statement's result that is saved in the corpus.
+
+    ``now`` and ``later`` are the results at two different times. If their rows differ or are long, only the
+    row count is saved.
+    """
     if now.rows is None:
         return now
     is_timed = "EXPLAIN ANALYZE" in now.sql

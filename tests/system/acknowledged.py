@@ -75,7 +75,7 @@ class Ledger:
             assert requests.keys() <= self.tried, f"{peer.name} holds what nobody wrote"
 
     def verify_cluster(self, peers: Sequence[PeerProcess], timeout_s: float = 30.0) -> None:
-        """Wait until all peers' states are equal, then `verify` them."""
+        """Wait until all peers have the same state, then check their tasks with `verify`."""
         assert check(peers[0].service_address, timeout_s) == EQUAL
         self.verify(peers)
 

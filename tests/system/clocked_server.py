@@ -19,7 +19,7 @@ OFFSET = struct.Struct("<q")
 
 
 def change_clock(path: Path) -> None:
-    """Add the file's offset to every later reading of the wall clock."""
+    """Shift every later reading of the wall clock by the offset that the file at `path` then contains."""
     true_ns = time.time_ns
     with path.open("rb") as file:
         offset = mmap(file.fileno(), OFFSET.size, access=ACCESS_READ)

@@ -17,7 +17,10 @@ from typing import Self
 import pytest
 
 _SHUTDOWN = 2 << 30 | 4 << 16 | ord("X") << 8 | 125
-"""The ioctl _IOR('X', 125, u32): EXT4_IOC_SHUTDOWN, originally XFS_IOC_GOINGDOWN."""
+"""The ioctl request number that shuts a file system down, which is used to simulate a power cut.
+
+It is _IOR('X', 125, u32), known as EXT4_IOC_SHUTDOWN and originally as XFS_IOC_GOINGDOWN.
+"""
 _WITHOUT_FLUSHING = struct.pack("I", 2)
 
 
@@ -81,7 +84,7 @@ class SmallDisk:
             writing.join()
 
     def empty(self) -> None:
-        """Delete the padding file that `fill` wrote."""
+        """Free the disk's space again by deleting the padding file that `fill` wrote."""
         (self.path / "taken").unlink()
 
 

@@ -35,7 +35,11 @@ class IdleProcess:
 
 @contextmanager
 def within(limit_s: float, what: str = "this") -> Iterator[None]:
-    """Assert that the block finishes within `limit_s` plus ten times the worst scheduling delay."""
+    """Assert that the body of the ``with`` statement finishes within `limit_s` seconds.
+
+    To tolerate a busy machine, the limit is extended by ten times the longest scheduling delay that an idle
+    process experiences meanwhile.
+    """
     idle, began_s = IdleProcess(), time.monotonic()
     try:
         yield

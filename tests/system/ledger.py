@@ -18,9 +18,9 @@ from pathlib import Path
 from z4sql.tasks.events import MAX_EVENTS
 
 NEVER_US = 1 << 62
-"""The end time of something that has not ended."""
+"""A timestamp in the far future, used as the end time of anything that has not ended."""
 OCCURRENCE_US = 1_000_000
-"""The interval, in microseconds, of the schedule that creates tasks throughout a history."""
+"""The interval, in microseconds, of the recurring schedule that creates tasks throughout a test run."""
 KEY_RUNNING_MAX = 2
 """The maximum number of tasks with the same limit key that may run concurrently."""
 _FINISHED = {"done", "dead", "canceled", "expired"}
@@ -70,7 +70,7 @@ class Created:
 
     @property
     def due_us(self) -> int:
-        """Return the earliest time at which a task created by this attempt can be due."""
+        """Return the earliest possible due time of the task that this request creates, in microseconds."""
         if self.tts_s > 0:
             return self.invoked_us + self.tts_s * 1_000_000
         return self.invoked_us if self.deliver_at_us is None else self.deliver_at_us
@@ -78,9 +78,10 @@ class Created:
 
 @dataclass(slots=True)
 class Delivered:
-    """One delivery of a task to a consumer.
+    """The record of one delivery of a task to a consumer.
 
-    `leased_us`, `lease_until_us` and `task_due_us` (the task's `deliver_at`) come from the leader.
+    The timestamps `leased_us`, `lease_until_us` and `task_due_us` (the task's `deliver_at`) were set by the
+    leader, not by the test.
     """
 
     consumer: str
@@ -122,7 +123,7 @@ class Canceled:
 
 @dataclass(slots=True)
 class Left:
-    """The disconnection of a consumer that did not settle its remaining leases."""
+    """The record of a consumer that disconnected without acking or nacking its remaining tasks."""
 
     consumer: str
     invoked_us: int
@@ -175,7 +176,10 @@ class Final:
 
     @property
     def whole_life(self) -> bool:
-        """Return True if no event is missing. A long history retains only its first and newest events."""
+        """Return True if `steps` contains all events of the task.
+
+        For a task with many events, the cluster retains only the first event and the newest ones.
+        """
         return 0 < len(self.steps) < MAX_EVENTS
 
     def was_leased(self, at_us: int) -> bool:
@@ -228,7 +232,10 @@ class History:
     first_occurrence_us: int = NEVER_US
 
     def disturbed(self, from_us: int, to_us: int, aftermath_us: int) -> bool:
-        """Return True if a fault, extended by `aftermath_us`, overlaps the given time range."""
+        """Return True if a fault was active at any time from `from_us` to `to_us`.
+
+        Each fault counts as active for another `aftermath_us` microseconds after it ended.
+        """
         return any(one.started_us <= to_us and from_us <= one.ended_us + aftermath_us for one in self.faults)
 
     def save(self, path: Path, ending: Ending | None) -> None:

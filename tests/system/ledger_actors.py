@@ -31,13 +31,13 @@ class Actors:
         self.producing = True
         self.consuming = True
         self.finishing = True
-        """Steady consumers keep running while this is True."""
+        """The flag that keeps the reliable consumers running, which stay connected and ack every task."""
         self.uses_batches = False
         """True if the cluster version supports batches."""
         self._addresses = list(addresses)
         self._seed = seed
         self._later: list[str] = []
-        """IDs of tasks that were not yet due when they were created, which `cancel` chooses from."""
+        """The IDs of tasks that were scheduled for a future time. `cancel` picks its targets from these."""
 
     def generator(self, name: str) -> random.Random:
         """Return a random number generator derived from the run's seed and the actor's name."""
@@ -154,7 +154,10 @@ class Actors:
                     canceled.ended_us = now_us()
 
     async def consume(self, name: str, *, steady: bool = False) -> None:
-        """Run consecutive consumers until stopped. A `steady` one stays connected and acks every task."""
+        """Run one consumer session after another until the workload is stopped.
+
+        If `steady` is True, the consumer stays connected and acks every task. Otherwise it acts at random.
+        """
         generator = self.generator(name)
         number = 0
         async with self.client(generator) as client:
@@ -258,7 +261,10 @@ class Actors:
                 await asyncio.wait(handling)
 
     async def _handle(self, name: str, delivery: Delivery, chance: float) -> None:
-        """Ack, nack, dead-letter, extend or abandon a delivery, as selected by `chance` (0 to 1)."""
+        """Ack, nack, dead-letter, extend or abandon a delivered task.
+
+        `chance` is a random number from 0 to 1 that selects the action.
+        """
         generator = random.Random(chance)
         await asyncio.sleep(generator.random() * 0.05)
         if chance < 0.5:

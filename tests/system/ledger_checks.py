@@ -106,7 +106,10 @@ def violations(history: History, ending: Ending, limits: Limits | None = None) -
 
 
 class _Lane(NamedTuple):
-    """The group, limit key, priority or awaited batch of a task. At most one of them is set."""
+    """The property of a task that constrains when it may start relative to other tasks.
+
+    This is its group, its limit key, its priority, or the batch that it waits for. At most one field is set.
+    """
 
     group: str = ""
     limit_key: str = ""
@@ -118,7 +121,7 @@ _NO_LANE = _Lane()
 
 
 class _Ledger:
-    """A history indexed by task and lease, with methods that yield the invariants' violations."""
+    """The checker of one recorded history. Its methods yield a message for each violated invariant."""
 
     def __init__(self, history: History, ending: Ending, limits: Limits) -> None:
         self._history = history
@@ -280,7 +283,11 @@ class _Ledger:
                 yield f"I6: {task_id} has {final.attempts} attempts, and was delivered at a later one"
 
     def _count_attempts(self, delivery: Delivered) -> int:
-        """Return the lowest attempt count that the task can have after a delivery. A loss may not count."""
+        """Return the lowest attempt count that the task can have after `delivery`.
+
+        A delivery without a confirmed ack, nack or dead-letter request may not have been counted as an
+        attempt.
+        """
         is_settled = any(
             said.word in (Word.ACK, Word.NACK, Word.DEAD) and said.outcome is Outcome.OK
             for said in self._said.get(delivery.token, [])
@@ -288,7 +295,7 @@ class _Ledger:
         return delivery.attempt if is_settled else delivery.attempt - 1
 
     def _held_until_us(self, delivery: Delivered) -> int:
-        """Return the earliest time at which the lease could have expired, given its extensions."""
+        """Return the earliest time at which the delivery's lease could have expired, given its extensions."""
         until_us = delivery.lease_until_us
         for said in self._said.get(delivery.token, []):
             if said.word is Word.EXTEND and said.outcome is Outcome.OK:
@@ -310,7 +317,11 @@ class _Ledger:
         return self._gave_back(former, later)
 
     def _gave_back(self, former: Delivered, later: Delivered) -> bool:
-        """Return True if the cluster could have released `former` because a fault broke its stream."""
+        """Return True if the cluster may have released the lease of `former` before the delivery `later`.
+
+        The cluster releases a lease when the consumer's stream breaks, which requires a fault between the two
+        deliveries.
+        """
         final = self._one_peer.get(former.task_id)
         recorded = (
             final is None
@@ -325,7 +336,11 @@ class _Ledger:
         )
 
     def lives(self) -> Iterator[str]:
-        """Check I6 against the recorded events: every lease ends, and every end has a cause."""
+        """Yield a message for each task whose stored events show a lease that ended without a cause or not at
+        all.
+
+        This is part of invariant I6: a task has one owner at a time.
+        """
         for task_id, final in self._one_peer.items():
             if not final.whole_life:
                 continue
@@ -385,7 +400,10 @@ class _Ledger:
                     yield f"I5: {callback.task_id} was leased before {member.task_id} of {batch} finished"
 
     def _is_first_try(self, delivery: Delivered) -> bool:
-        """Return True if a delivery is no retry. A retry after a lost lease can also be attempt 1."""
+        """Return True if `delivery` is the first delivery of its task.
+
+        The attempt number does not show this, because a redelivery after a lost lease can also be attempt 1.
+        """
         final = self._one_peer.get(delivery.task_id)
         was_lost = final is not None and any(
             step.kind in {"nacked", "lease_expired"} and step.at_us <= delivery.leased_us
@@ -412,7 +430,10 @@ class _Ledger:
         yield from self._overtaken()
 
     def _overtaken(self) -> Iterator[str]:
-        """Yield I7 violations in which a first attempt overtook a task that was due much earlier."""
+        """Yield a message for each task that was first delivered before a task that was due much earlier.
+
+        Such a delivery violates invariant I7: tasks are delivered in order.
+        """
         order_us = self._limits.order_us
         there = {one.task_id: one.ended_us for one in self._history.creates if one.outcome is Outcome.OK}
         fresh = sorted(
@@ -471,7 +492,9 @@ class _Ledger:
                 yield f"I10: {peer}: {difference}"
 
     def beside(self) -> Iterator[str]:
-        """Yield I11 violations in which a task was created while another task held its unique key."""
+        """Yield a message for each task that was created while another task held its unique key (invariant
+        I11).
+        """
         slack_us = self._limits.skew_us + self._limits.behind_us
         by_key: dict[str, list[Final]] = defaultdict(list)
         for final in self._one_peer.values():
@@ -486,7 +509,11 @@ class _Ledger:
                     yield f"I11: {later.task_id} was made while {former.task_id} had {key}"
 
     def mistold(self) -> Iterator[str]:
-        """Yield I11 violations in which a create returned the wrong task or a replacement was lost."""
+        """Yield a message for each request with a unique key that had the wrong result (invariant I11).
+
+        Either the request returned the wrong task, or the content that it should have stored in an existing
+        task was lost.
+        """
         slack_us = self._limits.skew_us + self._limits.behind_us
         for create in self._history.creates:
             final = self._one_peer.get(create.task_id)
@@ -545,7 +572,10 @@ class _Ledger:
                 yield f"I14: {late.task_id} waited, and {lower} of {len(meanwhile)} starts were of lower ones"
 
     def _made_room(self, former: Delivered, later: Delivered) -> bool:
-        """Return True if `former` could have ended before `later`, which may be for any task, started."""
+        """Return True if the lease of `former` could have ended before the delivery `later` started.
+
+        The two deliveries may belong to different tasks.
+        """
         at_us = later.leased_us + self._limits.skew_us + self._limits.behind_us
         ends = [said for said in self._said[former.token] if said.word in _ENDS]
         ends += [one for one in self._history.cancels if one.task_id == former.task_id]

@@ -105,7 +105,7 @@ def the_last_is_first() -> None:
 
 
 def arrivals_are_overlooked() -> None:
-    """Inject a bug that makes a due queue miss tasks that are inserted before its cursor."""
+    """Inject a bug in which the dispatcher misses new tasks that are due before the last task it has read."""
 
     def on_insert(self: DueQueue, cursor: bytes, times: Iterable[bytes]) -> None:
         if self.cursor is None or cursor >= self.cursor:
@@ -126,7 +126,7 @@ def contents_are_altered() -> None:
 
 
 def sql_overlooks_acknowledgements() -> None:
-    """Inject a bug that makes the SQL process treat every second ack as stale."""
+    """Inject a bug that makes the SQL process ignore every second ack."""
     true = SqlSupervisor.__init__
     command = (sys.executable, "-m", "tests.system.ledger_planted", _SQL)
     SqlSupervisor.__init__ = partialmethod(true, command=command)  # type: ignore[assignment]
@@ -229,7 +229,7 @@ PLANTED: dict[Callable[[], None], str] = {
     callbacks_do_not_wait: "I5",
     ended_tasks_keep_their_places: "I8",
 }
-"""Maps each bug to the invariant that it violates."""
+"""A mapping from each bug-injecting function to the invariant that the checker must report as violated."""
 
 
 if __name__ == "__main__":

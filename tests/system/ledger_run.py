@@ -40,7 +40,7 @@ LIMITS = Limits(patience_us=int(PATIENCE_S * 1e6))
 _SETTLED_S = 0.7
 """The minimum duration of a fault, in seconds."""
 _SCHEDULED = "scheduled"
-"""The namespace of the schedule. Its tasks are never consumed."""
+"""The namespace in which the recurring schedule creates its tasks. No consumer reads from it."""
 
 _COUNT = """
     SELECT state, COUNT(*) FROM tasks
@@ -75,7 +75,10 @@ def move_leader(cluster: FaultyCluster) -> None:
 
 
 def empty_leader(cluster: FaultyCluster) -> None:
-    """Drain the leader of its leadership and vote, then undo that, as `z4t voters` and `z4t drain` do."""
+    """Drain the leader so that it is neither leader nor voter, and then undo the change.
+
+    This has the same effect as the commands `z4t voters` and `z4t drain`.
+    """
     old = cluster.leader()
 
     def ask(method: str, request: pb.Placement | pb.DrainMemberRequest) -> None:
@@ -152,10 +155,11 @@ PARTITIONS: dict[str, Hurt] = {one.__name__: one for one in (part_leader, part_f
 async def run(
     cluster: FaultyCluster, seed: int, faults: Sequence[str], calm_s: float = 1.0, deliveries_min: int = 60
 ) -> History:
-    """Run the workload while injecting `faults` at intervals of `calm_s`, and return its history.
+    """Run the producers and consumers while injecting `faults`, and return the recorded history.
 
-    The workload continues until there are `deliveries_min` deliveries, and then waits for all tasks to
-    finish. Each of these waits is limited to `PATIENCE_S`.
+    There are `calm_s` seconds between faults. The workload continues until at least `deliveries_min` tasks
+    have been delivered, and then waits for all tasks to finish. Each of these two waits is limited to
+    `PATIENCE_S` seconds.
     """
     addresses = [peer.service_address for peer in cluster.members]
     actors = Actors(addresses, "ledger", ATTEMPTS_MAX, seed)

@@ -64,7 +64,10 @@ class NetworkPeer(FaultyPeer):
 
 
 class NetworkCluster(FaultyCluster):
-    """A cluster of three `NetworkPeer`s. The test process is on the bridge and always reaches them all."""
+    """A cluster of three peers in separate network namespaces, between which a test can drop traffic.
+
+    The test process can always reach every peer.
+    """
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, 0)

@@ -66,7 +66,10 @@ def follower_apart(cluster: NetworkCluster, ledger: Ledger) -> None:
 
 
 def one_way(cluster: NetworkCluster, ledger: Ledger) -> None:
-    """Drop the leader's inbound and then outbound traffic. Writes must resume after few elections."""
+    """Drop the leader's inbound traffic and then its outbound traffic, and check that writes resume.
+
+    The cluster may hold only a few elections in the meantime.
+    """
     before = term_of(cluster.leader())
     with Writer(ledger, cluster.members, timeout_s=0.5) as writer:
         writer.wait_acknowledged(20)

@@ -40,20 +40,23 @@ class FaultyPeer(PeerProcess):
         return [*self.prefix, *self.program]
 
     def kill(self) -> None:
-        """Send SIGKILL to the process group, because killing only a tracer leaves the server running."""
+        """Kill the peer's whole process group with SIGKILL.
+
+        If the server runs under strace, killing only the strace process would leave the server running.
+        """
         if self.is_running():
             os.killpg(self.pid or 0, signal.SIGKILL)
         super().kill()
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal directly to the server, because a tracer would block it."""
+        """Send the signal `number` to the server process itself, because strace would not pass it on."""
         if self.is_running():
             for pid in children_of(self.pid or 0) if self.prefix else [self.pid or 0]:
                 os.kill(pid, number)
 
     @property
     def server_pid(self) -> int:
-        """Return the process ID of the server, which is a child of the tracer if there is one."""
+        """Return the process ID of the server. If it runs under strace, this is the child of strace."""
         assert self.pid is not None
         if not self.prefix:
             return self.pid
@@ -87,7 +90,7 @@ class FaultyCluster(LocalCluster):
             peer.environment |= {"TMPDIR": str(self.temporary), "Z4_SQL_ENABLED": str(sql).lower()}
 
     def wait_sql(self, peer: PeerProcess, timeout_s: float = 30.0) -> None:
-        """Return immediately, because these tests read a peer's tasks through gRPC."""
+        """Do nothing. These tests read tasks through gRPC, so they need not wait for the SQL server."""
 
     def stop(self) -> None:
         for peer in self.members:
@@ -180,14 +183,17 @@ def strace(*injected: str, path: Path | None = None) -> list[str]:
 
 
 def _is_traced(pid: int) -> bool:
-    """Return True if a tracer is attached to the process, or the fault has already killed it."""
+    """Return True if strace is attached to process `pid`, or if the process has already been killed."""
     status = Path(f"/proc/{pid}/status").read_text()
     return "TracerPid:\t0\n" not in status or "State:\tZ" in status
 
 
 @contextmanager
 def injected(pid: int, fault: str, path: Path | None = None) -> Iterator[None]:
-    """Inject `fault` into a running process within the context, only for the file `path` if given."""
+    """Use strace to inject `fault` into the system calls of process `pid` during the ``with`` block.
+
+    If `path` is given, only system calls on that file are affected.
+    """
     words = [*strace(fault, path=path), "-p", str(pid)]
     tracer = subprocess.Popen(words, stderr=subprocess.PIPE)
     try:

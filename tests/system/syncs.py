@@ -1,6 +1,6 @@
-"""Kills a peer at a chosen sync, counting across all threads, files and kinds of sync call.
+"""Kills a peer at a chosen disk sync, such as an fsync call.
 
-This does not require root privileges.
+Syncs are counted across all threads, files and kinds of sync call. This does not require root privileges.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ def _library() -> Path:
 
 
 class CountedSyncs:
-    """A context manager that logs the syncs of `peer` from its next start and can kill it at one.
+    """A context manager that logs the disk syncs of `peer` and can kill the peer at a chosen sync.
 
-    The peer is killed before the chosen sync starts or, if `after` is True, once it has completed.
+    Logging begins when the peer is next started. The peer is killed before the chosen sync starts or, if
+    `after` is True, once the sync has completed.
     """
 
     def __init__(self, peer: FaultyPeer, *, after: bool = False) -> None:

@@ -1,4 +1,4 @@
-"""A tenant can write its `Archive` record, but cannot use it against the operator's archiver."""
+"""Tests that a tenant cannot attack the operator's archiver through the tenant's own `Archive` record."""
 
 from __future__ import annotations
 

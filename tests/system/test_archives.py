@@ -238,7 +238,11 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
 
 
 def test_restored_cluster_resumes_its_archive(tmp_path: Path) -> None:
-    """Tasks that finished after the backup are not lost, and earlier ones are not duplicated."""
+    """After a cluster is restored from a backup, archiving continues where the archive ends.
+
+    Tasks that finished after the backup are not lost from the archive, and earlier ones are not archived
+    twice.
+    """
 
     def archive(peer: PeerProcess) -> None:
         done = run_cli("z4", "archive", "--to", tmp_path / "archive", "--once", "-t", peer.service_address)

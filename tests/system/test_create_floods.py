@@ -1,4 +1,4 @@
-"""Tests that a flood of creates neither causes an election nor starves other clients."""
+"""Tests that a flood of requests to create tasks neither causes an election nor starves other clients."""
 
 from __future__ import annotations
 

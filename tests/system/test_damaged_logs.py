@@ -1,4 +1,4 @@
-"""Real peers whose log files are damaged: no acknowledged task is lost, and no operator is needed."""
+"""Tests that real peers recover from damaged log files without an operator and lose no acknowledged task."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ from z4sql.cli import z4t
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 
 Damage = Callable[[Path, int], None]
-"""Damages a log directory, given the size of its newest write-ahead log before the last writes."""
+"""The type of a function that damages a log directory.
+
+Its arguments are the directory, and the size in bytes that the newest write-ahead log had before the last
+writes.
+"""
 
 
 def truncation(log: Path, earlier_bytes: int) -> None:
@@ -31,7 +35,11 @@ def bit_flip(log: Path, earlier_bytes: int) -> None:
 
 
 def length_flip(log: Path, earlier_bytes: int) -> None:
-    """RocksDB takes a record that extends beyond the end of the file for a torn write."""
+    """Corrupt the length field of the write-ahead log record at offset `earlier_bytes`.
+
+    The record then appears to extend beyond the end of the file, which RocksDB mistakes for an incomplete
+    write.
+    """
     flip_byte(newest_wal(log), earlier_bytes + 5)
 
 
@@ -118,7 +126,11 @@ def test_damaged_follower_and_lagging_peer_wait_for_the_leader(
 @pytest.mark.long
 @pytest.mark.parametrize("fault", ["table bit flip", "lost tables", "older directory"])
 def test_running_leader_repairs_a_log_that_is_behind_its_state(tmp_path: Path, fault: str) -> None:
-    """A clean stop makes the state durable. The first peer's oldest log names it as the only member."""
+    """The leader repairs a restarted peer whose log has lost entries that its state already contains.
+
+    The peer is stopped cleanly, so that its state is durable. It is the cluster's first peer, whose oldest
+    log entries list it as the only member.
+    """
     with FaultyCluster(tmp_path / "cluster") as cluster:
         cluster.form()
         victim, log = cluster.members[0], cluster.members[0].directory / "peer"

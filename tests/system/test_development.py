@@ -49,7 +49,9 @@ class Running:
         return told.getvalue()
 
     def states(self, name: str) -> tuple[str, bool, str]:
-        """Return a peer's state according to its readiness probe, gRPC health check and the leader."""
+        """Return three views of a peer's state: its readiness probe, its gRPC health check and the
+        leader's.
+        """
         probed = readiness(self.peers[name]).strip()
         with grpc.insecure_channel(self.peers[name].service_address) as channel:
             answer = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=60)

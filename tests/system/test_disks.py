@@ -60,7 +60,10 @@ def test_torn_unsynced_log_record_is_dropped(cluster: FaultyCluster) -> None:
 
 
 def full_disk(directory: Path, store: str) -> None:
-    """Fill the disk of a follower's `store` directory under load, free it, and verify the data."""
+    """Fill a follower's disk during writes, free the space again, and verify the acknowledged writes.
+
+    `store` names the follower's directory that is on the full disk.
+    """
     ledger = Ledger()
     with FaultyCluster(directory) as cluster:
         victim = cluster.members[1]

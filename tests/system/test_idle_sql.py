@@ -1,4 +1,4 @@
-"""Tests of idle SQL replicas with real peers and real clients."""
+"""Tests with real peers and clients for SQL replicas that become idle when they receive no queries."""
 
 from __future__ import annotations
 

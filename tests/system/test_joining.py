@@ -1,4 +1,4 @@
-"""End-to-end test of peers that share a join list: first start, removal and rejoining."""
+"""End-to-end test of peers that are given the same addresses to join: first start, removal and rejoining."""
 
 from __future__ import annotations
 

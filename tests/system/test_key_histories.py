@@ -44,7 +44,11 @@ def use(endpoints: Sequence[str], number: int, history: list[Operation], is_over
 
 @pytest.mark.long
 def test_keys_are_linearizable_while_all_peers_are_replaced(tmp_path: Path) -> None:
-    """The first peer is removed while running, the second after a kill, and the third as leader."""
+    """Key-value operations stay linearizable while all three peers are replaced, one at a time.
+
+    The first peer is removed while it is running, the second after it was killed, and the third while it is
+    the leader.
+    """
     with LocalCluster(tmp_path, free_ports(6), sql=False) as cluster:
         everybody = cluster.peers
         cluster.peers, newcomers = everybody[:3], everybody[3:]

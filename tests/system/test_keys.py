@@ -1,4 +1,7 @@
-"""Tests that the example load balancers share flows through keys while peers and balancers fail."""
+"""Tests that the example load balancers share their network flows through the key-value store.
+
+Peers and balancers fail during the tests.
+"""
 
 from __future__ import annotations
 
@@ -33,10 +36,10 @@ class Balancer:
             )
 
     def told(self) -> list[tuple[int, ...]]:
-        """Return the balancer's report for each second so far.
+        """Return the statistics that the balancer has printed so far, as one tuple per second.
 
-        A report has the numbers of total, own, lost and followed flows, and the follow latency in
-        milliseconds.
+        A tuple has the numbers of all, own, lost and followed network flows, and the delay in milliseconds
+        with which the balancer learns of other balancers' flows.
         """
         text = self._log.read_text()
         assert "Traceback" not in text, text

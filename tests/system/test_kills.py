@@ -41,7 +41,7 @@ def cluster(formed: FaultyCluster) -> FaultyCluster:
 
 @dataclass(frozen=True)
 class Moment:
-    """A kill point: the `number`-th sync after `writes` scripted writes have been acknowledged."""
+    """A point at which to kill a peer: its `number`-th disk sync after `writes` acknowledged writes."""
 
     writes: int
     number: int
@@ -50,9 +50,10 @@ class Moment:
 
 @dataclass(frozen=True)
 class Death:
-    """The result of a run with a kill point.
+    """The result of one attempt to kill a peer at a chosen disk sync.
 
-    `sync` is the system call and file at which the peer was killed, or empty if the script finished first.
+    `sync` is the system call and file at which the peer was killed. It is empty if all writes finished before
+    that sync.
     """
 
     sync: str
@@ -63,7 +64,10 @@ class Death:
 def scripted_run(
     cluster: FaultyCluster, victim: FaultyPeer, syncs: CountedSyncs, moment: Moment | None
 ) -> None:
-    """Start `victim`, perform the scripted writes and stop it gracefully. Return early if it dies."""
+    """Start `victim`, perform a fixed sequence of writes, and stop the peer gracefully.
+
+    Return early if the peer is killed at `moment`.
+    """
     acknowledged_count = 0
 
     def arm() -> None:
@@ -87,7 +91,9 @@ def scripted_run(
 
 
 def unharmed_syncs(cluster: FaultyCluster, victim: FaultyPeer) -> list[str]:
-    """Run the script without a kill, and return the syncs that `victim` performed."""
+    """Run the fixed sequence of writes without killing `victim`, and return the disk syncs that it
+    performed.
+    """
     with CountedSyncs(victim) as syncs:
         scripted_run(cluster, victim, syncs, None)
         assert victim.last_code == 0, victim.log_text()[-2000:]
@@ -95,7 +101,9 @@ def unharmed_syncs(cluster: FaultyCluster, victim: FaultyPeer) -> list[str]:
 
 
 def killed_at(cluster: FaultyCluster, victim: FaultyPeer, moment: Moment) -> Death:
-    """Run the script once, and kill `victim` at `moment` if that point is reached."""
+    """Run the fixed sequence of writes, and kill `victim` if it reaches the disk sync that `moment`
+    specifies.
+    """
     before = len(cluster.ledger.acknowledged)
     with CountedSyncs(victim, after=moment.after) as syncs:
         with contextlib.suppress(ClusterFailed):
@@ -139,7 +147,11 @@ def test_single_peer_keeps_acknowledged_writes_when_killed_at_a_chosen_sync(
 
 
 def check_deaths(deaths: list[Death], unharmed: list[str]) -> None:
-    """Assert that the kills covered the whole script, and that enough came after acknowledged writes."""
+    """Assert that the test killed the peer at enough different points to be meaningful.
+
+    The number of kills must be close to the number of disk syncs in `unharmed`, a run without a kill. Enough
+    of the kills must also have happened after a write was acknowledged.
+    """
     after_writes = [death for death in deaths if death.acknowledged_count]
     print(f"{len(deaths)} syncs hit, {len(unharmed)} unharmed; {len(after_writes)} after acknowledged writes")
     assert 2 * len(unharmed) > len(deaths) > len(unharmed) // 2

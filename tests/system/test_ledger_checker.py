@@ -144,13 +144,16 @@ def final(name: str, due_s: float, state: str, attempts: int, *steps: tuple[str,
 
 
 def under_key(create: Created, on_existing: str, task_id: str = "") -> Created:
-    """Return a copy of `create` with a unique key. `task_id` names the key's existing task, if any."""
+    """Return a copy of the request `create` that uses the unique key "k".
+
+    If `task_id` is given, the request is recorded as having returned that existing task.
+    """
     task_id = task_id or create.task_id
     return replace(create, unique_key="k", on_existing=on_existing, task_id=task_id)
 
 
 def made(final: Final, at_s: float) -> Final:
-    """Return a copy of `final` that has the unique key and was created at `at_s`."""
+    """Return a copy of the task record `final` that has a unique key and the creation time `at_s`."""
     return replace(final, unique_key="k", steps=[Step("created", at(at_s), 0, ""), *final.steps[1:]])
 
 
@@ -159,7 +162,10 @@ def token(index: int, ordinal: int = 0) -> int:
 
 
 def good() -> Case:
-    """Build a valid history with one task per lifecycle. Consumers a and b stay, and c disconnects."""
+    """Build a valid history that has one task for each possible course of a task's life.
+
+    Consumers a and b stay connected, and consumer c disconnects.
+    """
     history = History(max_attempts=5)
     for name, due_s in (("plain", 1), ("beside", 1), ("again", 1), ("slow", 1), ("held", 1), ("poison", 1)):
         history.creates.append(created(name, due_s))
@@ -326,7 +332,11 @@ def test_valid_history_has_no_violations() -> None:
 
 
 def test_checker_allows_a_replacement_when_the_lease_event_was_dropped() -> None:
-    """A long event history loses older events, including the lease during which the key was taken."""
+    """The checker lets a new task take the unique key of a running task whose lease event is missing.
+
+    The cluster drops older events of a task that has many, so the checker cannot always prove that the task
+    was running.
+    """
     case = good()
     for runs in case.finals("runs"):
         later = [Step("extended", at(2.2), 1, "a")] * MAX_EVENTS
@@ -628,7 +638,10 @@ def three_tasks_of_a_limit_key_run(case: Case) -> None:
 
 
 def others_start(case: Case, lower_every: int) -> None:
-    """Add 40 starts while an urgent task waits. Every `lower_every`-th start has a lower priority."""
+    """Add 40 deliveries of other tasks to the history while a high-priority task is waiting.
+
+    One in every `lower_every` of those tasks has a lower priority.
+    """
     case.run("urgent", token(200), 24, 32, 32.1, priority=9)
     for number in range(40):
         leased_s = 26 + number / 10

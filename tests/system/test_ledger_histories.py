@@ -64,7 +64,10 @@ def test_invariants_hold_under_many_faults(tmp_path: Path, seed: int) -> None:
     [pytest.param(plant.__name__, rule, id=plant.__name__) for plant, rule in PLANTED.items()],
 )
 def test_checker_detects_an_injected_server_bug(tmp_path: Path, defect: str, rule: str) -> None:
-    """Up to five seeds are tried, because a run on a busy machine may not trigger the bug."""
+    """The history checker reports the expected violation when the servers run with an injected bug.
+
+    Up to five seeds are tried, because a run on a busy machine may not trigger the bug.
+    """
     first = chosen_seed()
     for seed in range(first, first + 5):
         print(f"seed {seed}; replay: LEDGER_SEED={seed} pytest {HERE} -m '' -k {defect}")

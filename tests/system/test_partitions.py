@@ -1,4 +1,4 @@
-"""Partitions between real peers in network namespaces."""
+"""Tests for network partitions between real peers that run in separate network namespaces."""
 
 from __future__ import annotations
 

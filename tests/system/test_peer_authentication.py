@@ -1,4 +1,4 @@
-"""Real peers with TLS and a peer token, attacked by a client that has a certificate of the peers' CA."""
+"""Tests that a certificate from the peers' CA is not enough to impersonate a peer without the peer token."""
 
 from __future__ import annotations
 
@@ -50,7 +50,11 @@ def write_access(path: Path, *peer_tokens: str) -> None:
 
 
 class SecuredCluster(LocalCluster):
-    """Peers that require client certificates. ``mallory`` has one of the same CA, as 0.2.0 documented."""
+    """A cluster whose peers require client certificates.
+
+    The attacker ``mallory`` has a certificate from the same CA as the peers, a setup that release 0.2.0
+    documented.
+    """
 
     def __init__(self, directory: Path, count: int) -> None:
         super().__init__(directory, free_ports(count), sql=False)
@@ -89,7 +93,7 @@ class SecuredCluster(LocalCluster):
             until(lambda peer=peer: len(self.info(peer).members) == len(self.peers), "all are members")
 
     def hello(self, peer: PeerProcess, name: str = "mallory") -> grpc.StatusCode:
-        """Return the status of a call of the peer port without the token."""
+        """Call the peer-to-peer port of `peer` without the peer token, and return the status of the call."""
         with self.dial(peer.peer_address, name) as channel:
             return channel.unary_unary("/raftcore.Peer/Hello").future(b"{}", timeout=30).code()
 

@@ -1,4 +1,4 @@
-"""Tests that a peer that missed a log compaction gets a snapshot, and its SQL process catches up."""
+"""Tests that a peer that is too far behind the log gets a snapshot, and that its SQL process catches up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Quotas, request IDs and late schedules through an upgrade from the last release and a failover."""
+"""Tests quotas, request IDs and overdue schedules across an upgrade from the last release and a failover."""
 
 from __future__ import annotations
 

@@ -165,7 +165,10 @@ def _refused(
 
 
 def test_every_peer_authorizes_calls_by_token_role_and_namespace(secured: Secured) -> None:
-    """A follower authorizes the caller itself, then forwards the call with the peer token."""
+    """Every peer checks the role and the namespaces of the caller's token.
+
+    A follower checks them itself before it forwards the call to the leader with the peer token.
+    """
     path = "/z4.Collection/CreateTask"
     for peer in range(3):
         answer = pb.CreateTaskResponse.FromString(secured.call(peer, path, _create("mail_out"), MAILER))
@@ -180,7 +183,10 @@ def test_every_peer_authorizes_calls_by_token_role_and_namespace(secured: Secure
 
 
 def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> None:
-    """Each change logs one event for the user, never a peer, via leader or follower, gRPC or JSON."""
+    """Each change produces exactly one audit event, which names the user and not a forwarding peer.
+
+    This applies to requests to the leader and to a follower, over both gRPC and JSON.
+    """
     collection, expected = "/z4.Collection/", Counter[tuple[object, ...]]()
     for peer in range(3):
         namespace = f"mail_audit{peer}"
@@ -229,7 +235,10 @@ def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> 
 
 
 def test_every_peer_authorizes_streams_by_namespace(secured: Secured) -> None:
-    """A follower that forwards a stream reports permission errors itself."""
+    """Every peer rejects a stream on a namespace that the caller may not access.
+
+    A follower reports the permission error itself, although it would forward the stream to the leader.
+    """
     inner = pb.StreamTasksRequest(namespace="other").SerializeToString() + b"\x7a\x01\xff"
     consume = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["other"]))
     forbidden = [
@@ -261,7 +270,10 @@ def test_every_peer_authorizes_streams_by_namespace(secured: Secured) -> None:
 
 
 def test_open_streams_close_when_permissions_are_revoked(secured: Secured) -> None:
-    """This includes streams of users without namespace restrictions, and forwarded streams."""
+    """Revoking a user's permissions closes the streams that the user has open.
+
+    This includes streams of users without namespace restrictions, and streams that a follower forwards.
+    """
     start = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["leaving"]), credit=9)
     opened: list[tuple[str, bytes]] = [
         ("/z4.Queue/Consume", start.SerializeToString()),
@@ -371,7 +383,10 @@ def test_sql_requires_tls_except_from_loopback_by_default(tmp_path: Path, requir
 
 
 def test_metrics_port_listens_only_on_localhost(secured: Secured) -> None:
-    """The address 127.0.0.2 stands in for an external address of this machine."""
+    """The metrics port accepts connections only on localhost.
+
+    The test uses 127.0.0.2 in place of an external address of this machine.
+    """
     ports = secured.peers[0].ports
     with socket.create_connection(("127.0.0.2", ports.service), timeout=60):
         pass

@@ -1,6 +1,7 @@
 """Tests with real file systems that fill up.
 
-A peer with low disk space reports it and gives up leadership. Creates are rejected until space is reclaimed.
+A peer with low disk space reports the problem and gives up leadership. Requests to create tasks are rejected
+until space is reclaimed.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[SmallClu
 
 
 def refusals(peer: FaultyPeer) -> dict[str, tuple[int, str, str]]:
-    """Call each create method on `peer`, and return its (code, reason, message). Code 0 is success."""
+    """Try to create a task on `peer` with each API method, and return the outcome of each call.
+
+    An outcome is a (code, reason, message) tuple, in which code 0 means success.
+    """
     found: dict[str, tuple[int, str, str]] = {}
     one = pb.CreateTaskRequest(namespace="refused", tts_seconds=3600)
     many = pb.CreateTasksRequest(tasks=[one, one])

@@ -1,4 +1,8 @@
-"""The files of real peers: damage is reported, repaired and never passed on, and deleted data is erased."""
+"""Tests for the state files of real peers.
+
+Damage must be reported and repaired, and must never be copied to another peer. Deleted data must be erased
+from the files.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ def payload_bytes(peer: FaultyPeer, namespace: str) -> object:
 
 
 def fill(cluster: FaultyCluster) -> None:
-    """Write enough data that a child process verifies it."""
+    """Write so many tasks and keys that a peer uses a child process to verify the resulting files."""
     random = Random(1)
     with Client([peer.service_address for peer in cluster.members], timeout_s=60) as client:
         client.create_many(NewTask("bulk", payload=random.randbytes(2000)) for _ in range(400))
@@ -226,7 +230,10 @@ def files_with(secret: bytes, directory: Path) -> list[Path]:
 
 @pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_removed_payload_is_erased_from_all_files_of_an_idle_cluster(tmp_path: Path, count: int) -> None:
-    """The payloads are random, so compression does not hide them."""
+    """The payload of a removed task disappears from all files, even if the cluster is idle.
+
+    The test uses random payloads, so that compression cannot hide them from its search of the files.
+    """
     removed, retained = Random(1).randbytes(300), Random(2).randbytes(300)
     with FaultyCluster(tmp_path, count, sql=True) as cluster:
         cluster.form()

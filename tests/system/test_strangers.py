@@ -41,7 +41,10 @@ PACKED = gzip.compress(bytes(16 << 20))
 
 
 def calls(turn: int, headers: bytes, body: bytes) -> bytes:
-    """Return the HTTP/2 frames for a connection's batch number `turn` of unary requests."""
+    """Return the HTTP/2 frames for one batch of `REQUESTS` unary calls.
+
+    `turn` is the number of batches that were already sent on the connection, and determines the stream IDs.
+    """
     numbers = range(2 * REQUESTS * turn + 1, 2 * REQUESTS * (turn + 1), 2)
     return b"".join(
         frame(HEADERS, END_HEADERS, one, headers) + frame(DATA, END_STREAM, one, body) for one in numbers
@@ -49,7 +52,11 @@ def calls(turn: int, headers: bytes, body: bytes) -> bytes:
 
 
 def questions(turn: int, path: bytes, asked: bytes) -> bytes:
-    """Return the frames that open authenticated streams (`turn` 0) or send `asked` repeatedly on them."""
+    """Return the HTTP/2 frames for batch number `turn` of a flood of stream messages.
+
+    Batch 0 opens authenticated streams to the method `path`. Every later batch sends many copies of the
+    message `asked` on each stream.
+    """
     numbers = range(1, 2 * STREAMS, 2)
     if not turn:
         headers = request(path, (b"authorization", b"Bearer " + TOKEN.encode()))

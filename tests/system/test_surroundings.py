@@ -79,7 +79,10 @@ def test_sighup_reloads_the_access_file_without_stopping_any_process(peer: PeerP
 def test_connections_to_peers_ignore_proxy_variables(
     peer: PeerProcess, monkeypatch: pytest.MonkeyPatch, variable: str
 ) -> None:
-    """This covers the client, z4t, and a peer that forwards a call."""
+    """Connections to a peer ignore the proxy settings in environment variables.
+
+    The test covers connections from the Python client, from z4t, and from a peer that forwards a call.
+    """
     monkeypatch.setenv(variable, "http://127.0.0.1:9")
     monkeypatch.setenv("Z4_TOKEN", FORMER)
 
@@ -96,7 +99,10 @@ def test_connections_to_peers_ignore_proxy_variables(
 
 @pytest.mark.long
 def test_sql_process_does_not_depend_on_the_temporary_directory(peer: PeerProcess) -> None:
-    """This holds even if the data directory's path exceeds the 108-byte limit for Unix socket names."""
+    """The SQL process works without the system's temporary directory.
+
+    This is true even if the path of the data directory exceeds the 108-byte limit for Unix socket names.
+    """
 
     def count() -> int | None:
         try:

@@ -77,7 +77,10 @@ def members(peer: PeerProcess) -> list[dict[str, object]]:
 
 
 def test_every_peer_lists_the_tasks_and_keys_shards(cluster: LocalCluster) -> None:
-    """The keys shard is created soon after startup, with the tasks shard's members and leader."""
+    """Every peer lists the tasks shard and the keys shard.
+
+    The keys shard is created soon after startup, and has the same members and leader as the tasks shard.
+    """
     peers = [peer.name for peer in cluster.peers]
 
     def shards(peer: PeerProcess) -> dict[str, dict[str, object]]:
@@ -187,7 +190,10 @@ def test_leadership_moves_on_request_without_losing_writes(cluster: LocalCluster
 
 
 def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
-    """With two voters, the learner takes over the drained peer's vote. Then all three vote again."""
+    """In a cluster with two voters and a learner, the learner becomes a voter when a voter is drained.
+
+    At the end of the test, all three peers are voters again.
+    """
     names = {peer.name for peer in cluster.peers}
 
     def told(*words: str) -> str:

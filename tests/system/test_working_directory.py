@@ -16,7 +16,7 @@ from z4sql.testing import TestCluster
 
 @pytest.fixture
 def imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Change to a directory of poisoned modules, and return the file that they create when imported."""
+    """Change to a directory of decoy modules, and return the path of a file that they create if imported."""
     marker = tmp_path / "imported"
     for module in ("z4sql", "raftcore", "structlog", "duckdb", "argparse", "json", "sitecustomize"):
         (tmp_path / f"{module}.py").write_text(f"open({str(marker)!r}, 'w')\nraise SystemExit(9)\n")
@@ -27,7 +27,10 @@ def imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_local_peer_and_its_sql_process_ignore_the_working_directory(imported: Path, tmp_path: Path) -> None:
-    """`z4 up` and `z4 demo` start their peers in the same way."""
+    """A locally started peer and its SQL process import nothing from the working directory.
+
+    The commands `z4 up` and `z4 demo` start their peers in the same way as this test.
+    """
     with LocalCluster(tmp_path / "cluster", free_ports(1)) as cluster:
         cluster.form()
     assert not imported.exists()
@@ -37,7 +40,10 @@ def test_local_peer_and_its_sql_process_ignore_the_working_directory(imported: P
 def test_testing_cluster_and_handler_processes_ignore_the_working_directory(
     imported: Path, tmp_path: Path
 ) -> None:
-    """A handler process still finds the modules next to the application's script."""
+    """The testing cluster and a worker's handler processes import nothing from the working directory.
+
+    A handler process can still import the modules that are next to the application's script.
+    """
     application = tmp_path / "application"
     application.mkdir()
     (application / "greeting.py").write_text("import argparse\nTEXT = b'hello'\n")

@@ -176,7 +176,10 @@ def test_non_json_content_type_is_rejected_to_prevent_csrf(port: int, content_ty
 
 
 def test_queue_header_must_be_ascii(port: int) -> None:
-    """The headers are forwarded to the leader as gRPC metadata, which allows only ASCII."""
+    """A queue header with non-ASCII characters is rejected.
+
+    These headers are forwarded to the leader as gRPC metadata, which allows only ASCII.
+    """
     assert ask(port, "/z4.Queue/Push", {}, {"queue": "plain"}).status == 200
     response = ask(port, "/z4.Queue/Push", {}, {"queue": "gr\xf6\xdfer"})
     assert (response.status, response.content["field"]) == (400, "queue")
@@ -201,7 +204,9 @@ def test_errors_use_field_names_of_legacy_request(
 
 
 def test_absolute_form_request_target_is_supported(port: int) -> None:
-    """See RFC 9112 §3.2.2. The host in the request target overrides the Host header."""
+    """A request may have a full URL as its target, whose host then overrides the Host header (RFC 9112
+    §3.2.2).
+    """
     assert ask(port, "http://localhost/livez").text == "ok\n"
     assert ask(port, "HTTP://localhost:1/z4.Queue/Push?x=1", {"queue": "json"}).status == 200
     assert ask(port, "http://elsewhere.example/v1/overview", headers={"host": "localhost"}).status == 421
@@ -348,7 +353,11 @@ def passes_container_probe(peer: PeerProcess) -> bool:
     sys.platform != "linux", reason="reads the processor time of another process as Linux has it"
 )
 def test_container_health_check_uses_under_one_percent_of_a_core(peer: PeerProcess) -> None:
-    """The test measures the CPU time of the probe and the peer, so machine load does not matter."""
+    """The container's health check uses less than one percent of a CPU core.
+
+    The test measures the CPU time of the probe and the peer, so the load on the machine does not affect the
+    result.
+    """
     interval = re.search(r"HEALTHCHECK --interval=(\d+)s", DOCKERFILE)
     assert interval and peer.pid
 
@@ -507,7 +516,10 @@ def test_create_with_expired_deadline_times_out_without_affecting_peer(peer: Pee
 
 @pytest.mark.long
 def test_floods_of_tiny_chunks_and_frames_do_not_block_other_clients(peer: PeerProcess) -> None:
-    """One-byte chunks and tiny HTTP/2 frames are cheap to send but expensive to process."""
+    """A client that floods the server with tiny pieces of data does not block other clients.
+
+    One-byte HTTP/1.1 chunks and tiny HTTP/2 frames are cheap to send but expensive to process.
+    """
     port = peer.ports.service
     chunked = b"POST /nope HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
     chunked += b"1\r\n \r\n" * 100_000

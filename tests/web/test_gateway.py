@@ -93,7 +93,10 @@ def calls() -> ASGIApp:
 
 @pytest.mark.parametrize("path", [PATH, "/v1/kv/key"])
 async def test_stalled_uploads_are_evicted_to_admit_others(path: str) -> None:
-    """Uploads to all endpoints share one memory limit."""
+    """When uploads reach their memory limit, stalled uploads are dropped to make space for new ones.
+
+    Uploads to all endpoints share that limit.
+    """
     calls = answering(BodyReader(max_total_bytes=400_000))
     stuck = [Client(calls, path) for _ in range(4)]
     for client in stuck:
@@ -138,7 +141,10 @@ async def test_request_parsing_stops_when_client_disconnects(
 async def test_large_requests_of_one_client_do_not_delay_others(
     calls: ASGIApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Large requests are scheduled fairly among callers, and small requests do not wait for them."""
+    """One client's large requests do not delay other clients.
+
+    Large requests are scheduled fairly among the clients, and small requests do not wait for large ones.
+    """
     read: list[str] = []
     free = threading.Event()
 

@@ -228,7 +228,11 @@ def test_change_request_accepts_only_one_kind_of_change() -> None:
 def test_number_of_values_in_request_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A few kilobytes of gzip can expand to millions of values."""
+    """A JSON request with too many values is rejected.
+
+    A limit on the upload size is not enough, because a few kilobytes of gzip can expand to millions of
+    values.
+    """
     monkeypatch.setattr(json_messages, "MAX_VALUES", 100_000)
     read_values = 0
 
@@ -252,7 +256,10 @@ def test_number_of_values_in_request_is_bounded(
 
 
 def test_parsing_can_be_aborted_before_any_value() -> None:
-    """The callback also lets other threads run between values."""
+    """The JSON parser calls a callback before each value, and stops if the callback raises an exception.
+
+    The server also uses this callback to let other threads run.
+    """
     read_values = 0
 
     def leave() -> None:

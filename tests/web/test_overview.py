@@ -94,7 +94,10 @@ def test_overdue_count_includes_grouped_and_prioritized_tasks(tmp_path: Path) ->
 async def test_overview_is_incomplete_until_charts_are_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a page opened as the first tasks arrive would report no deliveries and no problems."""
+    """The overview is marked as incomplete until the data for its charts has been loaded.
+
+    Otherwise a page that is opened just as the first tasks arrive would show no deliveries and no problems.
+    """
 
     class Sql:
         ready = asyncio.Event()
@@ -144,7 +147,7 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
 
 @pytest.mark.long
 def test_blocked_group_raises_alert() -> None:
-    """A failing task blocks the rest of its group, even though a consumer has spare capacity."""
+    """The overview shows an alert if a failing task blocks its group while a consumer has spare capacity."""
     with TestCluster() as cluster:
 
         def list_alerts() -> list[str]:

@@ -99,7 +99,10 @@ def test_result_is_cached_per_user_within_max_age(port: int) -> None:
 
 
 def test_concurrent_identical_queries_run_once(port: int) -> None:
-    """The test sends more queries than are allowed to run concurrently."""
+    """Identical queries that arrive concurrently are executed only once.
+
+    The test sends more of them than the server is allowed to run concurrently.
+    """
     query = {"query": "SELECT UUID(), SLEEP(1)", "max_age_ms": 30_000}
     with ThreadPoolExecutor(100) as many:
         responses = list(many.map(lambda _: ask(port, "/v1/sql", query, as_user(READER)), range(100)))
@@ -157,7 +160,10 @@ def test_query_appears_in_processlist_and_can_be_killed(port: int) -> None:
 
 
 def test_user_cannot_take_all_query_slots(port: int) -> None:
-    """A user can hold 48 of the 64 slots. The queries of a client that disconnects free theirs."""
+    """One user can occupy at most 48 of the 64 slots for concurrent queries.
+
+    When a client disconnects, the slots of its queries are freed.
+    """
     headers = {"content-type": "application/json", **as_user(PARTIAL)}
     with ExitStack() as stack:
         connections = [stack.enter_context(closing(HTTPConnection("127.0.0.1", port))) for _ in range(64)]

@@ -1,4 +1,4 @@
-"""Tests that an expired certificate is reported by both its verifier and its presenter."""
+"""Tests that both sides of a TLS connection report it when one side's certificate has expired."""
 
 from __future__ import annotations
 

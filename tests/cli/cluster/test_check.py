@@ -91,7 +91,10 @@ def test_check_does_not_retry_an_internal_error(
 
 
 def test_check_does_not_wait_for_a_peer_that_lost_its_membership(capsys: pytest.CaptureFixture[str]) -> None:
-    """For example, its data was moved away and it has not been added to the cluster again."""
+    """`z4t check` immediately reports a listed peer that no longer considers itself a member.
+
+    This happens if the peer's data was moved away and the peer has not been added to the cluster again.
+    """
     lost = pb.ClusterInfo(server_id="peer2", not_member_reason="waiting to be added to a cluster")
     with answering({"GetClusterInfo": lost.SerializeToString()}) as emptied:
         there = pb.ClusterInfo(server_id="peer1", cluster_id="ours")

@@ -170,7 +170,10 @@ def test_commands_fail_fast_and_name_the_unreachable_member_when_there_is_no_lea
 
 
 def test_error_names_the_shard_without_a_leader(silent: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """A stub plays the only reachable peer of a cluster whose tasks shard does have a leader."""
+    """If only one shard has no leader, the error message names that shard.
+
+    A stub server acts as the only reachable peer, and reports that the tasks shard does have a leader.
+    """
     info = pb.ClusterInfo(server_id="one", leader_id="one", leader_address="one:6356")
     handler = grpc.unary_unary_rpc_method_handler(lambda _request, _context: info.SerializeToString())
     with ThreadPoolExecutor(2) as threads:
@@ -194,7 +197,7 @@ def test_error_names_the_shard_without_a_leader(silent: str, capsys: pytest.Capt
 def test_quorum_error_names_the_member_that_lost_its_data(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """Two stub servers return the cluster information of the two peers."""
+    """If quorum is lost because a member has lost its data, the error message names that member."""
     survivor, emptied = (
         pb.ClusterInfo(server_id="one"),
         pb.ClusterInfo(server_id="two", not_member_reason="it waits"),
@@ -245,7 +248,10 @@ def test_peer_without_a_cluster_reports_that_it_is_waiting_to_be_added(
 
 
 def test_members_fails_when_a_new_peer_knows_no_members_yet(capsys: pytest.CaptureFixture[str]) -> None:
-    """The peer has just joined, and there is no leader to send it the membership."""
+    """Listing the members fails if the peer does not know the membership yet.
+
+    The peer has just joined, and there is no leader to send it the membership.
+    """
     with answering({"GetClusterInfo": pb.ClusterInfo(server_id="peer4").SerializeToString()}) as address:
         assert z4t.main(["-t", address, "member", "list"]) == 4
     message = capsys.readouterr()
@@ -254,7 +260,10 @@ def test_members_fails_when_a_new_peer_knows_no_members_yet(capsys: pytest.Captu
 
 
 def test_shards_fails_when_the_peer_has_no_shard_information(capsys: pytest.CaptureFixture[str]) -> None:
-    """During an upgrade, the response may come from a peer that runs the previous release."""
+    """Listing the shards fails if the peer's response has no information about shards.
+
+    During an upgrade, such a response can come from a peer that runs the previous release.
+    """
     needs_leader = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
     with answering({"GetClusterInfo": needs_leader}) as address:
         assert z4t.main(["-t", address, "shard", "list"]) == 4

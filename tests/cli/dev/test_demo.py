@@ -17,7 +17,10 @@ from z4sql.testing.ports import free_ports
 
 @pytest.mark.long
 def test_demo_creates_and_delivers_tasks_on_an_existing_cluster() -> None:
-    """This is how the demo runs in containers, where it may start before the peers."""
+    """``z4 demo`` creates and consumes tasks on a cluster that it did not start itself.
+
+    The demo runs this way in containers, where it may start before the peers.
+    """
     with TestCluster() as cluster:
         command = [sys.executable, "-m", "z4sql.cli.z4", "demo", "-t", cluster.address]
         demo = subprocess.Popen(command)

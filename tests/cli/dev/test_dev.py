@@ -21,7 +21,11 @@ COMMAND = [sys.executable, "-m", "z4sql.cli.z4", "dev"]
 
 @contextmanager
 def _run_dev(*arguments: str, stop: signal.Signals = signal.SIGINT) -> Iterator[dict[str, str]]:
-    """Yield the lines of the banner by their first word. The usual service and peer ports are taken."""
+    """Run ``z4 dev`` while its default ports are in use, and yield the lines of its startup banner.
+
+    The result maps the first word of each line to the rest. On exit, the process is stopped with the signal
+    ``stop``.
+    """
     with ExitStack() as stack:
         for port in (6355, 6356):
             with suppress(OSError):

@@ -18,7 +18,10 @@ pytestmark = pytest.mark.fast
 async def test_each_round_creates_a_new_destination_to_reload_credentials(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An object store client keeps its initial credentials, so each round needs a new client."""
+    """Each periodic archiving run creates a new client for the object store.
+
+    A client keeps the credentials that it was created with, so reusing it would ignore renewed credentials.
+    """
     created: list[archive.Destination] = []
 
     async def round_of(_options: Namespace, archiver: archive.Archiver, stopping: Event) -> int:

@@ -41,7 +41,7 @@ RESPONSES = {
 
 
 class Server(ThreadingHTTPServer):
-    """Sends the response that the last segment of the path names, and records the requests."""
+    """A test HTTP server that records its requests. The last segment of the path selects the response."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)

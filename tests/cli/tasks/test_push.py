@@ -33,7 +33,10 @@ RESPONSES = {
 
 
 class Hooks(ThreadingHTTPServer):
-    """A webhook server that returns the response named in each request, but ``later`` only 3 times."""
+    """A test webhook server that returns the response that each request asks for.
+
+    It returns the response ``later``, which postpones the task, at most three times.
+    """
 
     def __init__(self, port: int, *secrets: str) -> None:
         self.secrets = secrets

@@ -119,7 +119,7 @@ def test_keywords_match_mysql() -> None:
 
 
 def test_column_lengths_match_mysql() -> None:
-    """Character length, byte length, precision, scale and fractional digits match MySQL 9.7."""
+    """The length, precision and scale that z4 reports for each column match those of MySQL 9.7."""
     outcome = {
         (row["TABLE_NAME"], row["COLUMN_NAME"]): (
             *(row["CHARACTER_MAXIMUM_LENGTH"], row["CHARACTER_OCTET_LENGTH"]),

@@ -100,7 +100,7 @@ def test_mysql_client_prints_results_in_every_format(peer: MatrixPeer) -> None:
 
 
 def test_mysql_client_works_interactively(peer: MatrixPeer) -> None:
-    """Covers status, table and column completion, switching databases and reconnecting."""
+    """In MySQL's interactive client, the status command, name completion, USE and reconnecting all work."""
     with Terminal(_command("mysql", peer, "z4")) as terminal:
         terminal.wait_for("mysql> ")
         terminal.say("\\s\n", "Server version:\t\t9.7.4-z4", "Current database:\tz4", "Cipher in use is")

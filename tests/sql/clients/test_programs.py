@@ -42,9 +42,10 @@ def _odbc() -> str | None:
 
 
 def _program(name: str, *requested: str) -> Callable[[], str | None]:
-    """Return a check that runs ``name`` with the arguments ``requested`` to detect its MySQL library.
+    """Return a function that checks whether the program ``name`` and its MySQL library are installed.
 
-    The check returns None if the command succeeds, and a skip reason otherwise.
+    The function runs the program with the arguments ``requested``. It returns None if the program succeeds,
+    and otherwise the reason for skipping the test.
     """
 
     def missing() -> str | None:
@@ -57,7 +58,10 @@ def _program(name: str, *requested: str) -> Callable[[], str | None]:
 
 
 def _python(module: str) -> Callable[[], str | None]:
-    """Return a check that imports ``module``, which may be installed but lack a shared library."""
+    """Return a function that checks whether the Python driver ``module`` can be imported.
+
+    An installed driver can fail to import if a shared library is missing.
+    """
     return _program(sys.executable, "-c", f"import {module}")
 
 
@@ -69,10 +73,10 @@ def _file(program: str, file: Path) -> Callable[[], str | None]:
 
 @dataclass(frozen=True)
 class Driver:
-    """A driver's test program and a check for whether the driver is installed.
+    """A MySQL driver's test program, with a function that checks whether the driver is installed.
 
-    Of the ``modes``, tls and sha2 log in with caching_sha2_password, and native logs in with
-    mysql_native_password.
+    ``modes`` lists the ways to log in. The modes tls and sha2 use caching_sha2_password, and the mode native
+    uses mysql_native_password.
     """
 
     command: tuple[str, ...]
@@ -217,7 +221,10 @@ def test_a_driver_browses_queries_and_survives_errors(
 
 
 def _check_metadata(output: Said) -> None:
-    """Check `DatabaseMetaData` as DBeaver reads it. The type numbers are from `java.sql.Types`."""
+    """Check the JDBC `DatabaseMetaData` values that DBeaver reads.
+
+    The expected type numbers are the constants of `java.sql.Types`.
+    """
     assert set(output["primary_key"]) == {"namespace", "id"}
     assert {"PRIMARY", "deliver"} <= set(output["indexes"])
     assert {"VARCHAR", "TIMESTAMP", "LONGBLOB", "BIGINT"} <= set(output["types"])

@@ -104,7 +104,11 @@ def test_the_command_line_changes_database_and_reconnects(peer: MatrixPeer) -> N
 
 
 def test_the_command_line_completes_tables_and_columns(peer: MatrixPeer) -> None:
-    """Without -A, the client lists all tables and sends one COM_FIELD_LIST for each."""
+    """The command-line client can complete table and column names.
+
+    Unless it is started with -A, the client loads the names by listing all tables and sending COM_FIELD_LIST
+    for each.
+    """
     with Terminal([_tool("mariadb", "mysql"), *_address(peer), "z4"]) as terminal:
         terminal.wait_for("[z4]> ")
         terminal.say("SELECT deliver_a\t", "deliver_at")
@@ -273,7 +277,10 @@ SELECT encode(payload, 'hex'), metadata->>'user_id' FROM z4.tasks
 
 
 def test_postgresql_reads_tasks_as_foreign_tables(peer: MatrixPeer) -> None:
-    """Uses mysql_fdw in a temporary PostgreSQL server that listens only on a Unix socket."""
+    """PostgreSQL can query z4's tasks as foreign tables through mysql_fdw.
+
+    The test starts a temporary PostgreSQL server that listens only on a Unix socket.
+    """
     if not (POSTGRES / "lib" / "mysql_fdw.so").exists():
         pytest.skip("PostgreSQL has no mysql_fdw: run tests/sql/clients/install")
     # PostgreSQL does not run as root, and a socket path is limited to about 100 characters.

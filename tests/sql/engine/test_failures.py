@@ -66,7 +66,10 @@ def test_memory_limit_is_reported_before_and_after_the_first_batch() -> None:
 
 
 def test_sorting_by_a_column_that_is_always_null_changes_nothing() -> None:
-    """Connector/J sorts the columns of a table by a schema that is NULL."""
+    """A query may sort by a column that is always NULL.
+
+    MySQL's JDBC driver does this: it sorts the columns of a table by their schema name, which is NULL.
+    """
     assert (
         run(Engine(), "select range, null as nothing from range(3) order by null::varchar, null, range") == 3
     )
@@ -80,7 +83,10 @@ class _OtherNumbers(TaskSource):
 
 
 def test_batch_with_mismatched_type_is_rejected(tmp_path: Path) -> None:
-    """Without the check, the engine would return wrong rows, or crash the process on a text column."""
+    """The engine rejects a batch of rows whose column types differ from the declared schema.
+
+    Without this check, the engine would return wrong rows, or crash the process on a text column.
+    """
     engine, store = Engine(), Store.open(tmp_path / "store", wal=False)
     relation = ScannedRelation(_OtherNumbers(store), ScanRequest((), ("lateness_ms",)), [])
     with pytest.raises(SqlError):

@@ -110,7 +110,11 @@ async def test_cached_plan_respects_time_zone_and_current_time(machine: TaskMach
 
 
 async def test_order_by_id_stays_correct_when_a_task_is_rescheduled(machine: TaskMachine) -> None:
-    """Whether a scan returns ID order depends on rescheduled tasks, so both plans are cached."""
+    """A cached query that sorts by delivery time and ID stays correct after a task is rescheduled.
+
+    A scan returns tasks in that order only as long as none has been rescheduled, so the cache has a plan for
+    each case.
+    """
     from tests.tasks.task_log import TaskLog
     from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
     from z4sql.tasks.lifecycle import ChangeKind, TaskChange
@@ -179,7 +183,11 @@ def test_needle_matches_the_value_of_one_metadata_member(
 
 
 def test_dashboard_queries_are_lowered_to_optimized_forms() -> None:
-    """Lowering and simplification must use the same forms, or dashboards get slow (but stay correct)."""
+    """Typical dashboard queries, such as counts per hour, are translated to their optimized form.
+
+    The optimization applies only if the translation produces the exact expressions that the simplifier looks
+    for. Otherwise the queries would still be correct, but slow.
+    """
     context = StatementContext(NOW_US)
     for minute, unit in (("00", QUARTER_HOUR), ("%i", MINUTE)):
         hour = f"SELECT DATE_FORMAT(deliver_at, '%Y-%m-%d %H:{minute}') h, COUNT(*) FROM tasks WHERE {RANGE}"

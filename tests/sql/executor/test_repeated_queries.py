@@ -1,4 +1,4 @@
-"""Tests that a cached query shape with new values returns the same result as a newly planned query."""
+"""Tests that reusing a cached plan with new literal values gives the same result as planning from scratch."""
 
 from __future__ import annotations
 

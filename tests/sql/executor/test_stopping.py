@@ -30,11 +30,14 @@ T = TypeVar("T")
 LONG = "SELECT 1 AS n WHERE 'x' <> '" + "y" * 5_000 + "'"
 BOTH = " AND ".join(f"{one}.namespace = 'n' AND {one}.deliver_at >= '2022-04-16'" for one in "ab")
 WITHIN_S = 10
-"""The time in which a statement must return, in seconds. A stage is blocked three times as long."""
+"""The time, in seconds, within which a stopped statement must return.
+
+The tests block the statement's execution for three times as long.
+"""
 
 
 class Stage:
-    """Blocks one stage of every statement until ``let_go`` is set."""
+    """A hook that blocks every statement at one stage of its execution until the event ``let_go`` is set."""
 
     def __init__(self) -> None:
         self.reached = threading.Event()
@@ -142,7 +145,10 @@ async def test_slow_constant_evaluation_stops_when_the_query_times_out(
 async def test_nested_functions_do_not_grow_exponentially(
     served: tuple[QueryService, DirectCopy], nested: str
 ) -> None:
-    """If each use of an argument copied it, at every nesting level, the engine would never finish."""
+    """The work for nested function calls does not grow exponentially with the nesting depth.
+
+    If a function copied its argument for each use, at every level of nesting, the engine would never finish.
+    """
     expression = "name"
     for _ in range(30):
         expression = nested.format(expression)
@@ -152,7 +158,10 @@ async def test_nested_functions_do_not_grow_exponentially(
 async def test_query_releases_its_slot_when_no_thread_can_start(
     served: tuple[QueryService, DirectCopy],
 ) -> None:
-    """A process at its memory limit cannot start threads. Such a query must not hold any resources."""
+    """A query that cannot start its thread releases its slot among the concurrently running queries.
+
+    This happens when the process is at its memory limit.
+    """
     service, copy = served
     service.close()
     for _ in range(QuerySettings().max_concurrency + 1):
@@ -165,7 +174,11 @@ async def test_query_releases_its_slot_when_no_thread_can_start(
 
 @pytest.mark.long
 def test_engine_releases_memory_after_a_query() -> None:
-    """Otherwise, over a gigabyte of retained memory would permanently count against the process limit."""
+    """The engine returns its memory to the operating system after a query.
+
+    Otherwise over a gigabyte of unused memory would permanently count against the memory limit of the
+    process.
+    """
     program = """
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Tests that long lists and nested conversions either succeed or fail with the name of the limit."""
+"""Tests that very long lists and deeply nested conversions either work or report which limit they exceed."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def test_oversized_list_error_names_the_limit(front: Front) -> None:
 
 
 async def test_conversions_between_zones_may_be_nested(front: Front) -> None:
-    """Each CONVERT_TZ in the chain converts from one time zone to the next."""
+    """CONVERT_TZ calls can be nested, with each call converting from one time zone to the next."""
     sql, expected = "deliver_at", datetime(2022, 4, 16, 0, 0)
     for link in range(CHAIN):
         here, there = (ZONES[(link + step) % len(ZONES)] for step in (0, 1))

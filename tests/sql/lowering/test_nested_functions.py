@@ -1,4 +1,7 @@
-"""Tests that each argument is evaluated once, so the lowered SQL grows linearly with nesting depth."""
+"""Tests that the SQL generated for the engine evaluates each function argument only once.
+
+As a result, the size of that SQL grows linearly with the nesting depth.
+"""
 
 from __future__ import annotations
 

@@ -41,7 +41,10 @@ MYSQL = [
 
 
 def test_syntax_error_positions_match_mysql() -> None:
-    """`syntax_errors.jsonl` has malformed and non-MySQL statements with MySQL 9.7's error positions."""
+    """The parser reports syntax errors at the same positions as MySQL 9.7.
+
+    `syntax_errors.jsonl` holds the invalid statements with the positions that MySQL reported.
+    """
     lines = (Path(__file__).parent / "syntax_errors.jsonl").read_text().splitlines()
     wrong = []
     for sql, near in map(json.loads, lines):
@@ -126,7 +129,7 @@ def test_sql_mode_controls_pipes_and_double_quotes() -> None:
     ],
 )
 def test_column_names_match_the_query_text(written: str, header: str) -> None:
-    """The expected names were recorded from MySQL 9.7."""
+    """Result columns are named after their text in the query, exactly as in MySQL 9.7."""
     query = parse(f"SELECT 0, {written} FROM namespaces n")
     assert isinstance(query, exp.Select)
     assert column_header(query, 1) == header

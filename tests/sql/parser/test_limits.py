@@ -64,7 +64,10 @@ async def test_too_deep_nesting_is_an_error(sql: str) -> None:
 
 @pytest.mark.parametrize("opening", ["DATE(", "CHAR(", "(BINARY ", "(SELECT 1 LIMIT ", "t JOIN (", "x IN ("])
 def test_nested_input_parses_without_backtracking(opening: str) -> None:
-    """A parser that backtracked over alternatives would take exponential time on nested input."""
+    """Deeply nested input is parsed quickly.
+
+    A parser that backtracked over alternatives would take exponential time on such input.
+    """
     started = time.process_time()
     for sql in (
         f"SELECT {opening * 60}",
@@ -163,7 +166,7 @@ async def test_oversized_statement_is_rejected() -> None:
 
 
 async def test_mutated_statements_raise_only_sql_errors() -> None:
-    """Randomly mutates known statements. No exception other than `SqlError` may be raised."""
+    """Parsing a randomly mutated statement raises no exception other than `SqlError`."""
     chance = random.Random(7)
     pieces = [
         "'",

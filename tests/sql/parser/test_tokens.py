@@ -83,7 +83,10 @@ HOSTILE = [
 
 @pytest.mark.parametrize("read", [read_statement])
 def test_pathological_input_is_tokenized_in_linear_time(read: Callable[[str], object]) -> None:
-    """A backtracking regular expression once took two minutes on some of these inputs."""
+    """The tokenizer takes linear time on input that is designed to cause backtracking.
+
+    An earlier regular expression took two minutes on some of these inputs.
+    """
     started = time.process_time()
     for text in HOSTILE:
         with suppress(SqlError):

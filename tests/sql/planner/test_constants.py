@@ -48,7 +48,10 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 
 @cache
 def clocks() -> st.SearchStrategy[datetime]:
-    """Return a strategy for local times near the tasks in every zone, often exactly at a task's time."""
+    """Return a Hypothesis strategy for local times that are near the tasks' due times in any time zone.
+
+    Many of the generated times are exactly equal to a task's due time.
+    """
     return st.builds(
         lambda minutes, micros: (
             datetime.fromisoformat(NIGHT) + timedelta(minutes=30 * minutes, microseconds=micros)

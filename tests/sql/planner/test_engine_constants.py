@@ -1,4 +1,7 @@
-"""Tests that the planner folds constants to the engine's values. Otherwise a range would miss rows."""
+"""Tests that the planner evaluates constant expressions to the same values as the engine.
+
+If the values differed, the range that the planner chooses to scan could miss matching rows.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests that a function of constants bounds a scan like its value, unless the value is uncertain."""
+"""Tests that comparing a column with a function of constants narrows a scan just as a literal would.
+
+The scan is not narrowed if the planner cannot be sure of the function's value.
+"""
 
 from __future__ import annotations
 

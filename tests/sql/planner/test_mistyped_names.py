@@ -1,4 +1,4 @@
-"""Tests that a mistyped name is reported as unknown (1054) before any missing bound (1104)."""
+"""Tests that a query with a mistyped name gets "unknown column" (1054), not "unbounded query" (1104)."""
 
 from __future__ import annotations
 

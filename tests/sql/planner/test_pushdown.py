@@ -1,4 +1,7 @@
-"""Tests for scan pushdowns: metadata prefilters (needles), key order and key-only aggregates."""
+"""Tests for the work that the planner moves into the scan.
+
+This includes prefiltering by metadata, returning rows in key order, and computing aggregates from keys alone.
+"""
 
 from __future__ import annotations
 

@@ -224,7 +224,7 @@ def test_equal_columns_share_their_bounds() -> None:
 
 
 MINUTES = 300_000_000
-"""The precision of ranges that the planner finds by search: five minutes, in microseconds."""
+"""The tolerance for time ranges that the planner can only approximate: five minutes, in microseconds."""
 
 
 @pytest.mark.parametrize(
@@ -415,6 +415,9 @@ def test_long_in_list_is_bounded_by_its_minimum_and_maximum() -> None:
     ["2022-04-16", "^2022-04-16|17", "^(2022-04-16)", "^2*", "^2?022", "^2022-04-16*", "(?i)^2022", "^"],
 )
 def test_regexp_without_a_fixed_prefix_is_not_a_bound(pattern: str) -> None:
-    """If digits are optional or have alternatives, only the prefix before them is known."""
+    """A REGEXP on the delivery time does not narrow the scan unless its matches share a fixed prefix.
+
+    The fixed prefix ends at the first digit that is optional or has alternatives.
+    """
     with pytest.raises(Unbounded):
         ranges(f"{SELECT} deliver_at REGEXP '{pattern}'")

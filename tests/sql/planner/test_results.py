@@ -128,7 +128,9 @@ def atoms(alias: str) -> st.SearchStrategy[str]:
 
 @cache
 def oddly_bounding(alias: str) -> st.SearchStrategy[str]:
-    """Return a strategy for bounds written in unusual forms."""
+    """Return a Hypothesis strategy for unusually written conditions that restrict the scan of table
+    ``alias``.
+    """
     forms = st.sampled_from(
         [
             "'{name}' = {x}.namespace",

@@ -30,7 +30,7 @@ MINUTES = (-1500, -61, -60, -1, 0, 1, 59, 60, 61, 119, 120, 121, 150, 180, 1440,
 
 @dataclass(frozen=True)
 class Row:
-    """A task. All fields are None for the missing side of an outer join."""
+    """A task row for the reference evaluator. For the missing side of an outer join, all fields are None."""
 
     namespace: str | None
     at_us: int | None
@@ -286,7 +286,11 @@ def test_range_scan_matches_a_full_scan(
 def test_join_over_ranges_matches_a_join_over_all_rows(
     on: Predicate, where: Predicate, join: str, outside: bool
 ) -> None:
-    """``t`` is joined with a table that needs no bounds. The predicates refer only to ``t``."""
+    """Scanning only the planned ranges of `tasks` gives the same join result as scanning all rows.
+
+    The tasks are joined with a small table that is always read in full. The conditions refer only to the
+    tasks.
+    """
     order = f"namespaces s {join} tasks t" if outside else f"tasks t {join} namespaces s"
     plans = plan_of(f"SELECT * FROM {order} ON {_qualified(on.sql)} WHERE {_qualified(where.sql)}", ZONES[0])
     if plans is None:

@@ -46,7 +46,10 @@ Answer = list[Row] | str
 
 
 class CorpusCatalog:
-    """A catalog with one table that matches the MySQL one: its times are DATETIMEs without a zone."""
+    """A catalog with one table, which is defined like the table in MySQL that results are compared with.
+
+    Its time columns are DATETIME values without a time zone.
+    """
 
     def databases(self) -> list[str]:
         return ["z4"]
@@ -77,7 +80,10 @@ def corpus_rows(rows: Sequence[dict[str, Any]]) -> pa.Table:
 
 
 def printed_rows(engine: Engine, table: pa.Table, lowered: Lowered) -> list[Row]:
-    """Run a lowered query with ``table`` as every source, and return the rows as text."""
+    """Run a query that has been translated for the engine, and return its rows as text.
+
+    Every table that the query ``lowered`` reads is replaced with the Arrow table ``table``.
+    """
     sources = {name: table.select(use.columns or ("namespace",)) for name, use in lowered.sources.items()}
     running = engine.run(lowered.sql, sources)
     rows: list[Row] = []
@@ -94,7 +100,7 @@ def printed_rows(engine: Engine, table: pa.Table, lowered: Lowered) -> list[Row]
 
 
 class Z4Runner:
-    """Runs queries over corpus rows with z4's lowering and engine."""
+    """A runner that executes queries on the generated test rows with z4's SQL engine."""
 
     def __init__(self, rows: Sequence[dict[str, Any]], zone: tzinfo = UTC) -> None:
         self._table: pa.Table = corpus_rows(list(rows))
@@ -110,7 +116,10 @@ class Z4Runner:
         return tuple(column.type.kind for column in self.headers)
 
     def answer(self, sql: str) -> Answer:
-        """Run ``sql`` and return its rows or "error". Sets ``error``, ``headers`` and ``warnings``."""
+        """Run ``sql`` and return its rows, or the string "error" if it fails.
+
+        The details are stored in the attributes ``error``, ``headers`` and ``warnings``.
+        """
         self.error, self.headers, self.warnings = None, (), Warnings()
         try:
             with collect_warnings(self.warnings):
@@ -129,7 +138,7 @@ class Z4Runner:
 
 
 class MySqlRunner:
-    """Runs queries in MySQL over a table that is filled with corpus rows."""
+    """A runner that executes queries in MySQL, on a table that holds the generated test rows."""
 
     def __init__(self, server: ReferenceServer, rows: Sequence[dict[str, Any]]) -> None:
         self._connection = server.connect()

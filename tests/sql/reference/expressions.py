@@ -141,9 +141,11 @@ def wider_conditions(numbers: Sql, texts: Sql) -> Sql:
 
 
 def doubles(numbers: Sql) -> Sql:
-    """Return a strategy for numbers whose last digits depend on the math library.
+    """Return a Hypothesis strategy for floating-point expressions whose last digits depend on the math
+    library.
 
-    Do not pass them to functions that convert them to text.
+    Do not pass these expressions to SQL functions that convert them to text, because z4 and MySQL could then
+    differ.
     """
     return st.one_of(
         call(
@@ -407,7 +409,9 @@ def words(depth: int) -> Words:
 
 
 def bounds(alias: str = "") -> Sql:
-    """Return a strategy for the namespace and time range predicate that the planner requires."""
+    """Return a Hypothesis strategy for the conditions on namespace and time that every query on tasks
+    needs.
+    """
     prefix = f"{alias}." if alias else ""
     return st.builds(
         lambda name, first, last: (

@@ -26,14 +26,14 @@ DIFFERENT = (
     "DATE_SUB('",
     "TIMESTAMPADD(",
 )
-"""Prefixes of column names whose types differ.
+"""The name prefixes of result columns whose types are known to differ between z4 and MySQL.
 
-Date arithmetic on constants returns dates in z4 and strings in MySQL.
+For example, date arithmetic on constants returns dates in z4 and strings in MySQL.
 """
 
 
 def read_as(type_: int) -> int:
-    """Return one representative for all wire types that a client decodes in the same way."""
+    """Normalize a column type, so that types that a client decodes in the same way compare equal."""
     return next((int(alike[0]) for alike in (WHOLE, TEXTS) if type_ in alike), type_)
 
 

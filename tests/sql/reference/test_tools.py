@@ -34,9 +34,10 @@ NOT_COMPARED = re.compile(
     r"max_statement_time|have_partitioning|savepoint|session_track_system_variables|select \$\$)|.*\{fn ",
     re.DOTALL,
 )
-"""Statements that are not compared.
+"""A pattern for the statements whose results are not compared with MySQL's.
 
-Error 1298 is also skipped, because MySQL 9.7 has no time zones until they are loaded.
+Statements that fail with error 1298 (unknown time zone) are also skipped, because MySQL 9.7 has no time zones
+until they are loaded.
 """
 OF_THE_SERVER = re.compile(
     r"(?i).*(@@|version|user|connection_id|row_count|now\(|timestamp|convert_tz|data_length|innodb_|"
@@ -44,7 +45,7 @@ OF_THE_SERVER = re.compile(
     r"character[_ ]sets?|keywords|columns$|performance_schema|open tables|time_zone_name|explain|mysql)\b)",
     re.DOTALL,
 )
-"""Statements whose rows are specific to the server. The same applies to the columns below."""
+"""A pattern for statements whose rows describe the server itself, and so differ between z4 and MySQL."""
 COLUMNS_OF_THE_SERVER = frozenset(
     {
         *("rows", "table_rows", "avg_row_length", "data_length", "index_length", "size", "n", "cardinality"),
@@ -52,7 +53,7 @@ COLUMNS_OF_THE_SERVER = frozenset(
     }
 )
 _SAMPLE = frozenset({"command_line", "dbeaver", "dump", "grafana", "python"})
-"""The tools that `make test` compares. `make test-long` compares all of them."""
+"""The client tools whose statements `make test` checks. `make test-long` checks those of all tools."""
 OURS = re.compile(r"(?i)\b(from|table|oj)\s+(`?z4`?\.)?`?(tasks|namespaces)\b")
 
 

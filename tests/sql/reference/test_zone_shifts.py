@@ -54,7 +54,11 @@ def meant_us(naive_us: int, zone: ZoneInfo) -> int:
 
 
 def readings(name: str) -> list[int]:
-    """Return local times within two hours of sampled transitions since 1990, and of one ordinary day."""
+    """Return local times to test in the time zone ``name``.
+
+    The times are within two hours of a sample of the zone's UTC offset changes since 1990, or on one ordinary
+    day.
+    """
     starts = [start for start, _ in transitions(ZoneInfo(name)) if start > 20 * 365 * 86_400 * SECOND_US]
     near = [*starts[::13], *starts[-2:], 1_650_000_000 * SECOND_US]
     shown = {local_us(at, ZoneInfo(name)) + step * SECOND_US for at in near for step in STEPS_S}
@@ -198,7 +202,10 @@ def around_back(cursor: Cursor) -> Iterator[Z4Runner]:
 def test_timestamp_grouping_matches_mysql_when_dst_ends(
     cursor: Cursor, around_back: Z4Runner, sql: str
 ) -> None:
-    """Rows are grouped by timestamp and not by local time, which repeats when clocks are set back."""
+    """When daylight saving time ends, GROUP BY on a timestamp gives the same groups as in MySQL.
+
+    Rows must be grouped by their actual time, because local times repeat when the clocks are set back.
+    """
     if sql in BY_THE_CLOCK:
         pytest.skip("MySQL takes two tasks that are an hour apart for tasks of one time")
     cursor.execute(sql)

@@ -85,7 +85,7 @@ def observed(directory: Path, cache: SegmentCache) -> TaskMachine:
 
 
 def random_request(choose: random.Random, now_us: int) -> tuple[ScanRequest, list[tuple[str, str]]]:
-    """Return a random scan request and the (key, value) pairs that its needles filter on."""
+    """Return a random scan request, and the metadata (key, value) pairs that the request filters on."""
     bounds = (
         MIN_TIMESTAMP_US,
         START_US,
@@ -298,7 +298,10 @@ def test_clock_change_applies_atomically_to_cache_and_store(tmp_path: Path, engi
     seen: list[list[Row]] = []
 
     class ReadAtOnce(SegmentCache):
-        """A cache that simulates a reader waiting on a write: it scans as soon as each write ends."""
+        """A cache that runs a scan immediately after each write and checks the result against the store.
+
+        This simulates a query that was waiting for the write to finish.
+        """
 
         @contextmanager
         def changing(self, places: Collection[bytes]) -> Iterator[None]:

@@ -1,4 +1,4 @@
-"""Tests that the SQL copy and its change feed lose nothing when a side is slow, dead or faulty."""
+"""Tests that the SQL process's copy of the tasks loses no changes when it or the peer is slow or fails."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ async def test_failed_store_is_replaced_with_a_new_checkpoint(
 async def test_readers_keep_their_store_while_the_copy_is_replaced(
     peer: LoggedPeer, copy: FollowerCopy, tmp_path: Path
 ) -> None:
-    """The copy is replaced repeatedly while threads read from it."""
+    """Threads can keep reading the SQL process's copy of the tasks while the copy is repeatedly replaced."""
     stop, problems, reads = threading.Event(), [], [0]
 
     def query() -> None:
@@ -224,7 +224,7 @@ class TestAbandonedCheckpoints:
 
 
 class TestMisbehavingCopies:
-    """The feed continues to serve other clients after it receives malformed input."""
+    """Tests that the peer's change feed keeps serving other clients after one sends malformed input."""
 
     @pytest.mark.parametrize(
         "data",
@@ -282,7 +282,11 @@ async def test_pending_read_fails_when_the_peer_disconnects(peer: LoggedPeer, co
 
 
 def test_peer_survives_an_aborted_feed_connection(tmp_path: Path) -> None:
-    """Peers run on uvloop, which raises an exception on a write to a closed connection."""
+    """The peer keeps running when the SQL process aborts its connection to the change feed.
+
+    The test uses uvloop, as real peers do, because uvloop raises an exception on a write to a closed
+    connection.
+    """
 
     async def history() -> None:
         peer = LoggedPeer(opened(tmp_path / "state"))

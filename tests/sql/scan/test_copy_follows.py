@@ -281,7 +281,9 @@ async def test_segments_are_invalidated_by_writes_and_by_a_new_copy(tmp_path: Pa
 
 
 class TestTheNextProcess:
-    """A new SQL process reuses the previous copy or starts from scratch. Either way, it matches the peer."""
+    """Tests that a restarted SQL process matches the peer, whether or not it can reuse its old copy of the
+    tasks.
+    """
 
     @asynccontextmanager
     async def copy(self, tmp_path: Path) -> AsyncIterator[FollowerCopy]:
@@ -296,7 +298,10 @@ class TestTheNextProcess:
 
     @asynccontextmanager
     async def left(self, tmp_path: Path) -> AsyncIterator[tuple[Peer, Path]]:
-        """Yield a peer that applied more entries after its copy stopped, and the path of that copy."""
+        """Yield a peer and the path of an outdated SQL copy of its tasks.
+
+        The peer applied more log entries after the copy was stopped.
+        """
         peer = Peer(tmp_path)
         peer.feed = ChangeFeed(peer, tmp_path / "feed", tmp_path / "sql")
         peer.write("many", 2_000)

@@ -1,4 +1,4 @@
-"""Tests that aggregates over pre-counted groups of identical rows match those over individual rows."""
+"""Tests that aggregates are unchanged when the scan returns identical rows as one row with a count."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from z4sql.tasks.model import NewTask
 
 HOUR_US = 3_600_000_000
 STARTS_US = (NOW_US, 30 * 24 * HOUR_US)
-"""The start times of the tasks. At the second, some UTC offsets were not multiples of 15 minutes."""
+"""The times from which the test tasks are scheduled, in microseconds since the epoch.
+
+The second is in 1970, when some UTC offsets were not multiples of 15 minutes.
+"""
 
 ZONES = (
     UTC,

@@ -103,7 +103,10 @@ async def test_top_n_of_whole_rows_uses_the_cached_sort_column(
 async def test_top_n_by_time_across_namespaces_matches_a_full_sort(
     world: tuple[TaskMachine, QueryService], tmp_path: Path, seed: int
 ) -> None:
-    """Includes many tasks with the same due time, and tasks that were rescheduled."""
+    """ORDER BY time with LIMIT over several namespaces returns the same rows as a full sort.
+
+    The data includes many tasks with the same due time, and tasks that were rescheduled.
+    """
     machine, service = world
     choose = random.Random(seed)
     witness = opened(tmp_path / "witness")

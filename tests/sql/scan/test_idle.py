@@ -1,4 +1,6 @@
-"""Tests that an idle SQL replica costs nothing, and that the query that wakes it is fresh and correct."""
+"""Tests that an unused SQL replica releases its resources, and that the next query still gets current
+data.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +71,10 @@ class Peer(FeedingPeer):
 
 @dataclass
 class World:
-    """A peer, its SQL replica and a query service. The replica becomes idle at any heartbeat when unused."""
+    """A test setup with a peer, its SQL replica and a query service.
+
+    The replica becomes idle at the next heartbeat whenever no query is using it.
+    """
 
     peer: Peer
     copy: FollowerCopy
@@ -237,7 +242,10 @@ async def test_first_query_reports_a_damaged_peer_and_works_after_its_repair(wor
 async def test_scans_and_views_match_the_peer_after_random_changes_while_idle(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Tasks are created, leased, settled, changed, moved and deleted before, during and after each pause."""
+    """Queries return the peer's current data after random changes were made while the SQL replica was idle.
+
+    Tasks are created, leased, settled, changed, moved and deleted before, during and after each idle period.
+    """
     monkeypatch.setattr(follower, "SegmentCache", partial(SegmentCache, SegmentSettings(1 << 20, 4, 1, 1, 8)))
     # Even seeds use the real buckets. Smaller ones leave more parts of a namespace unchanged during a pause.
     for module in (keys, column_cache, state_index):
@@ -277,7 +285,7 @@ async def test_scans_and_views_match_the_peer_after_random_changes_while_idle(
 
 
 def assert_same_state_index(copy: CopyView, now_us: int) -> None:
-    """Assert that the reused index finds the same tasks as one that is loaded from scratch."""
+    """Assert that the copy's index of tasks by state finds the same tasks as an index built from scratch."""
     fresh, reused = state_index.StateIndex(), copy.segments.states
     while fresh.read(copy.store) | reused.read(copy.store):
         continue

@@ -1,4 +1,7 @@
-"""Tests for building cache segments in the background: selection, timing, memory and yielding."""
+"""Tests for filling the column cache in the background.
+
+They cover which data is loaded and when, how much memory it uses, and that loading yields to other work.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,7 @@ def add(machine: TaskMachine, numbers: range, namespace: str = "shop") -> None:
 
 
 def filled_from(number: int) -> bytes:
-    """Return the time prefix of the key of task ``number``."""
+    """Return the encoded due time with which the key of test task number ``number`` starts."""
     return time_bytes(10**15 + number * HOUR_US // 60)
 
 
@@ -73,7 +76,9 @@ def builder_over(machine: TaskMachine, engine: Engine, settings: BuilderSettings
 
 
 def built(builder: SegmentBuilder) -> int:
-    """Run the builder until there is nothing left to read, and return the number of visits."""
+    """Run the cache builder until it has nothing left to load, and return the number of steps that it
+    took.
+    """
     for visits in range(1_000):
         if not builder.visit():
             return visits
@@ -251,7 +256,9 @@ def test_a_needle_is_found_in_whole_records_only(records: list[bytes], needle: b
 
 
 def test_scans_are_complete_under_concurrent_writes_and_prefetching(tmp_path: Path, engine: Engine) -> None:
-    """With concurrent queries, writes and prefetching, every result contains each task once."""
+    """While queries, writes and background cache loading run concurrently, each result has every task
+    once.
+    """
     cache = SegmentCache(SegmentSettings(max_rows=256, small_rows=16, min_cached_rows=16))
     machine = filled(tmp_path, cache)
     builder = builder_over(machine, engine, BuilderSettings(settled_s=0, quiet_s=0, max_wait_s=0.01))

@@ -1,4 +1,4 @@
-"""Tests that reading one metadata member also caches the other low-cardinality members."""
+"""Tests that a query on one metadata key also caches the other keys that have few distinct values."""
 
 from __future__ import annotations
 

@@ -28,7 +28,10 @@ def record(state: State, at_us: int) -> bytes:
 
 
 def found(index: StateIndex, view: str, *spaces: bytes) -> list[int]:
-    """Return the sequence numbers of a view's tasks, starting with the nearest in time."""
+    """Return the sequence numbers of the tasks that ``index`` finds for the SQL view named ``view``.
+
+    The tasks whose times are closest to the current time come first.
+    """
     places, done = index.nearest(VIEWS[view], START_US + 1_000, NEVER_SET, spaces or (MAIL,))
     return [int.from_bytes(one[-8:], "big") for one in (*places, *done)]
 

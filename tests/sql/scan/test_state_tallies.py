@@ -1,4 +1,7 @@
-"""Tests that the store's state counters serve only queries that depend on state alone, and exactly."""
+"""Tests for queries that are answered from the store's task counts per state, without a scan.
+
+The counts may be used only if the query depends on nothing but the state, and the result must be exact.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that each view over all namespaces matches its defining query, which is unbounded on `tasks`."""
+"""Tests that each SQL view over all namespaces returns the same rows as the equivalent query on `tasks`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ NAMING = {
         "'a', 'aa', ", ""
     ),
 }
-"""Clauses to append to a view's name, mapped to the bounds that select the same rows of `tasks`."""
+"""A mapping from WHERE clauses on a view to the conditions that select the same rows from `tasks`."""
 
 
 @pytest.mark.parametrize("seed", sampled(range(1, 9), 2))

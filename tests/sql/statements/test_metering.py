@@ -1,4 +1,4 @@
-"""Tests that the meter counts each statement once, by outcome, and passes results through unchanged."""
+"""Tests that the SQL metrics count each statement once, by outcome, and do not alter its result."""
 
 from __future__ import annotations
 

@@ -94,7 +94,10 @@ _NO_FULL_GROUPS = (
 @pytest.mark.parametrize("first", [(_SQLX,), _DIESEL], ids=["sqlx", "Diesel"])
 @pytest.mark.parametrize("prepared", [False, True], ids=["text", "prepared"])
 async def test_rust_client_setup_enables_pipes_as_concat(first: tuple[str, ...], prepared: bool) -> None:
-    """Runs the setup statements that sqlx (as text) and Diesel (prepared) send on connecting."""
+    """The setup statements of the Rust libraries sqlx and Diesel make ``||`` concatenate strings.
+
+    On connecting, sqlx sends these statements as text, and Diesel sends them as prepared statements.
+    """
 
     def use(port: int) -> Any:
         with (

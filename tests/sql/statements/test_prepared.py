@@ -76,7 +76,10 @@ async def test_prepare_reports_parameter_count_and_columns() -> None:
 
 @pytest.mark.parametrize("value", [5, 5.0, "5", Decimal("5"), Decimal("5.00"), True])
 async def test_limit_parameter_accepts_any_whole_number_type(value: Parameter) -> None:
-    """Node's mysql2 sends all numbers as doubles, and PHP's emulated prepares send strings."""
+    """A LIMIT parameter can have any type, as long as its value is a whole number.
+
+    Node's mysql2 driver sends all numbers as doubles, and PHP's emulated prepared statements send strings.
+    """
     driver = FrontDriver()
     await driver.prepared_text("SELECT id FROM tasks LIMIT ? OFFSET 2", value)
     limit = driver.runner.queries[-1].args["limit"].expression

@@ -53,7 +53,7 @@ FORMS = (
 )
 FIXED = "namespace = 'a' AND deliver_at >= '2022-04-15 05:00' AND deliver_at < '2022-04-15 06:00'"
 FIXED_US = START_US
-"""2022-04-15 05:20, within `FIXED`."""
+"""The timestamp 2022-04-15 05:20 in microseconds, which is inside the time range that `FIXED` selects."""
 
 
 class CountingService(QueryService):
@@ -74,7 +74,7 @@ class CountingService(QueryService):
 
 @dataclass
 class QueryClient:
-    """A front end over a task state machine, with an open session for root."""
+    """A test client that runs statements as the user root, directly on a task state machine."""
 
     front: Front
     service: CountingService

@@ -181,7 +181,7 @@ async def test_unsupported_setting_that_would_affect_results_is_rejected(setting
     ],
 )
 async def test_enumerated_values_are_normalized_as_in_mysql(setting: str, shown: str) -> None:
-    """The expected values were recorded from MySQL 9.7."""
+    """Variables with a fixed set of values read back in the same spelling as in MySQL 9.7."""
     driver = FrontDriver()
     await driver.run(f"SET {setting}")
     assert await driver.rows(f"SELECT @@{setting.partition(' ')[0]}") == [(shown,)]
@@ -209,7 +209,10 @@ _COLUMN = "FROM (SELECT 'x' AS c, 3 AS n) t"
 async def test_sql_mode_changes_how_a_statement_is_parsed(
     mode: str, sql: str, plain: tuple[object, ...], changed: tuple[object, ...]
 ) -> None:
-    """Results match MySQL 9.7, and a statement cached in one mode is not reused in another."""
+    """The SQL mode changes how a statement is parsed, as it does in MySQL 9.7.
+
+    A statement that was cached in one mode must not be reused in another.
+    """
     driver = FrontDriver()
 
     async def answer() -> tuple[object, ...]:

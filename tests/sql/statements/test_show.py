@@ -219,7 +219,7 @@ _DENIED = "Access denied; you need (at least one of) the {} privilege(s) for thi
     ],
 )
 async def test_rejected_show_statements_match_mysql_errors(sql: str, code: int, message: str) -> None:
-    """The expected errors are what MySQL 9.7 returns to a user with only the SELECT privilege."""
+    """A rejected SHOW statement gets the error that MySQL 9.7 returns to a user who may only SELECT."""
     error = await FrontDriver("ann").error(sql)
     assert (error.code, error.message) == (code, message)
 

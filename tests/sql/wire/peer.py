@@ -97,7 +97,10 @@ class FixedSession:
 
 @dataclass
 class FixedFront:
-    """A front end for the fake statements in `execute`. Records cancellations, batches and open results."""
+    """A fake SQL front end that returns fixed results for the made-up statements that `execute` accepts.
+
+    It records cancellations, batches and open results for tests to inspect.
+    """
 
     connections: ConnectionRegistry = field(default_factory=ConnectionRegistry)
     executed: list[str] = field(default_factory=list)

@@ -29,7 +29,7 @@ async def alive(port: int) -> None:
 
 
 async def test_commands_are_not_accepted_before_login() -> None:
-    """Sends a query instead of the login, and a query pipelined after a rejected login."""
+    """The server runs no query that is sent instead of a login, or right after a login that it rejects."""
     async with serving() as (port, front):
         async with raw(port) as client:
             await client.greeting()
@@ -47,7 +47,7 @@ async def test_commands_are_not_accepted_before_login() -> None:
 
 
 async def test_multi_packet_statement_is_rejected_when_total_exceeds_the_limit() -> None:
-    """The limit applies to the sum of all 16 MiB continuation packets, not only to the first header."""
+    """The size limit for a statement applies to the sum of all its 16 MiB packets, not only to the first."""
     async with serving(FixedFront(max_allowed_packet=20 << 20)) as (port, front):
         async with raw(port) as client:
             await client.log_in()
@@ -62,7 +62,11 @@ async def test_multi_packet_statement_is_rejected_when_total_exceeds_the_limit()
 
 
 async def test_half_open_connections_do_not_block_a_login() -> None:
-    """Each has sent nothing, a partial header or a partial login. None of them has a session."""
+    """Hundreds of connections that never finish logging in do not prevent another client's login.
+
+    Each of them has sent nothing, a partial header or a partial login packet. The server creates no session
+    for them.
+    """
     async with serving() as (port, front):
         strangers: list[Raw] = []
         try:
@@ -134,7 +138,11 @@ async def _placeholders_s(count: int) -> float:
 
 
 async def test_placeholders_are_counted_in_linear_time_and_not_in_comments() -> None:
-    """Eight times the input may take eight times as long, plus a margin for load, but not 64 times."""
+    """Counting a statement's placeholders takes linear time, and ignores those in comments.
+
+    An input that is eight times as long may take eight times as long plus a margin for load, but not 64 times
+    as long.
+    """
     driver = FrontDriver()
     for sql in (
         "select ? -- it's\n, ?",
@@ -177,7 +185,10 @@ BOMBS = {
 
 @pytest.mark.parametrize("sql", BOMBS.values(), ids=BOMBS)
 async def test_string_longer_than_max_allowed_packet_is_null(service: QueryService, sql: str) -> None:
-    """MySQL manual: String Functions, on results longer than max_allowed_packet."""
+    """A string function returns NULL if its result would be longer than max_allowed_packet.
+
+    See "String Functions" in the MySQL manual.
+    """
     assert await run_query(service, sql) == [(None,)]
 
 
@@ -194,7 +205,11 @@ async def test_long_strings_are_processed_in_linear_time(service: QueryService, 
 
 
 async def test_functions_are_not_called_after_the_query_times_out(tmp_path: Path) -> None:
-    """The engine calls these functions while it binds, when it does not check for interruption."""
+    """After a query times out, its remaining function calls are not evaluated.
+
+    The engine evaluates these constant calls while it prepares the query, and does not check for interruption
+    in that phase.
+    """
     machine = open_machine(tmp_path / "state")
     service, copy = create_service(machine)
     sql = "SELECT " + ", ".join(f"CRC32(SOUNDEX(REPEAT('abcdefg{at}', 60)))" for at in range(3_500))

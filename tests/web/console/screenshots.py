@@ -23,11 +23,11 @@ from z4sql.testing import TestCluster
 SCREENSHOT = Path(__file__).parents[3] / "docs" / "console.webp"
 STEP = timedelta(minutes=10)
 PAST, AHEAD = 36, 36
-"""The number of steps before and after the time of the screenshot."""
+"""The numbers of simulated time steps before and after the moment that the screenshot shows."""
 STEP_S = 0.5
 """The real time allowed for delivering the tasks that become due in one step, in seconds."""
 TASKS = {"search_index": 30, "password_resets": 12, "webhooks": 24, "welcome_emails": 16, "invoices": 8}
-"""The upper bound on the number of tasks per step, by namespace."""
+"""The maximum number of tasks to create for each simulated time step, by namespace."""
 FAILS_FROM = PAST - 4
 WITHOUT_CONSUMER = "payouts"
 

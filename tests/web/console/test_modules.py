@@ -81,7 +81,10 @@ def test_csv_export_escapes_spreadsheet_formulas(module_dir: Path) -> None:
 
 
 def test_search_covers_all_namespaces_beyond_one_page(module_dir: Path) -> None:
-    """A peer returns at most 10,000 rows per query."""
+    """The console's search covers all namespaces, even if listing them takes several queries.
+
+    A peer returns at most 10,000 rows per query.
+    """
     searched = """
         const name = (at) => `n${String(at).padStart(6, "0")}`,
           all = Array.from({ length: given }, (_, at) => [name(at), String(at % 7), 0]);

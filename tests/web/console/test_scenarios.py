@@ -147,7 +147,10 @@ def wait_for_sql(env: ConsoleCluster, peer: int) -> None:
 
 @pytest.fixture(scope="module")
 def chromium(env: ConsoleCluster) -> Iterator[Browser]:
-    """Launch Chromium after the peers, because Playwright's event loop excludes others in this thread."""
+    """Provide a Chromium browser, which is launched only after the peers have started.
+
+    Once Playwright is running, no other event loop can run in this thread.
+    """
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM)
         yield browser
@@ -449,7 +452,10 @@ def test_09_rejected_query_runs_after_suggested_correction(console: ConsoleBrows
 def test_10_fifty_open_pages_cause_about_as_many_queries_as_one(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
-    """One client is a real browser, and the other 49 send the same requests."""
+    """Fifty open console pages cause about as many queries as one page.
+
+    One client is a real browser. The other 49 are simulated by sending the same requests.
+    """
     page = console.open()
 
     def statements() -> int:
@@ -500,7 +506,10 @@ MEASURE_VIEW_JS = """async (address) => {
     }
   return [Math.max(0, ...asked.map(({ round }) => round)), asked.length, end - begun];
 }"""
-"""A script that opens a view and returns its sequential round trips, requests and milliseconds."""
+"""JavaScript that opens a console view and measures how it loads.
+
+It returns the number of sequential round trips, the number of requests and the elapsed milliseconds.
+"""
 MAX_VIEW_CPU_S = 0.5
 
 
@@ -519,7 +528,10 @@ def cpu_s(pid: int) -> float:
 def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
     tmp_path: Path, chromium: Browser
 ) -> None:
-    """The elapsed time is only printed, because it depends on the load on the machine."""
+    """With many namespaces, each console view loads with little CPU time and within two round trips.
+
+    The elapsed time is printed but not checked, because it depends on the load on the machine.
+    """
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         cluster.form()
         (peer,) = cluster.peers
@@ -920,7 +932,11 @@ PIECES = [
 def test_search_matches_arbitrary_values_and_errors_literally(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
-    """The test uses random strings in addition to ones that were encountered in practice."""
+    """The console's search treats values and error texts as literal strings, whatever characters they
+    contain.
+
+    The test uses random strings in addition to ones that were encountered in practice.
+    """
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     rng = random.Random(seed)
@@ -1232,7 +1248,10 @@ def test_14_console_works_under_url_prefix_and_stops_polling_when_hidden(
 def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
-    """This test must run last, because it kills peers."""
+    """The console survives the loss of the leader, and links to a peer that is still running.
+
+    This test must run last, because it kills peers.
+    """
     peers = env.cluster.peers
     env.client.create("welcome_emails", delay=HOUR)
 

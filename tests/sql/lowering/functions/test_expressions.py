@@ -27,7 +27,11 @@ LINES = [
 
 
 def _differences(ours: Z4Runner, forms: list[str], answers: dict[str, str | int | None]) -> list[str]:
-    """Return the mismatches with ``answers``. Runs the forms together, and bisects to locate an error."""
+    """Evaluate the SQL expressions ``forms`` in z4, and return those whose results differ from ``answers``.
+
+    The expressions run together in one query. If that query fails, they are split in halves to locate the
+    error.
+    """
     found = ours.answer("SELECT " + ", ".join(f"{form} AS c{at}" for at, form in enumerate(forms)))
     if isinstance(found, str):
         if len(forms) == 1:
@@ -66,7 +70,11 @@ def _aggregates(form: str) -> bool:
     "nested", ["CONCAT_WS(ABS({}), 'a')", "LOCATE('a', {}, 2)", "INSTR({}, 'é')", "({} REGEXP '1')"]
 )
 def test_nested_functions_lower_to_short_sql(ours: Z4Runner, nested: str) -> None:
-    """Neither evaluating each level twice nor parsing megabytes in the engine could be interrupted."""
+    """Deeply nested function calls are translated to a short SQL text for the engine.
+
+    If the text doubled at each level, the engine would spend a long time parsing and evaluating it, and could
+    not be interrupted.
+    """
     sql = "namespace"
     for _ in range(20):
         sql = nested.format(sql)

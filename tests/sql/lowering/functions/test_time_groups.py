@@ -25,7 +25,11 @@ ROWS = rows_of_corpus(200)
 def test_timestamp_is_grouped_by_the_start_of_its_bucket(
     ours: Z4Runner, form: str, digits: int | None, seconds: int
 ) -> None:
-    """The quotient is rounded to ``digits``, so the last microsecond of a day counts as the next day."""
+    """A GROUP BY on a time bucket assigns each timestamp to the start of its bucket.
+
+    If ``digits`` is set, the division by the bucket length is rounded to that many decimal places. The last
+    microsecond of a day then counts as the next day.
+    """
     grouped = form.format(seconds, seconds)
     answer = ours.answer(f"SELECT {grouped} AS time, COUNT(*) FROM tasks GROUP BY time ORDER BY time")
     expected: dict[int, int] = {}

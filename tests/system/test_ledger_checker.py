@@ -569,7 +569,7 @@ def an_attempt_differs(case: Case) -> None:
 
 
 def a_store_contradicts_itself(case: Case) -> None:
-    case.ending.audits["peer2"].append("ledger 1 2: it is unfinished, and not in the due index")
+    case.ending.audits["peer2"].append("ledger 1 2: it is unfinished, and not in the due-time index")
 
 
 def made_while_another_waits(case: Case) -> None:

@@ -65,7 +65,7 @@ def with_state(number: int) -> Callable[[bytes], bytes]:
 @pytest.mark.parametrize(
     ("plant", "word"),
     [
-        (deleting(keys.DUE), "not in the due index"),
+        (deleting(keys.DUE), "not in the due-time index"),
         (deleting(keys.FINISH), "not in the finish index"),
         (deleting(keys.PAYLOAD), "payload"),
         (deleting(keys.MOVED), "moved"),

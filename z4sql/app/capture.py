@@ -98,7 +98,7 @@ class CapturedTasks(list[CapturedTask]):
     """The tasks that were enqueued inside `App.capture`, in order.
 
     Waiting for the handle of a captured task runs that task. Delays, retries, limits and unique keys are
-    recorded but not simulated. Use `z4sql.testing.TestCluster` to test those.
+    recorded but not simulated. Use `z4sql.testing.cluster.TestCluster` to test those.
     """
 
     def run_all(self) -> None:

@@ -47,7 +47,7 @@ class Level:
         """A lower bound for the due time of the index entries that have not been read yet."""
 
     def first(self, now_us: int) -> bytes | None:
-        """Return the position of the next due index entry without consuming it, or None if none is due.
+        """Return the position of the next due-time index entry without consuming it, or None if none is due.
 
         Entries are buffered, so the entry may already have been deleted from the store.
         """

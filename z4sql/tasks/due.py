@@ -5,9 +5,9 @@ have separate indexes. This module merges them, and all its cursors and times ar
 the clock moves the wall-clock tasks within the merged order and invalidates every cursor (see
 `DueReader.clock_set`).
 
-The indexes exist only if the state machine maintains a due index. Reads reflect the applied state, and tasks
-may change afterward. Every command built from a read therefore includes the values that were read, and the
-state machine skips tasks that have changed.
+The indexes exist only if the state machine maintains a due-time index. Reads reflect the applied state, and
+tasks may change afterward. Every command built from a read therefore includes the values that were read, and
+the state machine skips tasks that have changed.
 """
 
 from __future__ import annotations

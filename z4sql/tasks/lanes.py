@@ -738,7 +738,7 @@ class LaneTable:
             store: The task store.
             limited: The settings of the namespaces that have limits.
             leased: Returns the number of a namespace's leases, including revoked ones.
-            indexed: False for a copy of the state that has no due index.
+            indexed: False for a copy of the state that has no due-time index.
         """
         self._store, self.limited, self._leased, self._indexed = store, limited, leased, indexed
         self._cache.clear()
@@ -1132,7 +1132,7 @@ class LaneTable:
         queue.index_entry, queue.encoded = b"", None
 
     def _insert_index_entry(self, index: bytes, level: bytes, time: bytes, suffix: bytes) -> bytes:
-        """Insert an entry into the monotonic or wall-clock due index, and return its key."""
+        """Insert an entry into the monotonic or wall-clock due-time index, and return its key."""
         key = index + level + time + suffix
         if not self._indexed:
             return key

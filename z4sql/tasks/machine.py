@@ -160,7 +160,7 @@ class TaskMachine:
     Args:
         path: The directory of the state.
         with_due_index: False for a copy that only serves queries. It never delivers tasks, so it has neither
-            a due index nor a finish index.
+            a due-time index nor a finish index.
         observer: Is notified of every task that is created, changed, moved or removed.
     """
 

@@ -41,7 +41,8 @@ def test_every_cited_test_exists() -> None:
 
 
 def test_no_other_page_cites_tests() -> None:
-    pages = [page for page in DOCS.rglob("*.md") if page != PAGE]
+    # The Celery guide names tests from Celery's own suite, to explain where z4 differs.
+    pages = [page for page in DOCS.rglob("*.md") if page != PAGE and page.name != "run-celery-on-z4.md"]
     assert len(pages) > 30
     citing = [str(page) for page in pages if re.search(r"::test_|`test_\w+`", page.read_text())]
     assert citing == [], "move the test IDs to docs/verification.md"

@@ -257,14 +257,14 @@ class Http2Engine:
         head = len(block).to_bytes(3, "big") + _HEADERS_FRAME
         left = {stream.to_bytes(4, "big") for stream in streams}
 
-        def answer(reset: re.Match[bytes]) -> bytes:
+        def replace_reset(reset: re.Match[bytes]) -> bytes:
             number = reset[1]
             if number not in left:
                 return reset[0]
             left.remove(number)
             return head + number + block
 
-        return _MALFORMED_RESET.sub(answer, data)
+        return _MALFORMED_RESET.sub(replace_reset, data)
 
     @property
     def is_finished(self) -> bool:

@@ -86,7 +86,7 @@ class GrpcApp:
         if found is None:
             details = _CallDetails(path)
             found = next(
-                (item for each in self._handlers if (item := each.service(details)) is not None), None
+                (handler for each in self._handlers if (handler := each.service(details)) is not None), None
             )
             if found is not None:
                 self._found[path] = found

@@ -214,7 +214,7 @@ class Http1(H11Protocol):
 
         cycle, buffer = self.cycle, _WriteBuffer(self.transport)
 
-        async def answer(event: Event) -> None:
+        async def send_event(event: Event) -> None:
             """Send a response event, splitting the body so that each part is subject to backpressure.
 
             The rest of the request is read before the response completes, because closing a connection in the
@@ -247,7 +247,7 @@ class Http1(H11Protocol):
 
         self._handler = asyncio.current_task()
         try:
-            handler = self._port.application(scope, receive, answer)
+            handler = self._port.application(scope, receive, send_event)
             await Metered(self._port.scheduler, self.share, handler, self._charged_s)
         except asyncio.CancelledError:
             if self.cycle.response_started:

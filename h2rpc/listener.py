@@ -182,7 +182,7 @@ class Listener:
         self.port: int = self._sockets[0].getsockname()[1]
         self.is_stopping = False
         self._open: set[_Connection] = set()
-        self._share_of = lru_cache(_MAX_ADDRESSES)(lambda _host: Share(is_new_connection=True))
+        self._get_share = lru_cache(_MAX_ADDRESSES)(lambda _host: Share(is_new_connection=True))
         """Returns the record of the time that one client address has spent on opening connections.
 
         The scheduler uses it to serve an address that opens many connections last.
@@ -302,7 +302,7 @@ class Listener:
                 accepted.close()
                 continue
             accepted.setblocking(False)
-            self.opened(_AcceptedSocket(self, accepted, self._tls, self._share_of(address[0])), address[0])
+            self.opened(_AcceptedSocket(self, accepted, self._tls, self._get_share(address[0])), address[0])
 
     def _drop_oldest_unauthenticated(self) -> bool:
         """Close one unauthenticated connection to free capacity. Return False if there is none.

@@ -146,7 +146,7 @@ class ReadScheduler:
         Return True if the reader has finished. Otherwise it is queued to continue later, and
         `Reader.on_input_drained` is called when it finishes.
         """
-        queue = self._queue_of(reader)
+        queue = self._select_queue(reader)
         while queue.left_s > 0 and not queue.waiting:
             if not self._read_part(reader, queue):
                 return True
@@ -174,7 +174,7 @@ class ReadScheduler:
         have to wait, because others that were selected in the same iteration may have run longer than
         estimated.
         """
-        queue = self._queue_of(step)
+        queue = self._select_queue(step)
         return queue.stepped_s < queue.budget_s if is_granted else queue.left_s > 0 and not queue.waiting
 
     def wait(self, reader: Reader) -> None:
@@ -183,7 +183,7 @@ class ReadScheduler:
         Among unauthenticated clients of equal rank, the newest runs first. In FIFO order, a flood would make
         every client wait until it timed out.
         """
-        share, number, queue = reader.share, next(self._numbers), self._queue_of(reader)
+        share, number, queue = reader.share, next(self._numbers), self._select_queue(reader)
         rank = share.rank()
         priority = (
             (self._turn + rank * _ITERATIONS_PER_RANK, number) if share.is_authenticated else (rank, -number)
@@ -203,7 +203,7 @@ class ReadScheduler:
         `step_s` is how long the handler ran, and `charged_s` is the estimate that was deducted in advance.
         """
         self._schedule_iteration()
-        queue, more_s = self._queue_of(step), step_s - charged_s
+        queue, more_s = self._select_queue(step), step_s - charged_s
         queue.stepped_s += step_s
         queue.left_s = min(queue.left_s - more_s, queue.budget_s)
         step.share.used_s += more_s
@@ -220,7 +220,7 @@ class ReadScheduler:
         self._charged_s = outer_s
         return more
 
-    def _queue_of(self, reader: Reader) -> _Queue:
+    def _select_queue(self, reader: Reader) -> _Queue:
         if reader.share.is_new_connection:
             return self._arrivals
         if not reader.share.is_authenticated:

@@ -441,10 +441,10 @@ class Replica:
         return entries[len(skipped) :]
 
     def _check_leadership(self) -> None:
-        leading = self.state.role is _LEADER
-        leading_in: Term | None = self.state.term if leading else None
+        is_leader = self.state.role is _LEADER
+        leading_in: Term | None = self.state.term if is_leader else None
         self._pending.lose_leadership(leading_in, self._now)
-        if not leading and self._queue:
+        if not is_leader and self._queue:
             self._queue.fail_all(self._not_leader)
 
     def _propose_queued(self) -> None:

@@ -377,13 +377,13 @@ class ChangeFeed:
             raise FeedProtocolError(f"unexpected {kind.name} frame")
         hello = Hello.decode(body)
         last_reason = ""
-        while absence := self._source.absence():
+        while not_member_reason := self._source.absence():
             # Keep the subscriber waiting on this connection, so that it does not reconnect every second.
             if reader.at_eof():
                 raise EOFError
-            if absence != last_reason:
-                last_reason = absence
-                _send(writer, frame(FrameType.ABSENT, absence.encode()))
+            if not_member_reason != last_reason:
+                last_reason = not_member_reason
+                _send(writer, frame(FrameType.ABSENT, not_member_reason.encode()))
             await asyncio.sleep(_MEMBERSHIP_POLL_S)
         identity = cluster, replica = self._source.identity()
         await self._checkpoints.remove_abandoned(hello)

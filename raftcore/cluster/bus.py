@@ -159,8 +159,8 @@ class Bus:
         """
         shard = self._names.get(target) if isinstance(target, str) else target
         if shard is None:
-            decoded = ", ".join(sorted(self._names)) or "none"
-            raise NotAccepted(f"unknown shard {target!r} (known shards: {decoded})")
+            known_names = ", ".join(sorted(self._names)) or "none"
+            raise NotAccepted(f"unknown shard {target!r} (known shards: {known_names})")
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         own = self._host.config.address

@@ -174,15 +174,17 @@ def merge_reports(
                 continue
             leaders[shard] = max(claims)[1]
             led[shard] = reports[leaders[shard]].led[shard]
-        decoded = led.get(shard)
+        led_shard = led.get(shard)
         running = {name: each.nodes[shard] for name, each in reports.items() if shard in each.nodes}
         strays[shard] = {
-            name: node for name, node in running.items() if decoded is None or _proves_removal(decoded, node)
+            name: node
+            for name, node in running.items()
+            if led_shard is None or _proves_removal(led_shard, node)
         }
         founders = {member.id for member in created.membership.members}
         lost[shard] = {
             member.name
-            for member in (decoded.membership.members if decoded else ())
+            for member in (led_shard.membership.members if led_shard else ())
             if member.name in reports
             and running.get(member.name) != member.id
             # A founding member is not lost, because its host is about to create the replica.

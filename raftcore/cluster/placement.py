@@ -375,10 +375,10 @@ def _align(
     ``other`` is the current membership of ``shard``.
     """
     first, unready = observed.first, observed.unready.get(shard, ())
-    desired_shard = {member.name: member for member in first.members}
+    desired_members = {member.name: member for member in first.members}
     existing = {member.name: member for member in other.members}
     yield from _corrections(shard, other, observed)
-    for name, member in desired_shard.items():
+    for name, member in desired_members.items():
         is_voter = member.id in first.voters
         if name not in existing:
             yield AddReplica(shard, member, is_voter)
@@ -386,7 +386,7 @@ def _align(
             yield PromoteReplica(shard, name)
     if len(other.voters) > len(first.voters):
         voting = _voting(other)
-        for name in sorted((voting & desired_shard.keys()) - votes.voting):
+        for name in sorted((voting & desired_members.keys()) - votes.voting):
             if votes.hosts.is_majority_reachable(voting - {name}):
                 yield DemoteReplica(shard, name)
 
@@ -519,11 +519,11 @@ class _ReplicaPlanner:
         if len(self._eligible - desired_shard.avoided) >= desired_shard.copies:
             self._eligible -= desired_shard.avoided
         is_short = len(self._voting & self._eligible) < desired_shard.copies
-        decoded = hosts.present & desired.hosts.keys()
+        available = hosts.present & desired.hosts.keys()
         self.candidates = {
             name
             for name in (self._eligible if is_short else self._eligible & desired_shard.voters)
-            & decoded - self._voting
+            & available - self._voting
             if self._counts[name] < MAX_SHARDS_PER_HOST
         }
         """The hosts that may become additional voters."""

@@ -261,9 +261,9 @@ class Reconciler:
         if self._leader.is_ready_leader and shards != self._global_shards.keys():
             return False
         memberships = [self._membership(shard) for shard in shards if self._host.status(shard) is not None]
-        desired_shard = _is_voter(self._membership(FIRST_SHARD), name)
+        should_vote = _is_voter(self._membership(FIRST_SHARD), name)
         return len(memberships) == len(shards) and all(
-            _is_voter(membership, name) is desired_shard for membership in memberships
+            _is_voter(membership, name) is should_vote for membership in memberships
         )
 
     async def remove_member(self, name: str, timeout_s: float, *, force: bool = False) -> None:

@@ -280,9 +280,9 @@ class Registry:
             return
         if stale_keys := self._non_member_keys(members):
             await self._write(_deletions(stale_keys), _WRITE_TIMEOUT_S)
-        decoded, existing = self.placements(), self.shards()
+        recorded, existing = self.placements(), self.shards()
         for shard, placement in placements.items():
-            if shard in existing and decoded.get(shard) != placement:
+            if shard in existing and recorded.get(shard) != placement:
                 value = _encode_placement(placement)
                 row = pb.Set(key=_SHARD_PLACEMENT + b"%d" % shard, value=value)
                 await self._write([pb.Operation(set=row)], _WRITE_TIMEOUT_S)

@@ -159,7 +159,7 @@ class Changer:
             WouldRemoveLastVoter: If no voter would remain.
         """
         self._require_not_joint()
-        changed = self._directory_of(self._apply(self._current, change))
+        changed = self._with_current_members(self._apply(self._current, change))
         require(
             len(changed.voters ^ self._current.voters) <= 1,
             "a simple change must add or remove at most one voter",
@@ -175,7 +175,7 @@ class Changer:
         """
         current = self._current
         require(current.outgoing, "leave_joint requires a joint configuration", membership=current)
-        left = self._directory_of(
+        left = self._with_current_members(
             Membership(
                 voters=current.voters,
                 learners=current.learners | current.learners_next,
@@ -230,7 +230,7 @@ class Changer:
                 assert_never(change)
         return Membership(voters=voters, learners=learners, members=members)
 
-    def _directory_of(self, changed: Membership) -> Membership:
+    def _with_current_members(self, changed: Membership) -> Membership:
         """Return a copy of ``changed`` whose ``members`` lists exactly its voters and learners."""
         ids = all_members(changed)
         known = {member.id: member for member in (*self._current.members, *changed.members)}

@@ -128,9 +128,9 @@ def agree(readings: Collection[ClockReading], unreachable_count: int, offset_us:
     Returns:
         The amounts to add to cluster time and to the offset.
     """
-    gained_us = max(0, *(answer.count_ahead_us for answer in readings))
+    gained_us = max(0, *(reading.count_ahead_us for reading in readings))
     reference_us = offset_us + gained_us
-    differences = sorted([answer.differs_us(reference_us) for answer in readings] + [0] * unreachable_count)
+    differences = sorted([reading.differs_us(reference_us) for reading in readings] + [0] * unreachable_count)
     low, high = differences[(len(differences) - 1) // 2], differences[len(differences) // 2]
     ahead_us = min(max(0, low), high)
     if ahead_us > 0 and (ahead_us <= STEP_US or not any(reading.is_synchronized for reading in readings)):

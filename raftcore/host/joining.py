@@ -115,7 +115,7 @@ def next_step(own: HostInfo, probes: Sequence[ProbeResult]) -> Step:
 
 
 def _step_to_cluster(members: Sequence[HostInfo]) -> Step:
-    replaced = {previous for host in members for previous in host.replaced_cluster_ids}
+    replaced = {cluster_id for host in members for cluster_id in host.replaced_cluster_ids}
     clusters = {host.cluster_id: host for host in members if host.cluster_id not in replaced}
     if len(clusters) > 1:
         found = " and ".join(
@@ -220,10 +220,10 @@ def superseded(own: HostInfo, hosts: Sequence[HostInfo], addresses_to_probe: Con
     Returns:
         The reason to stop, or an empty string if the host may continue.
     """
-    leading = [host for host in hosts if host.leader]
-    if not own.cluster_id or own.leader or any(host.cluster_id == own.cluster_id for host in leading):
+    with_leader = [host for host in hosts if host.leader]
+    if not own.cluster_id or own.leader or any(host.cluster_id == own.cluster_id for host in with_leader):
         return ""
-    for host in leading:
+    for host in with_leader:
         is_copy = own.cluster_id in set(host.former_cluster_ids).difference(host.replaced_cluster_ids)
         replaces_member = host.address in addresses_to_probe or own.address.lower() in _listed(host)
         if is_copy and replaces_member and host.address in own.join:
@@ -287,10 +287,10 @@ def _step_to_formation(own: HostInfo, hosts: Sequence[HostInfo]) -> Step:
         return Wait(
             f"the peers' addresses ({addresses}) do not match the join list; spell them the same way in both"
         )
-    previous = min(candidates, key=lambda host: host.address.lower())
-    if previous.process == own.process:
+    founder = min(candidates, key=lambda host: host.address.lower())
+    if founder.process == own.process:
         return FormCluster()
-    return Wait(f"waiting for {previous.name} at {previous.address} to form the cluster")
+    return Wait(f"waiting for {founder.name} at {founder.address} to form the cluster")
 
 
 def _listed(host: HostInfo) -> frozenset[str]:

@@ -348,9 +348,9 @@ class HostLoop:
         Each peer then receives the heartbeats in one network frame.
         """
         runners = self._context.runners.values()
-        leading = [runner for runner in runners if runner.replica.state.role is Role.LEADER]
-        if len(leading) > 1 and any(runner.due_at <= time_us for runner in leading):
-            for runner in leading:
+        leaders = [runner for runner in runners if runner.replica.state.role is Role.LEADER]
+        if len(leaders) > 1 and any(runner.due_at <= time_us for runner in leaders):
+            for runner in leaders:
                 runner.replica.core.advance_heartbeat(time_us)
                 runner.is_awake = True
 

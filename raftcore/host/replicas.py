@@ -427,8 +427,8 @@ def form_cluster(store: RocksLogStore, name: str, address: str) -> HostIdentity:
         store.install(
             FIRST_SHARD, member.id, SnapshotMeta(seed.index, seed.term, membership, seed.index, "seed")
         )
-    previous = () if seed is None else seed.former_cluster_ids
-    identity = HostIdentity(secrets.token_hex(16), name, ((FIRST_SHARD, member.id),), previous)
+    former_cluster_ids = () if seed is None else seed.former_cluster_ids
+    identity = HostIdentity(secrets.token_hex(16), name, ((FIRST_SHARD, member.id),), former_cluster_ids)
     store.set_identity(identity)
     return identity
 

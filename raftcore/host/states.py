@@ -126,8 +126,8 @@ def remove_old_states(machine: StateMachine, shard: ShardId, node: NodeId) -> No
     Call it only after verifying that the current replica's state matches its log.
     """
     others, _ = _states(machine, shard, node)
-    for previous in others:
-        shutil.rmtree(previous, ignore_errors=True)
+    for old_state in others:
+        shutil.rmtree(old_state, ignore_errors=True)
     if others:
         sync_directory(others[0].parent)
 

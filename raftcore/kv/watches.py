@@ -216,11 +216,11 @@ class Watches:
             RaftError: If the state is unavailable, or if `end` was called.
         """
         index = from_index - 1
-        sent_index: bytes | None = None
+        last_sent_key: bytes | None = None
         """The last key of the initial listing that was sent, or None if no listing is in progress."""
         while True:
             async with self._read_slot():
-                message, index, sent_index = self._read_next(prefix, index, sent_index)
+                message, index, last_sent_key = self._read_next(prefix, index, last_sent_key)
                 if message is not None:
                     if message.changes:
                         yield message
@@ -234,17 +234,17 @@ class Watches:
                         yield inbox.take(index)
 
     def _read_next(
-        self, prefix: bytes, index: int, sent_index: bytes | None
+        self, prefix: bytes, index: int, last_sent_key: bytes | None
     ) -> tuple[pb.Changes | None, int, bytes | None]:
         """Build the next message for a watcher that is listing the current keys or catching up on changes.
 
         Args:
             prefix: The watched key prefix.
             index: The log index up to which the watcher has received all changes.
-            sent_index: The last key that the listing has sent, or None if no listing is in progress.
+            last_sent_key: The last key that the listing has sent, or None if no listing is in progress.
 
         Returns:
-            The message, followed by the new values of ``index`` and ``sent_index``. The message is None if
+            The message, followed by the new values of ``index`` and ``last_sent_key``. The message is None if
             the watcher is up to date.
         """
         state = self._state()
@@ -256,22 +256,22 @@ class Watches:
             changes = [
                 each
                 for each in found.changes
-                if each.key.startswith(prefix) and (sent_index is None or each.key <= sent_index)
+                if each.key.startswith(prefix) and (last_sent_key is None or each.key <= last_sent_key)
             ]
             index = found.index
-        elif sent_index is not None:
+        elif last_sent_key is not None:
             # Nothing was applied since the changes before this page were read.
-            page = state.scan(prefix, _CHANGES, sent_index)
+            page = state.scan(prefix, _CHANGES, last_sent_key)
             changes = [
                 pb.Change(kind="set", key=item.key, value=item.value, version=item.version)
                 for item in page.items
             ]
-            sent_index = page.items[-1].key if page.more else None
-            if sent_index is None:
+            last_sent_key = page.items[-1].key if page.more else None
+            if last_sent_key is None:
                 changes.append(pb.Change(kind="ready", index=index))
         else:
-            return None, index, sent_index
-        return pb.Changes(index=index if sent_index is None else 0, changes=changes), index, sent_index
+            return None, index, last_sent_key
+        return pb.Changes(index=index if last_sent_key is None else 0, changes=changes), index, last_sent_key
 
     @asynccontextmanager
     async def _read_slot(self) -> AsyncIterator[None]:

@@ -79,9 +79,9 @@ class Clients:
         With 80% probability the choice is restricted to leaders, if there are any.
         """
         up = [host for host in hosts if host.replica is not None and not host.paused]
-        leading = [host for host in up if host.leads]
-        if leading and self._rng.random() < 0.8:
-            return self._rng.choice(leading)
+        leaders = [host for host in up if host.leads]
+        if leaders and self._rng.random() < 0.8:
+            return self._rng.choice(leaders)
         return self._rng.choice(up) if up else None
 
     def call(self, hosts: list[SimHost]) -> None:

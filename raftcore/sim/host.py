@@ -128,20 +128,20 @@ class SimHost:
         if store is None:
             self.store.bootstrap(self.shard, node, membership)
             self.store.set_identity(HostIdentity("simulated", f"peer{node}", ((self.shard, node),)))
-        self._forget()
+        self._reset_volatile_state()
 
-    def _forget(self) -> None:
+    def _reset_volatile_state(self) -> None:
         """Reset the volatile state that a process loses when it restarts."""
         self._inbox: list[bytes] = []
         self._awaiting: deque[AwaitedSync] = deque()
         self._apply_queue: deque[Entry] = deque()
         self._needed_batches = self.store.written_count
         self._is_syncing = False
-        self._has_turn = False
+        self._is_turn_scheduled = False
         self._is_applying = False
         self._wake_at = 0
         self._pulling: SnapshotMeta | None = None
-        self._shown: tuple[int, ...] = ()
+        self._traced_state: tuple[int, ...] = ()
 
     # Starting and stopping
 
@@ -151,7 +151,7 @@ class SimHost:
         self.open_log()
         self._finish_install()
         self.record_watermarks(self.store.written_count, self.store.watermarks())
-        self._forget()
+        self._reset_volatile_state()
         world = self._world
         recovered = self.recover()
         core = RaftCore(world.swarm.core, recovered, Random(world.rng.getrandbits(64)))
@@ -221,7 +221,7 @@ class SimHost:
         if self.paused:
             self.paused = False
             self._world.trace.note(self._world.now, "resume", self.node)
-            self._has_turn = False
+            self._is_turn_scheduled = False
             self.need_turn()
 
     # The host's clock
@@ -248,12 +248,12 @@ class SimHost:
 
     def need_turn(self) -> None:
         """Schedule an iteration of the host's loop, which handles all input that has arrived by then."""
-        if not self._has_turn and not self.paused:
-            self._has_turn = True
+        if not self._is_turn_scheduled and not self.paused:
+            self._is_turn_scheduled = True
             self._schedule_unless_crashed(self._world.rng.randint(0, 200), self._turn)
 
     def _turn(self) -> None:
-        self._has_turn = False
+        self._is_turn_scheduled = False
         replica = self.replica
         if replica is None or self.paused:
             return
@@ -282,10 +282,10 @@ class SimHost:
             self._release_persisted(replica)
         raft, log = replica.state, replica.state.log
         self._world.invariants.after(self, raft)
-        shown = (raft.term, raft.role, log.commit, log.applied, log.last, log.durable, raft.leader)
-        if shown != self._shown:
-            self._shown = shown
-            self._world.trace.note(self._world.now, "state", self.node, shown)
+        state = (raft.term, raft.role, log.commit, log.applied, log.last, log.durable, raft.leader)
+        if state != self._traced_state:
+            self._traced_state = state
+            self._world.trace.note(self._world.now, "state", self.node, state)
         self._set_alarm(replica)
 
     def _set_alarm(self, replica: Replica) -> None:

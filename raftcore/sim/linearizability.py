@@ -215,7 +215,7 @@ class _Search:
         self.steps = 0
         self._key = key
         self._completed = sorted(completed, key=lambda operation: operation.invoked_at)
-        self._unknown = _is_informative(operations)
+        self._unknown = _select_relevant_unknown_calls(operations)
         self._max_steps = max_steps
 
     def run(self) -> NotLinearizable | None:
@@ -316,7 +316,7 @@ class _Search:
         return _Configuration(low, done, at.taken, value, (self._completed[index], at.order), at.length + 1)
 
 
-def _is_informative(operations: list[Operation]) -> list[Operation]:
+def _select_relevant_unknown_calls(operations: list[Operation]) -> list[Operation]:
     """Return the calls whose outcome is unknown and that could affect whether the history is linearizable.
 
     Reads are omitted. An unconditional write is omitted if no read returned its value, because it can be
@@ -324,19 +324,19 @@ def _is_informative(operations: list[Operation]) -> list[Operation]:
     operations, whose results can depend on such a write.
     """
     seen: set[Hashable] = set()
-    is_informative = False
+    has_dependent_calls = False
     for operation in operations:
         if operation.kind is CallKind.READ:
             if operation.returned_at is not None:
                 seen.add(operation.result)
         elif operation.kind in (CallKind.CREATE, CallKind.SWAP, CallKind.DELETE):
-            is_informative = True
+            has_dependent_calls = True
     return [
         operation
         for operation in operations
         if operation.returned_at is None
         and operation.kind is not CallKind.READ
-        and (is_informative or operation.kind is not CallKind.WRITE or operation.value in seen)
+        and (has_dependent_calls or operation.kind is not CallKind.WRITE or operation.value in seen)
     ]
 
 
@@ -420,7 +420,7 @@ def conflict(accesses: Iterable[RegisterAccess], initial: Hashable) -> list[Regi
         cluster.add(access)
     for cluster in clusters.values():
         if cluster.written_at is None or cluster.first_return < cluster.written_at:
-            return _shown(cluster)
+            return _sort_accesses(cluster)
     # An initial value that was never read cannot conflict, because its zone precedes the whole history.
     zones = [cluster for value, cluster in clusters.items() if value != initial or len(cluster.accesses) > 1]
     return _overlapping(zones)
@@ -430,7 +430,7 @@ def _overlapping(zones: list[_Cluster]) -> list[RegisterAccess] | None:
     forward = sorted((zone for zone in zones if zone.is_forward), key=lambda zone: zone.first_return)
     for previous, later in pairwise(forward):
         if later.first_return < previous.last_invocation:
-            return _shown(previous, later)
+            return _sort_accesses(previous, later)
     backward = sorted((zone for zone in zones if not zone.is_forward), key=lambda zone: zone.last_invocation)
     at = 0
     for zone in backward:
@@ -441,10 +441,10 @@ def _overlapping(zones: list[_Cluster]) -> list[RegisterAccess] | None:
             return None
         around = forward[at]
         if around.first_return < zone.last_invocation and zone.first_return < around.last_invocation:
-            return _shown(around, zone)
+            return _sort_accesses(around, zone)
     return None
 
 
-def _shown(*clusters: _Cluster) -> list[RegisterAccess]:
+def _sort_accesses(*clusters: _Cluster) -> list[RegisterAccess]:
     accesses = [access for cluster in clusters for access in cluster.accesses if access.position >= 0]
     return sorted(accesses, key=lambda access: access.invoked_at)

@@ -49,7 +49,7 @@ _POLL_US: Final = ELECTION_TIMEOUT_US // 4
 _REST_US: Final = 10 * ELECTION_TIMEOUT_US
 _RESTS_WITHIN_US: Final = 100 * ELECTION_TIMEOUT_US
 _MAX_MEMBERS: Final = 6
-_COPIES: Final = (0, 3, 2, 0, 1)
+_REPLICA_COUNTS: Final = (0, 3, 2, 0, 1)
 """The replica counts of the second shard that a seed can select. 0 means a replica on every host."""
 
 
@@ -61,7 +61,7 @@ class PlacementWorld(ParentWorld):
     def choose(self, duration_us: int) -> Swarm:
         self.steps: list[Step] = []
         swarm = super().choose(duration_us)
-        self.copies = _COPIES[self.seed % len(_COPIES)]
+        self.copies = _REPLICA_COUNTS[self.seed % len(_REPLICA_COUNTS)]
         self.desired = DesiredState(
             hosts={f"peer{node}": DesiredHost() for node in range(1, swarm.voter_count + 1)},
             replace_after_us=_REPLACE_AFTER_US,

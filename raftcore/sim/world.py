@@ -277,8 +277,8 @@ class World:
         up = [host for host in self._all_hosts() if host.replica is not None]
         if not up:
             return
-        all_members = self.swarm.faults.crash_all and self.rng.random() < 0.2
-        for host in up if all_members else [self.rng.choice(up)]:
+        crashes_all = self.swarm.faults.crash_all and self.rng.random() < 0.2
+        for host in up if crashes_all else [self.rng.choice(up)]:
             if self.rng.random() < 0.2:
                 host.stop()
                 self.oracle.stopped(host.node, host.life)

@@ -807,10 +807,10 @@ def _damaged_file(path: Path, error: Exception) -> Path:
     if "Corruption" not in str(error):
         return path
     try:
-        message = (path / "LOG").read_text(errors="replace")
+        log_text = (path / "LOG").read_text(errors="replace")
     except OSError:
         return path
-    named: list[str] = re.findall(r"/([0-9]+\.log): dropping ", message)
+    named: list[str] = re.findall(r"/([0-9]+\.log): dropping ", log_text)
     return path / named[-1] if named else path
 
 

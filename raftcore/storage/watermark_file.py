@@ -204,11 +204,11 @@ def _open_verified(path: Path, *, stop_at_damage: bool) -> RocksLogStore:
 
 def _preserve_files(path: Path) -> None:
     """Hard-link the files of a damaged store into `DAMAGED`, before salvaging deletes them."""
-    location = path / DAMAGED
-    location.mkdir(mode=PRIVATE, exist_ok=True)
+    damaged_directory = path / DAMAGED
+    damaged_directory.mkdir(mode=PRIVATE, exist_ok=True)
     for file in _list_store_files(path):
         # The suffix hides the file from tools that search the directory for RocksDB's files.
-        link = location / f"{file.name}.{DAMAGED}"
+        link = damaged_directory / f"{file.name}.{DAMAGED}"
         # Linking fails if an earlier attempt already created the link, which is then retained.
         with suppress(OSError):
             os.link(file, link)

@@ -475,9 +475,9 @@ class GrpcTransport:
         if self._config.services:
             return True
         own = self._receiver.hello().cluster_id.encode()
-        fields_sent = (each for each in headers if each[0] == _CLUSTER.encode())
+        cluster_headers = (each for each in headers if each[0] == _CLUSTER.encode())
         with suppress(ValueError):
-            return own != b"" and metadata_of(fields_sent) == ((_CLUSTER, own),)
+            return own != b"" and metadata_of(cluster_headers) == ((_CLUSTER, own),)
         return False
 
     def _source(self, handshake: dict[str, Any]) -> str:
@@ -670,8 +670,8 @@ class Reminders:
         """Return True if ``text`` should be logged now, and if so, record it as logged."""
         now_s = asyncio.get_running_loop().time()
         self._logged_s = {
-            signed_text: at_s
-            for signed_text, at_s in self._logged_s.items()
+            logged_text: at_s
+            for logged_text, at_s in self._logged_s.items()
             if now_s - at_s < _LOG_INTERVAL_S
         }
         return self._logged_s.setdefault(text, now_s) == now_s

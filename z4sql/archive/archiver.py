@@ -221,7 +221,7 @@ class Destination:
             raise ArchiveError(f"cannot read Parquet file {path}: {error}") from None
 
 
-def _schema_of(namespace: str) -> pa.Schema:
+def _build_schema(namespace: str) -> pa.Schema:
     """Return the Arrow schema for a namespace's archive files.
 
     Readers normally take the namespace from the folder name. If the namespace is too long to fit there, the
@@ -256,7 +256,7 @@ class Archiver:
             Z4Error: If a call to the cluster fails.
             OSError: If a file cannot be written.
         """
-        archive = await self._begin(namespace)
+        archive = await self._prepare_archive(namespace)
         deadline_s = time.monotonic() + TIME_SLICE_S
         while True:
             part, rows, after, is_end = await self._write(archive, deadline_s)
@@ -303,7 +303,7 @@ class Archiver:
         await self._set(archive)
         return True
 
-    async def _begin(self, namespace: str) -> pb.Archive:
+    async def _prepare_archive(self, namespace: str) -> pb.Archive:
         archive = await self._get(namespace)
         if archive.revision and archive.location != self._destination.location:
             raise ArchiveError(
@@ -381,7 +381,7 @@ class Archiver:
         day, part = _day(page), self._part(archive.namespace, page.tasks[0])
         rows, after, is_end = 0, archive.after, False
         with closing(self._destination.write(part)) as file:
-            writer = ParquetWriter(file, _schema_of(archive.namespace))
+            writer = ParquetWriter(file, _build_schema(archive.namespace))
             while rows < MAX_ROWS and (not page.tasks or _day(page) == day):
                 await asyncio.to_thread(writer.write, [Task.from_message(task) for task in page.tasks])
                 rows, after, is_end = rows + len(page.tasks), page.after, page.is_end

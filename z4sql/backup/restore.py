@@ -226,14 +226,14 @@ def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: 
     if file.is_file():
         with file.open("rb") as source:
             _check_version(read_backup(source))
-    new_directory = [directory for directory in (state_dir, log_dir) if not directory.exists()]
+    new_directories = [directory for directory in (state_dir, log_dir) if not directory.exists()]
     try:
         for directory in (state_dir, log_dir):
             directory.mkdir(mode=PRIVATE, parents=True, exist_ok=True)
         with file.open("rb") as source, _new_log(log_dir) as log:
             return _install_backup(source, state_dir, log, now_us, paused=paused)
     except BaseException as problem:
-        for directory in new_directory:
+        for directory in new_directories:
             with suppress(OSError):
                 directory.rmdir()
         if isinstance(problem, StorageError):

@@ -60,11 +60,11 @@ class HostMonitor:
             "z4_raft_missed_heartbeats_total",
             ("Number of times that this follower received no leader message for two heartbeat intervals."),
         )
-        self._silence = Gauge(
+        self._contact_gap = Gauge(
             "z4_raft_leader_max_contact_gap_seconds",
             "Longest time without a message from the leader during the last minute.",
         )
-        self._silences_us: deque[int] = deque(maxlen=_WINDOW_SAMPLES)
+        self._contact_gaps_us: deque[int] = deque(maxlen=_WINDOW_SAMPLES)
         self._syncs_s: deque[tuple[float, ...]] = deque(maxlen=_WINDOW_SAMPLES)
         self._max_queued = Gauge(
             "z4_raft_max_queued_commands", "Queue length above which commands are rejected."
@@ -118,8 +118,8 @@ class HostMonitor:
         self._syncs_s.append(shares.syncs_s)
         self._snapshot_durations.add(shares.snapshots_s)
         self._silences.inc(shares.contact_gaps)
-        self._silences_us.append(shares.contact_gap_us)
-        self._silence.set(max(self._silences_us) / 1e6)
+        self._contact_gaps_us.append(shares.contact_gap_us)
+        self._contact_gap.set(max(self._contact_gaps_us) / 1e6)
         self._repairing.set(bool(host.log_damage))
         status = host.status()
         if status is None:
@@ -129,7 +129,7 @@ class HostMonitor:
         except NotLeader:
             # The host has just been removed from the cluster.
             return
-        syncs_s = sorted(took_s for samples in self._syncs_s for took_s in samples)
+        syncs_s = sorted(duration_s for samples in self._syncs_s for duration_s in samples)
         sync_s = syncs_s[len(syncs_s) * 99 // 100] if syncs_s else 0.0
         self.latest = HostSample(
             shares,

@@ -46,7 +46,7 @@ class KvStores:
         self._registry = registry
         self._leadership = leadership
         self._bus = bus
-        self._bytes_max = bytes_max
+        self._max_bytes = bytes_max
         self._stores: dict[ShardId, KvShard] = {}
 
     def open(self, shard: ShardId) -> None:
@@ -62,7 +62,7 @@ class KvStores:
         """Return the local `KvShard` for `shard`, creating it if needed. The replica need not exist yet."""
         store = self._stores.get(shard)
         if store is None:
-            store = self._stores[shard] = KvShard(self._host, shard, max_bytes=self._bytes_max)
+            store = self._stores[shard] = KvShard(self._host, shard, max_bytes=self._max_bytes)
             store.start()
             self._bus.serve(shard, store)
         return store

@@ -60,20 +60,20 @@ def known_shards(host: Host, registry: Registry) -> Iterator[KnownShard]:
             yield _known(wanted.name, status, placements.get(shard, ShardPlacement()), wanted.copies)
 
 
-def _known(name: str, status: ReplicaStatus | None, place: ShardPlacement, copies: int = 0) -> KnownShard:
+def _known(name: str, status: ReplicaStatus | None, placement: ShardPlacement, copies: int = 0) -> KnownShard:
     """Build the `KnownShard` that describes the shard `name`.
 
     Args:
         name: The name of the shard.
         status: The status of the local replica, or None if this peer has no replica.
-        place: The placement that the cluster registry records. It is used only if `status` is None.
+        placement: The placement that the cluster registry records. It is used only if `status` is None.
         copies: The desired number of voters, or 0 to use the same voters as the task shard.
     """
     if status is None:
-        return KnownShard(name, place, copies=copies)
+        return KnownShard(name, placement, copies=copies)
     leader = status.leader_member
-    place = placement_of(status.membership, "" if leader is None else leader.name)
-    return KnownShard(name, place, status.applied, copies)
+    placement = placement_of(status.membership, "" if leader is None else leader.name)
+    return KnownShard(name, placement, status.applied, copies)
 
 
 def shard_names(registry: Registry) -> dict[ShardId, str]:

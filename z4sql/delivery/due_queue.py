@@ -712,12 +712,12 @@ class DueQueue:
         if len(leases) < len(selected):
             consumer.add_credit(len(selected) - len(leases))
             # A task that expired in flight or was rejected by a limit is still indexed, so find it again.
-            index_entry = self.settings().has_limits
+            has_limits = self.settings().has_limits
             rejected = (due_task for due_task, token in zip(selected, tokens, strict=True) if not token)
             self._rewind(
                 due_task
                 for due_task in rejected
-                if index_entry or due_task.index_entry or due_task.expire_at_us is not None
+                if has_limits or due_task.index_entry or due_task.expire_at_us is not None
             )
 
 

@@ -472,8 +472,8 @@ class LeaseTable:
     def survey(self) -> None:
         """Send the metrics observer the delivery-to-ack latencies that were collected since the last call."""
         if self._acked_s:
-            took_s, self._acked_s = self._acked_s, []
-            self._context.observer.record_ack_latency(took_s)
+            latencies_s, self._acked_s = self._acked_s, []
+            self._context.observer.record_ack_latency(latencies_s)
 
     def _drop_unsettled(self, lease: TaskLease) -> None:
         """Remove a lease that ended without an ack or a nack, and notify its consumer."""

@@ -284,8 +284,8 @@ def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
     lower = [candidate for candidate in ordered if candidate[0] < ordered[0][0]]
     if lower:
         chance, position = divmod(crc32(ordered[-1][1].cursor), LOW_PRIORITY_INTERVAL)
-        item = lower[chance % len(lower)]
-        ordered.insert(min(position, ordered.index(item)), ordered.pop(ordered.index(item)))
+        overtaken = lower[chance % len(lower)]
+        ordered.insert(min(position, ordered.index(overtaken)), ordered.pop(ordered.index(overtaken)))
     return ordered
 
 

@@ -182,7 +182,7 @@ class Scheduler:
         context = self._context
         schedule = schedule_of(context.store, due.key)
         if schedule is None or not self._needs_command(schedule, now_us):
-            self._forget(due)
+            self._remove_due(due)
             return
         command = self._commands.create_due_tasks(
             schedule, context.reader.quotas_covering(schedule.namespace)
@@ -203,7 +203,7 @@ class Scheduler:
                 due.attempts += 1
                 self._enqueue(due)
             else:
-                self._forget(due)
+                self._remove_due(due)
                 self._wake.set()
 
         context.propose(command, on_applied)
@@ -229,7 +229,7 @@ class Scheduler:
         due.attempts += 1
         self._loop.call_later(_RETRY_S, self._enqueue, due)
 
-    def _forget(self, due: _DueSchedule) -> None:
+    def _remove_due(self, due: _DueSchedule) -> None:
         self._due_keys.remove(due.key)
         self._due_counts[due.namespace] -= 1
         if not self._due_counts[due.namespace]:

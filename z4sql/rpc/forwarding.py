@@ -371,8 +371,8 @@ class Forwarding:
             # gRPC reports INTERNAL if the other side closes a stream during a write.
             raise _find_send_error(sending) or (broken_stream() if problem.is_lost else problem) from None
         except asyncio.CancelledError:
-            if (refusal := _find_send_error(sending)) is not None:
-                raise refusal from None
+            if (send_error := _find_send_error(sending)) is not None:
+                raise send_error from None
             if not call.cancelled() or watching.cancelled() or not watching.done():
                 raise
             raise leadership_moved() from None

@@ -95,8 +95,8 @@ def make_admission_check(methods: Methods) -> Callable[[str, Metadata, str], int
                 _STANDARD_SERVICES
             )
             return MAX_MESSAGE_BYTES if is_large_allowed else _MAX_UNAUTHENTICATED_MESSAGE_BYTES
-        except CallError as refusal:
-            raise _end_with(refusal) from None
+        except CallError as rejection:
+            raise _end_with(rejection) from None
 
     return admit
 
@@ -107,14 +107,14 @@ def direct_calls(methods: Methods) -> dict[bytes, Direct]:
     admit = make_admission_check(methods)
 
     def handler(path: str, begin: DirectHandler) -> Direct:
-        def answer(call: UnaryCall, result: bytes | CallError) -> None:
+        def respond(call: UnaryCall, result: bytes | CallError) -> None:
             if isinstance(result, bytes):
                 call.respond(result)
             else:
                 call.end(_end_with(result))
 
         def take(data: bytes, call: UnaryCall) -> None:
-            begin(data, call, partial(answer, call))
+            begin(data, call, partial(respond, call))
 
         return partial(UnaryCall, begin=take, max_message_bytes=MAX_MESSAGE_BYTES, admit=partial(admit, path))
 

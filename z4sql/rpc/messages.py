@@ -104,15 +104,15 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
     )
     set_timestamp(message.deliver_at, task.deliver_at_us)
     set_timestamp(message.created_at, task.created_at_us)
-    for stamp, instant in (
+    for stamp, time_us in (
         (message.last_retry, task.last_attempt_at_us),
         (message.next_attempt_at, task.next_attempt_at_us),
         (message.lease_until, task.lease_until_us),
         (message.finished_at, task.finished_at_us),
         (message.expire_at, task.expire_at_us),
     ):
-        if instant is not None:
-            set_timestamp(stamp, instant)
+        if time_us is not None:
+            set_timestamp(stamp, time_us)
     if with_events:
         for event in task.events:
             added = message.events.add(
@@ -307,20 +307,24 @@ def encode_settled(token: int) -> bytes:
 
 def encode_task(delivery: Delivery) -> bytes:
     """Encode the delivered task as a Task message, without its event history."""
-    record, place = delivery.record, delivery.task_key
+    record, task_key = delivery.record, delivery.task_key
     if loops := accelerator.loops:
-        shown = bytes(_read_shown_header(delivery)) + record[HEADER_BYTES:] if delivery.clock else record
-        if task := loops.encode_task(delivery.task_id, place, shown, delivery.payload, etag(record)):
+        wall_clock_record = (
+            bytes(_read_wall_clock_header(delivery)) + record[HEADER_BYTES:] if delivery.clock else record
+        )
+        if task := loops.encode_task(
+            delivery.task_id, task_key, wall_clock_record, delivery.payload, etag(record)
+        ):
             return task
-    header, at = _read_shown_header(delivery), HEADER_BYTES
+    header, at = _read_wall_clock_header(delivery), HEADER_BYTES
     metadata = record[at : (at := at + header.metadata_length)]
     owner = record[at : (at := at + header.lease_owner_length)]
     error = record[at : (at := at + header.last_error_length)]
     request_id = record[at : at + header.request_id_length]
-    deliver_at_us = int.from_bytes(place[-SUFFIX_BYTES:-TIME_BYTES], "big") - BIAS
+    deliver_at_us = int.from_bytes(task_key[-SUFFIX_BYTES:-TIME_BYTES], "big") - BIAS
     # A task ID is always 26 characters long, and an etag 16.
-    parts = [b"\x0a\x1a", delivery.task_id.encode(), b"\x12", _length(len(place) - 1 - SUFFIX_BYTES)]
-    parts.append(place[1:-SUFFIX_BYTES])
+    parts = [b"\x0a\x1a", delivery.task_id.encode(), b"\x12", _length(len(task_key) - 1 - SUFFIX_BYTES)]
+    parts.append(task_key[1:-SUFFIX_BYTES])
     if len(metadata) > 2:
         parts += _metadata(metadata.decode())
     if delivery.payload:
@@ -351,7 +355,7 @@ def encode_task(delivery: Delivery) -> bytes:
     return b"".join(parts)
 
 
-def _read_shown_header(delivery: Delivery) -> Header:
+def _read_wall_clock_header(delivery: Delivery) -> Header:
     """Return the header of a delivered task, with its timestamps converted to wall-clock time."""
     header = read_header(delivery.record)
     if clock := delivery.clock:
@@ -421,9 +425,9 @@ def _length(number: int) -> bytes:
 
 
 @lru_cache(4096)
-def _encode_timestamp(instant_us: int) -> bytes:
+def _encode_timestamp(timestamp_us: int) -> bytes:
     """Encode a length-prefixed Timestamp. The result is cached because many tasks share timestamps."""
-    seconds, microseconds = divmod(instant_us, 1_000_000)
+    seconds, microseconds = divmod(timestamp_us, 1_000_000)
     message = b""
     if seconds:
         message += b"\x08" + varint(seconds)

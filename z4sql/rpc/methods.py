@@ -171,8 +171,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 return EVERYBODY
             admitted = self._guard.admit(path, metadata, address)
             return "" if admitted is None else admitted.user_name
-        except CallError as refusal:
-            self._on_ended(path, refusal.code.name)
+        except CallError as rejection:
+            self._on_ended(path, rejection.code.name)
             raise
 
     def check_cluster(self, metadata: Metadata) -> None:
@@ -195,7 +195,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
     def unary(self, path: str, handler: UnaryHandler) -> None:
         """Register the handler of the unary RPC `path`."""
 
-        async def answered(data: bytes, context: Context) -> bytes:
+        async def handle_call(data: bytes, context: Context) -> bytes:
             started_s = time.perf_counter()
             try:
                 admitted = None
@@ -206,13 +206,13 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                         admitted.check(data)
                         context = AuthorizedContext(context, admitted)
                 if admitted is None:
-                    answer = await handler(data, context)
+                    response = await handler(data, context)
                 else:
                     with self._hold_share(admitted.user):
-                        answer = await handler(data, context)
+                        response = await handler(data, context)
                 self._on_ended(path, "OK")
-                self._on_response(path, data, answer, context)
-                return answer if admitted is None else admitted.redact(data, answer)
+                self._on_response(path, data, response, context)
+                return response if admitted is None else admitted.redact(data, response)
             except asyncio.CancelledError:
                 self._on_ended(path, "CANCELLED")
                 self._on_response(path, data, _INTERRUPTED, context)
@@ -227,12 +227,12 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
         async def call(data: bytes, context: Context) -> bytes:
             try:
-                return await answered(data, context)
+                return await handle_call(data, context)
             except CallError as error:
                 await context.abort_with_status(error.to_status())
             return b""
 
-        self._unary[path] = answered
+        self._unary[path] = handle_call
         self._handlers[path] = grpc.unary_unary_rpc_method_handler(call)
 
     def unary_direct(self, path: str, begin: DirectHandler) -> None:
@@ -241,13 +241,13 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         On z4's own gRPC server, this avoids creating an asyncio task for each call.
         """
 
-        def call(data: bytes, headers: CallHeaders, answer: ResponseCallback) -> None:
+        def call(data: bytes, headers: CallHeaders, respond: ResponseCallback) -> None:
             started_s = time.perf_counter()
 
             def ended(result: bytes | CallError) -> None:
                 self._on_ended(path, result.code.name if isinstance(result, CallError) else "OK")
                 self._on_duration(path, time.perf_counter() - started_s)
-                answer(result)
+                respond(result)
 
             try:
                 self._check_open(path, headers)
@@ -264,7 +264,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         async def wait(data: bytes, context: Context) -> bytes:
             future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
-            def answer(result: bytes | CallError) -> None:
+            def respond(result: bytes | CallError) -> None:
                 if future.done():
                     return
                 if isinstance(result, CallError):
@@ -272,7 +272,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 else:
                     future.set_result(result)
 
-            begin(data, context, answer)
+            begin(data, context, respond)
             return await future
 
         self.direct[path] = call
@@ -281,7 +281,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
     def stream(self, path: str, handler: StreamHandler) -> None:
         """Register the handler of the streaming RPC `path`."""
 
-        async def answered(context: Context) -> None:
+        async def handle_call(context: Context) -> None:
             task = asyncio.current_task()
             assert task is not None
             self._streaming[task] = path, context
@@ -313,11 +313,11 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
         async def call(_requests: object, context: Context) -> None:
             try:
-                await answered(context)
+                await handle_call(context)
             except CallError as error:
                 await context.abort_with_status(error.to_status())
 
-        self._streams[path] = answered
+        self._streams[path] = handle_call
         self._handlers[path] = grpc.stream_stream_rpc_method_handler(call)
 
     def end_streams(self) -> None:
@@ -326,17 +326,17 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             if self.fault(*call) is not None:
                 task.cancel()
 
-    def _reject(self, error: CallError, headers: CallHeaders, answer: ResponseCallback) -> None:
-        """Pass `error` to the response callback `answer`, after a delay if the client seems to be guessing
+    def _reject(self, error: CallError, headers: CallHeaders, respond: ResponseCallback) -> None:
+        """Pass `error` to the response callback `respond`, after a delay if the client seems to be guessing
         tokens.
         """
         metadata = headers.invocation_metadata() or ()
         if self._guard is not None and (
             delay_s := self._guard.get_rejection_delay_s(metadata, headers.peer())
         ):
-            asyncio.get_running_loop().call_later(delay_s, answer, error)
+            asyncio.get_running_loop().call_later(delay_s, respond, error)
         else:
-            answer(error)
+            respond(error)
 
     @contextmanager
     def _hold_share(self, user: User) -> Iterator[None]:
@@ -363,8 +363,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             self._shares.release(user)
 
     def _check_open(self, path: str, headers: CallHeaders) -> None:
-        if (refusal := self.find_rejection() or self.fault(path, headers)) is not None:
-            raise refusal
+        if (rejection := self.find_rejection() or self.fault(path, headers)) is not None:
+            raise rejection
 
 
 class LocalCall:

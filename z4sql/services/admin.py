@@ -248,7 +248,7 @@ class Admin:
         forwarded_response = await self._forwarding.unary(rpc, data, context, timeout_s=None)
         return None if forwarded_response is None else forwarded_response.data
 
-    async def _change(self, change: Awaitable[object], what: str) -> None:
+    async def _change(self, change: Awaitable[object], description: str) -> None:
         try:
             await change
         except UnknownMember as error:
@@ -256,7 +256,7 @@ class Admin:
         except (Unreachable, PeerRejected) as error:
             raise CallError(StatusCode.FAILED_PRECONDITION, f"member_address: {error}") from None
         except (MembershipError, OutcomeUnknown) as error:
-            message = f"cannot {what}: {error}"
+            message = f"cannot {description}: {error}"
             code = (
                 StatusCode.DEADLINE_EXCEEDED
                 if isinstance(error, OutcomeUnknown)

@@ -69,7 +69,7 @@ class Archives:
         if update.location:
             archive = command_pb2.Archive(**{name: getattr(update, name) for name in _SET})
 
-        def make() -> bytes:
+        def build_command() -> bytes:
             try:
                 if archive is not None:
                     check_archive(archive, self._builder.stamp_us())
@@ -81,7 +81,7 @@ class Archives:
         if forwarded_response is not None:
             return forwarded_response.data
         self._check_namespace(update.namespace)
-        if await self._forwarding.execute(make, time_left_s(context)) != SET:
+        if await self._forwarding.execute(build_command, time_left_s(context)) != SET:
             raise CallError(
                 StatusCode.FAILED_PRECONDITION,
                 f"cannot update the archive of namespace {update.namespace!r}: another archiver has changed "

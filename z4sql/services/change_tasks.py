@@ -152,8 +152,8 @@ class TaskChanges:
         change = _change(request)
         forwarded_response = await self._forwarding.unary(Rpc.CHANGE_TASK, data, context)
         if forwarded_response is not None:
-            answer, address = forwarded_response
-            return answer + pb.ChangeTaskResponse(forwarded_to=address).SerializeToString()
+            response_data, address = forwarded_response
+            return response_data + pb.ChangeTaskResponse(forwarded_to=address).SerializeToString()
         if change.kind is ChangeKind.UPDATE:
             self._reports.check_disk_space()
         if request.unique_key and self._builder.cluster_version() < 4:
@@ -163,14 +163,14 @@ class TaskChanges:
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
 
-        def make() -> bytes:
+        def build_command() -> bytes:
             try:
                 return self._commands.change_task(change, request.request_id)
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
 
         try:
-            changed = change_outcome(await self._forwarding.execute(make, time_left_s(context)))
+            changed = change_outcome(await self._forwarding.execute(build_command, time_left_s(context)))
         except QuotaExceeded as violation:
             raise quota_exceeded(violation) from None
         if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.task_key is not None:
@@ -212,8 +212,8 @@ class TaskChanges:
             raise invalid("page_token", "must be the next_page_token of the previous response") from None
         forwarded_response = await self._forwarding.unary(Rpc.CHANGE_TASKS, data, context, RANGE_TIMEOUT_S)
         if forwarded_response is not None:
-            answer, address = forwarded_response
-            return answer + pb.ChangeTasksResponse(forwarded_to=address).SerializeToString()
+            response_data, address = forwarded_response
+            return response_data + pb.ChangeTasksResponse(forwarded_to=address).SerializeToString()
         reject_pattern(self._open_reader(), request.namespace)
         if not states_to_change:
             return pb.ChangeTasksResponse().SerializeToString()
@@ -243,11 +243,11 @@ class TaskChanges:
         if forwarded_response is not None:
             return forwarded_response.data
 
-        def make() -> bytes:
+        def build_command() -> bytes:
             return self._builder.delete_namespace(request.namespace)
 
         try:
-            make()
+            build_command()
             lo, hi = task_key_range(request.namespace, MIN_DELIVER_AT_US, MAX_DELIVER_AT_US + 1)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
@@ -256,7 +256,7 @@ class TaskChanges:
 
         async def delete_in_steps() -> AsyncIterator[_Step]:
             # The command deletes schedules first. Otherwise a backlog could add tasks faster than the purge.
-            while (result := await self._forwarding.execute(make, time_left_s(context))) != b"\1":
+            while (result := await self._forwarding.execute(build_command, time_left_s(context))) != b"\1":
                 if result != b"\2":
                     async for step in self._change_range(lo, hi, RangeKind.PURGE, frozenset(State), context):
                         yield _Step(step.changed, _FROM_START)

@@ -334,17 +334,17 @@ class ConsumeStream:
             while consumer.has_ready or self._settled or consumer.has_new_revocation:
                 async with self._dispatcher.time_slice:
                     deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
-                    results = min(len(self._settled), MAX_OUTCOMES_PER_MESSAGE)
+                    outcome_count = min(len(self._settled), MAX_OUTCOMES_PER_MESSAGE)
                     parts = encode_deliveries(deliveries)
                     if consumer.has_new_revocation:
                         parts.append(encode_revocations(consumer.take_revocations()))
-                    parts += [self._settled.popleft() for _ in range(results)]
+                    parts += [self._settled.popleft() for _ in range(outcome_count)]
                     data = b"".join(parts)
                 if data:
                     await self._context.write(data)
                 for namespace, count in Counter([item.namespace for item in deliveries]).items():
                     self._on_sent(namespace, count)
-                self._pending -= results
+                self._pending -= outcome_count
                 if not self._is_full():
                     self._has_capacity.set()
             if self._end.is_input_closed() and not self._pending:

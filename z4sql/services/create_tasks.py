@@ -203,7 +203,7 @@ class TaskCreates:
         def done(result: CreateResult | CallError) -> None:
             if isinstance(result, CallError):
                 result = items.error_of(result)
-                answer = pb.TaskStreamResponse(
+                encoded_response = pb.TaskStreamResponse(
                     status=result.code.value[0],
                     message=result.message,
                     request_id=request.request_id[:MAX_REQUEST_ID_BYTES],
@@ -215,12 +215,12 @@ class TaskCreates:
                 task = encode_created_task(
                     data, request, result.task_id, result.etag, clock_us=self._clock_us
                 )
-                answer = task_field(task)
+                encoded_response = task_field(task)
                 if result.forwarded_to or request.request_id:
-                    answer += pb.TaskStreamResponse(
+                    encoded_response += pb.TaskStreamResponse(
                         forwarded_to=result.forwarded_to, request_id=request.request_id
                     ).SerializeToString()
-            responses.fill(slot, answer)
+            responses.fill(slot, encoded_response)
 
         try:
             data = items.request_of(data)
@@ -236,9 +236,9 @@ class TaskCreates:
             if is_forwarded(context):
                 return await _wait_until_deadline(self._creator.lead_batch(data), context)
             timeout_s = time_left_s(context)
-            answer = await _wait_until_deadline(self._creator.create_batch(data, timeout_s), context)
-        self._count("CreateTasks", answer.counts, context)
-        return answer.data
+            response = await _wait_until_deadline(self._creator.create_batch(data, timeout_s), context)
+        self._count("CreateTasks", response.counts, context)
+        return response.data
 
     async def create_tasks_stream(self, context: Context) -> None:
         """Serve a stream of batches. Several batches run concurrently, and responses are sent in order."""

@@ -61,7 +61,7 @@ class FaultSwitches:
 
     def describe(self) -> Sequence[str]:
         """Return a human-readable description of each fault that is active on this peer."""
-        faults = [f"{what} {other}" for other, what in sorted(self._links.items())]
+        faults = [f"{description} {other}" for other, description in sorted(self._links.items())]
         return (*faults, "rejecting client requests") if self._rejects_clients else faults
 
     def find_rejection(self, path: str, headers: CallHeaders) -> CallError | None:
@@ -143,8 +143,10 @@ class FaultSwitches:
                 faults.set(fault, members[request.other_id] if request.other_id else None)
                 if not request.other_id:
                     self._links.clear()
-                what = "disconnected from" if kind == "drop" else f"{request.delay_ms} ms delay to and from"
-                self._links[request.other_id or _OTHERS] = what
+                description = (
+                    "disconnected from" if kind == "drop" else f"{request.delay_ms} ms delay to and from"
+                )
+                self._links[request.other_id or _OTHERS] = description
             case "refuse_clients":
                 self._rejects_clients = True
                 self._methods.end_streams()

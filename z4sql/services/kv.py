@@ -84,18 +84,18 @@ class KeyValue:
     async def get(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.GetKeyRequest, data)
 
-        async def answer(store: KvShard, left_s: float) -> pb.Key:
+        async def read_store(store: KvShard, left_s: float) -> pb.Key:
             item = await store.get(request.key.encode(), left_s, stale=request.stale)
             if item is None:
                 raise CallError(StatusCode.NOT_FOUND, f"key not found: {request.key!r}", field="key")
             return _key(item)
 
-        return await self._serve_or_forward(Rpc.GET_KEY, request.shard, data, context, answer)
+        return await self._serve_or_forward(Rpc.GET_KEY, request.shard, data, context, read_store)
 
     async def list(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.ListKeysRequest, data)
 
-        async def answer(store: KvShard, left_s: float) -> pb.ListKeysResponse:
+        async def read_store(store: KvShard, left_s: float) -> pb.ListKeysResponse:
             found = await store.scan(
                 request.prefix.encode(),
                 request.limit or _LIMIT,
@@ -105,7 +105,7 @@ class KeyValue:
             )
             return pb.ListKeysResponse(keys=map(_key, found.items), more=found.more, index=found.index)
 
-        return await self._serve_or_forward(Rpc.LIST_KEYS, request.shard, data, context, answer)
+        return await self._serve_or_forward(Rpc.LIST_KEYS, request.shard, data, context, read_store)
 
     async def set(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.SetKeyRequest, data)
@@ -137,11 +137,11 @@ class KeyValue:
         request = parse(pb.KeepLeaseRequest, data)
         command = kv.Command(lease=kv.Lease(name=request.name.encode(), ttl_ms=request.ttl_ms))
 
-        def answer(result: kv.WriteResult) -> pb.KeyLease:
+        def build_response(result: kv.WriteResult) -> pb.KeyLease:
             return pb.KeyLease(name=request.name, number=result.version)
 
         return await self._execute_or_forward(
-            Rpc.KEEP_LEASE, request.shard, data, command, context=context, answer=answer
+            Rpc.KEEP_LEASE, request.shard, data, command, context=context, build_response=build_response
         )
 
     async def end_lease(self, data: bytes, context: Context) -> bytes:
@@ -154,7 +154,7 @@ class KeyValue:
             request.SerializeToString(),
             command,
             context=context,
-            answer=lambda result: pb.EndLeaseResponse(ended=result.done),
+            build_response=lambda result: pb.EndLeaseResponse(ended=result.done),
         )
 
     async def watch(self, context: Context) -> None:
@@ -206,13 +206,13 @@ class KeyValue:
     ) -> bytes:
         _assign_request_id(request, command)
 
-        def answer(result: kv.WriteResult) -> pb.WriteKeysResponse:
+        def build_response(result: kv.WriteResult) -> pb.WriteKeysResponse:
             _check_result(command, result)
             return pb.WriteKeysResponse(version=result.version, index=result.index, changed=result.done)
 
         data = request.SerializeToString()
         return await self._execute_or_forward(
-            rpc, request.shard, data, command, context=context, answer=answer
+            rpc, request.shard, data, command, context=context, build_response=build_response
         )
 
     async def _execute_or_forward(
@@ -223,13 +223,13 @@ class KeyValue:
         command: kv.Command,
         *,
         context: Context,
-        answer: Callable[[kv.WriteResult], Message],
+        build_response: Callable[[kv.WriteResult], Message],
     ) -> bytes:
         """Execute `command` if this peer is the store's leader, or else forward the request `data`."""
         command.scope_request_id = command.bound_reads = self._builder.cluster_version() >= 4
 
         async def write(store: KvShard, left_s: float) -> Message:
-            return answer(await store.write(command, left_s))
+            return build_response(await store.write(command, left_s))
 
         sets = any(item.HasField("set") for item in (command, *command.batch.operations))
         return await self._serve_or_forward(rpc, shard, data, context, write, sets=sets)
@@ -240,11 +240,11 @@ class KeyValue:
         shard_name: str,
         data: bytes,
         context: Context,
-        answer: Answer,
+        handler: Answer,
         *,
         sets: bool = False,
     ) -> bytes:
-        """Run `answer` on the local store, or forward the request `data` if another peer must handle it.
+        """Run `handler` on the local store, or forward the request `data` if another peer must handle it.
 
         While there is no leader, the call is retried until its deadline. Writes carry a request ID, so they
         are applied at most once. If `sets` is True, the call adds data, so disk space is checked first.
@@ -265,7 +265,7 @@ class KeyValue:
             left_s, pause_s = max(deadline_s - loop.time(), _PAUSE_S), _PAUSE_S
             try:
                 try:
-                    return (await answer(self._stores.of(shard), left_s)).SerializeToString()
+                    return (await handler(self._stores.of(shard), left_s)).SerializeToString()
                 except NotTheLeader:
                     leader = None if _is_forwarded_to_leader(context) else self._stores.leader(shard)
                     others = [] if leader or is_forwarded(context) else self._stores.others(shard)
@@ -308,10 +308,10 @@ async def _forward(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: fl
     """
     call = other.unary_unary(rpc)
     try:
-        answer: bytes = await call(data, timeout=timeout_s, metadata=((FORWARDED, target),))
+        response: bytes = await call(data, timeout=timeout_s, metadata=((FORWARDED, target),))
     except grpc.aio.AioRpcError as error:
         raise CallError.from_forwarded(error) from None
-    return answer
+    return response
 
 
 def _convert_store_error(error: RaftError) -> CallError:
@@ -384,25 +384,25 @@ def _assign_request_id(
 
 
 def _set(request: pb.SetKeyRequest | pb.KeySet) -> kv.Set:
-    expected = kv.Set(
+    operation = kv.Set(
         key=request.key.encode(),
         value=request.value,
         ttl_ms=request.ttl_ms,
         lease=request.lease.encode(),
     )
     if isinstance(request, pb.SetKeyRequest):
-        _expect(request, expected)
-    return expected
+        _expect(request, operation)
+    return operation
 
 
 def _expect(
     request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.KeyCondition,
-    expected: kv.Set | kv.Delete | kv.Condition,
+    operation: kv.Set | kv.Delete | kv.Condition,
 ) -> None:
     if request.HasField("expected_version"):
-        expected.expected_version = request.expected_version
+        operation.expected_version = request.expected_version
     if request.HasField("expected_value"):
-        expected.expected_value = request.expected_value
+        operation.expected_value = request.expected_value
 
 
 def _key(item: kv.Item) -> pb.Key:

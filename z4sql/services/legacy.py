@@ -162,13 +162,13 @@ class LegacyQueue:
             remove=Empty(),
         )
         try:
-            answer = await self._changing.change_task(change.SerializeToString(), context)
+            response_data = await self._changing.change_task(change.SerializeToString(), context)
         except CallError as error:
             if error.code is not StatusCode.NOT_FOUND:
                 raise
             return b""
         return pb.TaskDeleted(
-            forwarded_to=pb.ChangeTaskResponse.FromString(answer).forwarded_to
+            forwarded_to=pb.ChangeTaskResponse.FromString(response_data).forwarded_to
         ).SerializeToString()
 
     def _reference(self, reference: pb.TaskReference, context: Context) -> pb.TaskReference:

@@ -132,10 +132,10 @@ class LiveTables:
     async def _applied_at(self, address: str) -> int | None:
         call = self._leadership.channel(address).unary_unary(Rpc.GET_CLUSTER_INFO)
         try:
-            forwarded_response: bytes = await call(b"", timeout=_APPLIED_TIMEOUT_S)
+            response: bytes = await call(b"", timeout=_APPLIED_TIMEOUT_S)
         except grpc.aio.AioRpcError:
             return None
-        return pb.ClusterInfo.FromString(forwarded_response).applied_index
+        return pb.ClusterInfo.FromString(response).applied_index
 
     async def _own_rows(self, table: str, namespace: str) -> list[Row]:
         match table:
@@ -201,11 +201,11 @@ class LiveTables:
         rows: list[Row] = []
         leases = self._dispatcher.oldest_leases(_MAX_LEASES)
         for batch in (leases[at : at + _LEASES_PER_STEP] for at in range(0, len(leases), _LEASES_PER_STEP)):
-            rows += self._rows_of(batch)
+            rows += self._build_lease_rows(batch)
             await asyncio.sleep(0)
         return rows
 
-    def _rows_of(self, leases: Sequence[TaskLease]) -> Iterable[Row]:
+    def _build_lease_rows(self, leases: Sequence[TaskLease]) -> Iterable[Row]:
         reader = self._state.reader()
         if reader is None:
             return

@@ -185,7 +185,7 @@ class Namespaces:
         self._normalize_rate_limits(request, "")
         data = request.SerializeToString()
 
-        def make() -> bytes:
+        def build_command() -> bytes:
             try:
                 return self._builder.set_limit(
                     request.namespace,
@@ -200,7 +200,7 @@ class Namespaces:
         forwarded_response = await self._forwarding.unary(Rpc.SET_LIMIT, data, context)
         if forwarded_response is not None:
             return forwarded_response.data
-        await self._forwarding.execute(make, time_left_s(context))
+        await self._forwarding.execute(build_command, time_left_s(context))
         return self._limit(request.namespace, request.limit_key).SerializeToString()
 
     async def list_limits(self, data: bytes, _context: Context) -> bytes:

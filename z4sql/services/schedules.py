@@ -219,21 +219,21 @@ class Schedules:
             now_us, schedule = self._commands.clock_us(), self._read(namespace, name)
             if schedule is None or not schedule.is_due(now_us):
                 return now_us
-            make = partial(
+            build_command = partial(
                 self._commands.create_due_tasks,
                 schedule,
                 require_open(self._state.reader()).quotas_covering(namespace),
             )
             try:
-                await self._forwarding.execute(make, time_left_s(context))
+                await self._forwarding.execute(build_command, time_left_s(context))
             except (InvalidTask, QuotaExceeded):
                 break
         return self._commands.clock_us()
 
-    async def _execute(self, make: Callable[[], bytes], context: Context) -> None:
+    async def _execute(self, build_command: Callable[[], bytes], context: Context) -> None:
         def build() -> bytes:
             try:
-                return make()
+                return build_command()
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
 

@@ -191,22 +191,22 @@ class ShardCalls:
         if sets:
             self._reports.check_disk_space(shard)
         try:
-            forwarded_response = await self._bus.propose(shard, request.data, time_left_s(context))
+            result = await self._bus.propose(shard, request.data, time_left_s(context))
         except RaftError as error:
             raise _convert_bus_error(error) from None
-        return pb.ShardResponse(data=forwarded_response).SerializeToString()
+        return pb.ShardResponse(data=result).SerializeToString()
 
     async def query(self, data: bytes, context: Context) -> bytes:
         """Run a raw query on a key-value shard. This works on any peer, even one without a replica."""
         request = parse(pb.ShardRequest, data)
         shard = await self._stores.find(request.shard)
         try:
-            forwarded_response = await self._bus.query(
+            result = await self._bus.query(
                 shard, request.data, time_left_s(context), linearizable=not request.stale
             )
         except RaftError as error:
             raise _convert_bus_error(error) from None
-        return pb.ShardResponse(data=forwarded_response).SerializeToString()
+        return pb.ShardResponse(data=result).SerializeToString()
 
     async def _find(self, name: str, field: str, context: Context) -> tuple[ShardId, DesiredShard]:
         """Return the ID and desired placement of the user-created shard `name`.

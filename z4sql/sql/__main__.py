@@ -84,11 +84,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         action="store_true",
         help="report query and connection counts on standard output",
     )
-    given = vars(parser.parse_args(arguments))
-    tls = [given.pop(f"tls_{part}") for part in ("cert", "key", "ca")]
+    options = vars(parser.parse_args(arguments))
+    tls = [options.pop(f"tls_{part}") for part in ("cert", "key", "ca")]
     if any(tls) and not all(tls):
         parser.error("--tls-cert, --tls-key and --tls-ca must be specified together")
-    return run(ProcessOptions(**given, tls=TlsFiles(*tls) if all(tls) else None))
+    return run(ProcessOptions(**options, tls=TlsFiles(*tls) if all(tls) else None))
 
 
 if __name__ == "__main__":

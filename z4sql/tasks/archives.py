@@ -271,10 +271,10 @@ def _try_read_finished(
         keys.close()
     task_keys = [ns_prefix + position[-SUFFIX_BYTES:] for position, _ in rows]
     found = []
-    for (position, previous), task_key, data in zip(
+    for (position, retained_record), task_key, data in zip(
         rows, task_keys, store.get_many([TASK + task_key for task_key in task_keys]), strict=True
     ):
-        record = previous or data
+        record = retained_record or data
         if record is None or Record(record).finished_at_us != position_us(position):
             return None
         found.append(Finish(position, task_key, record))

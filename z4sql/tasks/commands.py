@@ -273,13 +273,13 @@ class CreateCommand:
                 ids[position] = task_id
         else:
             ids = _format_new_ids(self._list_delivery_times(clock_us), first)
-        return CreateResult(ids, problems, self._etags_of(outcome, clock_us, result))
+        return CreateResult(ids, problems, self._compute_etags(outcome, clock_us, result))
 
     def _list_delivery_times(self, clock_us: int) -> Sequence[int]:
         """Return the delivery time of each valid task, with delays measured from ``clock_us``."""
         return [self._tasks[position].due_us(clock_us) for position in self._accepted]
 
-    def _etags_of(self, outcome: int, clock_us: int, result: bytes) -> list[str]:
+    def _compute_etags(self, outcome: int, clock_us: int, result: bytes) -> list[str]:
         """Return the etag of each task that this command created, and empty strings for the others.
 
         A task that an earlier command created may have changed since, so its etag is not known here.

@@ -148,8 +148,8 @@ class DueReader:
         items = self._read_due_items(namespace, after, until_us, max_examined)
         found = [_due(*item) for item in items if item[1]]
         # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
-        first = _cursor_of(items[0])[:-1] if items else None
-        return found, first, _cursor_of(items[-1]) if len(items) == max_examined else None
+        first = _get_cursor(items[0])[:-1] if items else None
+        return found, first, _get_cursor(items[-1]) if len(items) == max_examined else None
 
     def next_due_us(self, namespace: bytes, after: bytes | None = None) -> int | None:
         """Return the due time of a namespace's first task after the index position ``after``.
@@ -350,7 +350,7 @@ class DueReader:
         if by_clock:
             if not monotonic:
                 return by_clock
-            return list(islice(merge(monotonic, by_clock, key=_cursor_of), limit))
+            return list(islice(merge(monotonic, by_clock, key=_get_cursor), limit))
         # Skip the wall-clock index until its first entry is due or a new entry is inserted.
         first_us = self._first_us(AT_TIME, ns_prefix, self._times_from.get(namespace), self._offset_us)
         self._times_from[namespace] = cursor_before(
@@ -401,5 +401,5 @@ def _due(key: bytes, value: bytes, offset_us: int | None) -> Due:
     return Due(task_key, time_us, token, None if expire_at == NONE else expire_at, offset_us)
 
 
-def _cursor_of(item: _Item) -> bytes:
+def _get_cursor(item: _Item) -> bytes:
     return _due(*item).cursor

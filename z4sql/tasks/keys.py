@@ -190,10 +190,10 @@ def format_id(deliver_at_us: int, sequence: int) -> str:
     pairs, time = _PAIRS, deliver_at_us + BIAS
     # Of the 130 bits, the first 40 change about once a minute, and another 40 only with the log entry.
     middle = (time & (1 << 26) - 1) << 4 | sequence >> 60
-    start, entry = _format_40_bits(time >> 26), _format_40_bits(sequence >> 20 & (1 << 40) - 1)
+    start, sequence_text = _format_40_bits(time >> 26), _format_40_bits(sequence >> 20 & (1 << 40) - 1)
     return (
         f"{start}{pairs[middle >> 20]}{pairs[middle >> 10 & 1023]}{pairs[middle & 1023]}"
-        f"{entry}{pairs[sequence >> 10 & 1023]}{pairs[sequence & 1023]}"
+        f"{sequence_text}{pairs[sequence >> 10 & 1023]}{pairs[sequence & 1023]}"
     )
 
 

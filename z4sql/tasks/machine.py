@@ -432,14 +432,14 @@ class _ApplyBatch:
         if entry.kind == _COMMANDS:
             commands = [_parse(bytes(data)) for data in decode_group(entry.data)]
             kinds = [command.WhichOneof("kind") for command in commands]
-            looked_up = not _LOOKUP_COMMANDS.isdisjoint(kinds) or any(
+            needs_lookup = not _LOOKUP_COMMANDS.isdisjoint(kinds) or any(
                 command.create_tasks.unique_tasks for command in commands
             )
             # Request expiry scans the store, so earlier entries must be written first. Otherwise, the result
             # would depend on how entries were batched.
             newest_us = max((command.stamp_us for command in commands), default=0)
             if self._pending and (
-                (looked_up and self._has_unreadable_tasks)
+                (needs_lookup and self._has_unreadable_tasks)
                 # Measuring reads many key ranges, and each read filters all unwritten tasks.
                 or "set_quota" in kinds
                 or self._tasks.unwritten_bytes > _MAX_UNWRITTEN_BYTES
@@ -449,7 +449,7 @@ class _ApplyBatch:
             ):
                 self.write()
                 self._begin()
-            self._looked_up = looked_up
+            self._looked_up = needs_lookup
             self._has_expired = False
             self._used_sequences = 0
             first = sequence_of(entry.index, 0)

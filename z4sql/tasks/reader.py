@@ -211,7 +211,7 @@ class TaskReader:
                 last = key[-SUFFIX_BYTES:]
                 if record[1] in states:
                     tasks.append(self._decode(key[1:], record, clock, with_payload=with_payload))
-                    size += _page_size_of(tasks[-1], record)
+                    size += _count_page_bytes(tasks[-1], record)
         finally:
             scan.close()
         return Page(tasks, None)
@@ -260,7 +260,7 @@ class TaskReader:
                     or b""
                 )
             found.append(FinishedTask(position, Task.from_record(current_key, data, payload, clock)))
-            size += _page_size_of(found[-1].task, data)
+            size += _count_page_bytes(found[-1].task, data)
         return found, None if len(found) == limit else max(after, end)
 
     def count(self, namespace: str, from_us: int = 0, to_us: int = _MAX_TIMESTAMP_US) -> int:
@@ -469,7 +469,7 @@ class TaskReader:
         return Task.from_record(task_key, record, payload, clock)
 
 
-def _page_size_of(task: Task, record: bytes) -> int:
+def _count_page_bytes(task: Task, record: bytes) -> int:
     """Return how many bytes a task counts toward the size limit of one page of a task listing."""
     elements = len(task.metadata) + len(task.events)
     return len(record) + len(task.payload) + _ELEMENT_BYTES * elements

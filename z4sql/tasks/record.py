@@ -190,20 +190,20 @@ Header._fields_ = [
 HEADER_BYTES: Final = sizeof(Header)
 
 
-def _bytes_of(first: str, last: str) -> slice:
+def _header_slice(first: str, last: str) -> slice:
     """Return the byte range of the header fields from ``first`` to ``last``, inclusive."""
     start, end = getattr(Header, first), getattr(Header, last)
     return slice(start.offset, end.offset + end.size)
 
 
-STATE_AT: Final = _bytes_of("state", "state").start
-FLAGS_AT: Final = _bytes_of("flags", "flags").start
-REQUEST_FIELDS_OFFSET: Final = _bytes_of("metadata_length", "metadata_length").start
+STATE_AT: Final = _header_slice("state", "state").start
+FLAGS_AT: Final = _header_slice("flags", "flags").start
+REQUEST_FIELDS_OFFSET: Final = _header_slice("metadata_length", "metadata_length").start
 """The offset after which a new record contains only data from the request, and no creation time.
 
 The bytes from this offset onward are hashed to recognize retried requests.
 """
-DUE_VALUE: Final = _bytes_of("lease_token", "expire_at_us")
+DUE_VALUE: Final = _header_slice("lease_token", "expire_at_us")
 """The byte range of a record's lease token and expiry time, which the due-time index also stores."""
 EXPIRES_AT: Final = DUE_VALUE.stop - 1
 NEVER: Final = 0x80
@@ -215,7 +215,7 @@ _LENGTHS: Final = struct.Struct("<I4xHHH")
 
 Their sum locates a record's optional fields.
 """
-_NEXT_ATTEMPT_AT: Final = _bytes_of("next_attempt_at_us", "next_attempt_at_us").start
+_NEXT_ATTEMPT_AT: Final = _header_slice("next_attempt_at_us", "next_attempt_at_us").start
 _TIMES: Final = struct.Struct(f"<q{DUE_VALUE.stop - _NEXT_ATTEMPT_AT - 16}xq")
 """The layout for reading next_attempt_at and expire_at in one call."""
 

@@ -79,17 +79,17 @@ class CounterTable:
 
     def created(self, name: bytes, count: int) -> None:
         """Add ``count`` new tasks to the scheduled count of a namespace."""
-        self._of(name)[State.SCHEDULED] += count
+        self._get_counts_for_update(name)[State.SCHEDULED] += count
 
     def moved(self, name: bytes, before: int, after: int, count: int = 1) -> None:
         """Record that ``count`` tasks changed from the state ``before`` to the state ``after``."""
-        counts = self._of(name)
+        counts = self._get_counts_for_update(name)
         counts[before] -= count
         counts[after] += count
 
     def deleted(self, name: bytes, state: int) -> None:
         """Record that one task in this state was deleted."""
-        self._of(name)[state] -= 1
+        self._get_counts_for_update(name)[state] -= 1
 
     def forget(self, batch: Batch, name: bytes) -> None:
         """Delete the counters of a namespace, which must have no tasks."""
@@ -120,7 +120,7 @@ class CounterTable:
         """Return the number of tasks in all namespaces that a quota covers."""
         return sum(sum(counts) for name, counts in self._counts.items() if quota.covers(name[1:]))
 
-    def _of(self, name: bytes) -> list[int]:
+    def _get_counts_for_update(self, name: bytes) -> list[int]:
         self._changed.add(name)
         counts = self._counts.get(name)
         if counts is None:
@@ -378,13 +378,13 @@ class TaskTable:
         if self._indexed:
             at_us, was_at_us = record.index_time_us, record.was_at_us
             index, was_index = index_of(state, record.flags), index_of(was_state, record.was_flags)
-            old_index_entry, index_entry = (
+            was_indexed, is_indexed = (
                 _is_indexed_directly(record, was_state),
                 _is_indexed_directly(record, state),
             )
-            if old_index_entry and not (index_entry and at_us == was_at_us and index is was_index):
+            if was_indexed and not (is_indexed and at_us == was_at_us and index is was_index):
                 batch.delete(index_key(was_index, task_key, was_at_us))
-            if index_entry:
+            if is_indexed:
                 batch.put(index_key(index, task_key, at_us), b"" if index is FINISH else due_value(data))
 
     def put_encoded(

@@ -172,8 +172,8 @@ def _require_available(methods: Methods, handler: Handler) -> Handler:
             methods.check_cluster(request.headers.items())
         except CallError as error:
             return error_response(error)
-        refusal = methods.find_rejection()
-        return await handler(request) if refusal is None else error_response(refusal)
+        rejection = methods.find_rejection()
+        return await handler(request) if rejection is None else error_response(rejection)
 
     return respond
 

@@ -95,14 +95,14 @@ class _FairLock:
     """
 
     def __init__(self) -> None:
-        self._share_of = lru_cache(_MAX_CALLERS)(lambda _caller: Share())
+        self._get_share = lru_cache(_MAX_CALLERS)(lambda _caller: Share())
         self._waiting: dict[asyncio.Future[None], Share] = {}
         self._is_locked = False
 
     @asynccontextmanager
     async def acquire(self, caller: str) -> AsyncIterator[None]:
         """Hold the lock for one JSON conversion, and add the elapsed time to the recent usage of `caller`."""
-        share = self._share_of(caller)
+        share = self._get_share(caller)
         if self._is_locked:
             await self._wait(share)
         self._is_locked = True
@@ -114,24 +114,24 @@ class _FairLock:
             self._wake_next()
 
     async def _wait(self, share: Share) -> None:
-        acquire = asyncio.get_running_loop().create_future()
-        self._waiting[acquire] = share
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiting[waiter] = share
         try:
-            await acquire
+            await waiter
         except asyncio.CancelledError:
-            self._waiting.pop(acquire, None)
-            if not acquire.cancelled():
+            self._waiting.pop(waiter, None)
+            if not waiter.cancelled():
                 self._wake_next()
             raise
 
     def _wake_next(self) -> None:
         self._is_locked = False
         while self._waiting and not self._is_locked:
-            acquire = min(self._waiting, key=lambda item: self._waiting[item].rank())
-            del self._waiting[acquire]
-            if not acquire.cancelled():
+            waiter = min(self._waiting, key=lambda item: self._waiting[item].rank())
+            del self._waiting[waiter]
+            if not waiter.cancelled():
                 self._is_locked = True
-                acquire.set_result(None)
+                waiter.set_result(None)
 
 
 class JsonGateway:

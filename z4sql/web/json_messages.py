@@ -164,13 +164,13 @@ def _decoder(on_value: Callable[[], None]) -> json.JSONDecoder:
 
         return scan_member
 
-    def read_array(ref: tuple[str, int], scan: Callable[[str, int], Any]) -> Any:
-        return JSONArray(ref, counting(scan))
+    def read_array(text_and_position: tuple[str, int], scan: Callable[[str, int], Any]) -> Any:
+        return JSONArray(text_and_position, counting(scan))
 
     def read_object(
-        ref: tuple[str, int], strict: bool, scan: Callable[[str, int], Any], *hooks: object
+        text_and_position: tuple[str, int], strict: bool, scan: Callable[[str, int], Any], *hooks: object
     ) -> Any:
-        return JSONObject(ref, strict, counting(scan), *hooks)
+        return JSONObject(text_and_position, strict, counting(scan), *hooks)
 
     decoder.parse_array, decoder.parse_object = read_array, read_object  # type: ignore[attr-defined]
     decoder.scan_once = py_make_scanner(decoder)  # type: ignore[attr-defined]

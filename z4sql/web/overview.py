@@ -301,15 +301,15 @@ class Overview:
             view.started_s = 0.0
         overdue = {entry.namespace: entry for entry in waiting}
         blocked = [lane for lane in charts.held_up if lane.namespace not in overdue]
-        list_alerts = (
+        alerts = (
             check_overdue(waiting, now)
             + check_blocked_lanes(blocked)
             + _check_long_attempts(consumers or {})
             + check_errors(charts.errors, charts.attempted)
         )
-        list_alerts += await asyncio.to_thread(_check_schedules, reader, grant, self._clock.now_us())
-        list_alerts = [*self._history.list_alerts(), *sorted(list_alerts, key=lambda alert: -alert.tasks)]
-        alert_kinds = {name: alert.kind for alert in reversed(list_alerts) for name in alert.namespaces}
+        alerts += await asyncio.to_thread(_check_schedules, reader, grant, self._clock.now_us())
+        alerts = [*self._history.list_alerts(), *sorted(alerts, key=lambda alert: -alert.tasks)]
+        alert_kinds = {name: alert.kind for alert in reversed(alerts) for name in alert.namespaces}
         # The sort is stable, and `namespaces` has the largest first.
         listed = sorted(namespaces, key=lambda entry: (entry.name not in alert_kinds, entry.paused))[
             :_MAX_LISTED
@@ -320,7 +320,7 @@ class Overview:
             "at": format_timestamp(now),
             "is_complete": is_complete,
             "chart_error": view.problem,
-            "alerts": [asdict(alert) for alert in list_alerts],
+            "alerts": [asdict(alert) for alert in alerts],
             "namespaces_total": len(namespaces),
             "overdue": sum(entry.tasks for entry in waiting),
             "overdue_is_exact": len(waiting) == sum(entry.due_since is not None for entry in namespaces)

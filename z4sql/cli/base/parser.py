@@ -78,9 +78,9 @@ class PrintVersion(argparse.Action):
         parser.exit()
 
 
-def _describe_unknown(kind: str, given: str, known: Sequence[str]) -> str:
-    matches = get_close_matches(given, known, n=1)
-    return f"unknown {kind} {given!r}" + (f", did you mean {matches[0]!r}" if matches else "")
+def _describe_unknown(kind: str, value: str, known: Sequence[str]) -> str:
+    matches = get_close_matches(value, known, n=1)
+    return f"unknown {kind} {value!r}" + (f", did you mean {matches[0]!r}" if matches else "")
 
 
 def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:

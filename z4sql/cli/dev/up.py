@@ -236,18 +236,18 @@ class _Reader:
             data = Path(self._text(found["data"][1], "data")).expanduser()
         plans: dict[str, PeerPlan] = {}
         for (name, (key, node)), defaults in zip(peers.items(), default_ports(len(peers)), strict=True):
-            given = {**shared, **self._settings(node, name)}
-            plans[name] = self._peer(name, key, given, defaults)
+            settings = {**shared, **self._settings(node, name)}
+            plans[name] = self._peer(name, key, settings, defaults)
         self._check_ports(plans)
         return ClusterPlan(data, plans)
 
     def _peer(
-        self, name: str, key: yaml.Node, given: Mapping[str, tuple[yaml.Node, str]], ports: PeerPorts
+        self, name: str, key: yaml.Node, setting_nodes: Mapping[str, tuple[yaml.Node, str]], ports: PeerPorts
     ) -> PeerPlan:
-        for setting, (_, text) in given.items():
+        for setting, (_, text) in setting_nodes.items():
             if setting in _PORTS:
                 ports = replace(ports, **{_PORTS[setting]: int(text)})
-        settings = {setting: text for setting, (_, text) in given.items() if setting not in _PORTS}
+        settings = {setting: text for setting, (_, text) in setting_nodes.items() if setting not in _PORTS}
         try:
             check_setting("peer_id", name)
             has_sql = load({"peer_id": name, **settings}, {}).sql_enabled

@@ -302,7 +302,7 @@ def _get(options: argparse.Namespace) -> None:
 
 
 def _set(options: argparse.Namespace) -> None:
-    given = {
+    changes = {
         "ack_deadline": options.ack_deadline,
         "max_attempts": options.max_attempts,
         "attempt_timeout": options.attempt_timeout,
@@ -321,13 +321,13 @@ def _set(options: argparse.Namespace) -> None:
         "burst": options.burst,
         "burst_per_key": options.burst_per_key,
     }
-    given = {name: value for name, value in given.items() if value is not None}
+    changes = {name: value for name, value in changes.items() if value is not None}
     # None removes a limit, so the flags of limits default to an ellipsis.
-    given |= {name: value for name, value in limits.items() if value is not ...}
-    if not given:
+    changes |= {name: value for name, value in limits.items() if value is not ...}
+    if not changes:
         raise CommandError("specify at least one setting, such as --max-attempts 5", USAGE)
     with connect(options, needs_leader=True) as client:
-        _change(options, client, lambda name: client.namespaces.set(name, **given))
+        _change(options, client, lambda name: client.namespaces.set(name, **changes))
 
 
 def _list_limits(options: argparse.Namespace) -> None:

@@ -111,65 +111,65 @@ def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finish
     from z4sql.client import NewTask
 
     try:
-        given = json.loads(text)
+        fields = json.loads(text)
     except ValueError as problem:
         raise ValueError(f"invalid JSON: {problem}") from None
-    if not isinstance(given, dict):
+    if not isinstance(fields, dict):
         raise ValueError("expected a JSON object")
-    for name in given:
+    for name in fields:
         if name not in FIELDS and name not in _OUTPUT_ONLY_FIELDS:
             matches = get_close_matches(name, FIELDS, n=1)
             hint = f"did you mean {matches[0]!r}?" if matches else f"known: {', '.join(FIELDS)}"
             raise ValueError(f"unknown field {name!r}; {hint}")
-    if not allow_finished and (state := str(given.get("state")).lower()) in _FINISHED:
+    if not allow_finished and (state := str(fields.get("state")).lower()) in _FINISHED:
         raise ValueError(
             f"state: the task is {state} and would run again. Export with --state scheduled,leased, or pass "
             "--allow-finished."
         )
-    name = given.get("namespace") or namespace
+    name = fields.get("namespace") or namespace
     if not name:
         raise ValueError("namespace: missing; set it in the line or with -ns")
     if not isinstance(name, str):
         raise ValueError("namespace: must be a string")
-    tts_seconds = given.get("tts_seconds")
-    delay = _read(given, "delay", parse_duration)
+    tts_seconds = fields.get("tts_seconds")
+    delay = _read(fields, "delay", parse_duration)
     if tts_seconds is not None:
         if not isinstance(tts_seconds, int) or isinstance(tts_seconds, bool) or tts_seconds < 0:
             raise ValueError("tts_seconds: must be a non-negative integer")
         if tts_seconds and delay is not None:
             raise ValueError("tts_seconds: cannot be combined with delay")
         delay = parse_duration(str(tts_seconds)) if tts_seconds else delay
-    elif delay is not None and given.get("deliver_at") is not None:
+    elif delay is not None and fields.get("deliver_at") is not None:
         raise ValueError("delay: cannot be combined with deliver_at")
     return NewTask(
         name,
-        None if delay is not None else _read(given, "deliver_at", lambda at: parse_timestamp(at, now)),
+        None if delay is not None else _read(fields, "deliver_at", lambda at: parse_timestamp(at, now)),
         delay,
-        _parse_metadata(given.get("metadata")),
-        _parse_payload(given),
-        _read(given, "request_id", str) or "",
-        _read(given, "expire_at", lambda at: parse_timestamp(at, now)),
-        _parse_priority(given.get("priority")),
-        _read(given, "group", str) or "",
-        _read(given, "limit_key", str) or "",
-        _read(given, "unique_key", str) or "",
-        _read(given, "unique_for", parse_duration),
-        _read(given, "on_existing", str) or "skip",
-        batch=_read(given, "batch", str) or "",
-        after_batch=_read(given, "after_batch", str) or "",
+        _parse_metadata(fields.get("metadata")),
+        _parse_payload(fields),
+        _read(fields, "request_id", str) or "",
+        _read(fields, "expire_at", lambda at: parse_timestamp(at, now)),
+        _parse_priority(fields.get("priority")),
+        _read(fields, "group", str) or "",
+        _read(fields, "limit_key", str) or "",
+        _read(fields, "unique_key", str) or "",
+        _read(fields, "unique_for", parse_duration),
+        _read(fields, "on_existing", str) or "skip",
+        batch=_read(fields, "batch", str) or "",
+        after_batch=_read(fields, "after_batch", str) or "",
     )
 
 
-def _parse_priority(given: object) -> int:
-    if given is None:
+def _parse_priority(value: object) -> int:
+    if value is None:
         return 0
-    if not isinstance(given, int) or isinstance(given, bool) or not 0 <= given <= 9:
+    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= 9:
         raise ValueError("priority: must be an integer from 0 to 9")
-    return given
+    return value
 
 
-def _read(given: dict[str, object], name: str, reader: Callable[[str], T]) -> T | None:
-    text = given.get(name)
+def _read(fields: dict[str, object], name: str, reader: Callable[[str], T]) -> T | None:
+    text = fields.get(name)
     if text is None:
         return None
     if not isinstance(text, str):
@@ -180,20 +180,20 @@ def _read(given: dict[str, object], name: str, reader: Callable[[str], T]) -> T 
         raise ValueError(f"{name}: {problem}") from None
 
 
-def _parse_metadata(given: object) -> dict[str, str]:
-    if given is None:
+def _parse_metadata(metadata: object) -> dict[str, str]:
+    if metadata is None:
         return {}
-    if not isinstance(given, dict) or not all(isinstance(value, str) for value in given.values()):
+    if not isinstance(metadata, dict) or not all(isinstance(value, str) for value in metadata.values()):
         raise ValueError('metadata: must be an object of strings, for example {"user_id": "42"}')
-    return given
+    return metadata
 
 
-def _parse_payload(given: dict[str, object]) -> bytes:
+def _parse_payload(fields: dict[str, object]) -> bytes:
     """Return a parsed line's payload as bytes.
 
     ``payload_base64`` is decoded, a string is encoded as UTF-8, and any other value becomes compact JSON.
     """
-    encoded, payload = given.get("payload_base64"), given.get("payload")
+    encoded, payload = fields.get("payload_base64"), fields.get("payload")
     if encoded is not None:
         if payload is not None:
             raise ValueError("payload_base64: cannot be combined with payload")

@@ -174,8 +174,8 @@ class Endpoint:
         from z4sql.client import Dead, Retry, Snooze
         from z4sql.client.consumer.leases import MAX_RESULT_BYTES
 
-        given = self._headers | self._file_headers()
-        headers = build_headers(task, self._secrets(), int(time.time())) | given
+        configured_headers = self._headers | self._file_headers()
+        headers = build_headers(task, self._secrets(), int(time.time())) | configured_headers
         try:
             response = self._client.post(task.payload, headers, MAX_RESULT_BYTES)
         except HTTPError as problem:
@@ -191,7 +191,7 @@ class Endpoint:
                     f"task {task.id} has no result: the body is incomplete or over {MAX_RESULT_BYTES} bytes"
                 )
             return response.body if response.is_complete else b""
-        error = self._describe(response, given)
+        error = self._describe(response, configured_headers)
         if response.status == 410:
             raise Dead(error)
         after_s = retry_after_s(response.headers.get("retry-after"), datetime.now(UTC))
@@ -204,18 +204,17 @@ class Endpoint:
         if self._throttle.pause(started_s, after_s):
             _report(f"{reason}; pausing for {self._throttle.delay_s:.0f} s")
 
-    def _describe(self, response: Response, given: Mapping[str, str]) -> str:
+    def _describe(self, response: Response, configured_headers: Mapping[str, str]) -> str:
         """Return the error message for a failed HTTP response.
 
-        Credentials and the values of the request headers `given` are redacted, in case the response echoes
-        them.
+        Credentials and the values of `configured_headers` are redacted, in case the response echoes them.
         """
         text = response.body.decode(errors="replace")
         if 300 <= response.status < 400:
             # The target may be relative, and may be signed with other secrets.
             target = strip_credentials(response.headers.get("location", "")).partition("?")[0]
             text = f"redirect to {target} not followed"
-        for value in (*given.values(), *self._client.credentials):
+        for value in (*configured_headers.values(), *self._client.credentials):
             if len(token := value.rpartition(" ")[2]) >= _MIN_TOKEN_LENGTH:
                 text = text.replace(token, "***")
         text = " ".join(self._client.redactor.redact(text).split())[:_MAX_ERROR_LENGTH]
@@ -286,9 +285,9 @@ def retry_after_s(header: str | None, now: datetime) -> float | None:
 
 
 def _content_type(task: Task) -> str:
-    given = task.metadata.get("content-type")
-    if given and given.isascii() and given.isprintable():
-        return given
+    content_type = task.metadata.get("content-type")
+    if content_type and content_type.isascii() and content_type.isprintable():
+        return content_type
     try:
         json.loads(task.payload)
     except (ValueError, RecursionError):
@@ -320,13 +319,13 @@ def load_secrets(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
     """
     file: Path | None = options.secret_file
     if file is None:
-        if not (given := os.environ.get("Z4_PUSH_SECRET", "").split()):
+        if not (encoded_secrets := os.environ.get("Z4_PUSH_SECRET", "").split()):
             raise CommandError(
                 "missing signing secret: set Z4_PUSH_SECRET, or pass --secret-file FILE, which is created if "
                 "it does not exist",
                 USAGE,
             )
-        secrets = _decode_secrets(given, "Z4_PUSH_SECRET")
+        secrets = _decode_secrets(encoded_secrets, "Z4_PUSH_SECRET")
         return lambda: secrets
     if not file.exists():
         _create_secret_file(file)
@@ -388,14 +387,14 @@ def _read_lines(file: Path) -> list[str]:
     return lines
 
 
-def _decode_secrets(given: Sequence[str], source: str) -> list[bytes]:
+def _decode_secrets(encoded_secrets: Sequence[str], source: str) -> list[bytes]:
     """Decode signing secrets of the form ``whsec_BASE64``. `source` names their source in errors.
 
     Raises:
         CommandError: If a secret is malformed or too short.
     """
     secrets = []
-    for text in " ".join(given).split():
+    for text in " ".join(encoded_secrets).split():
         try:
             secrets.append(b64decode(text.removeprefix(SECRET_PREFIX), validate=True))
         except ValueError:

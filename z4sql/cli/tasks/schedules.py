@@ -151,11 +151,11 @@ def _parse_date(text: str) -> date:
 
 def _read_reference(options: argparse.Namespace) -> tuple[str, str]:
     """Return the namespace and schedule name from the command line. The namespace may come from ``-ns``."""
-    given = list(options.references)
-    namespace = read_namespace(options, None if options.namespace or not given else given.pop(0))
-    if len(given) > 1:
+    references = list(options.references)
+    namespace = read_namespace(options, None if options.namespace or not references else references.pop(0))
+    if len(references) > 1:
         raise CommandError("too many arguments: expected one namespace and one schedule name", USAGE)
-    return namespace, given[0] if given else ""
+    return namespace, references[0] if references else ""
 
 
 def _create(options: argparse.Namespace) -> None:

@@ -392,10 +392,10 @@ def split_into_commands(sizes: Sequence[int], max_tasks: int) -> Iterator[tuple[
         The start index (inclusive) and end index (exclusive) of each group.
     """
     lo = size = 0
-    for at, task_error in enumerate(sizes):
+    for at, item_size in enumerate(sizes):
         if at - lo >= max_tasks or size >= GROUP_BYTES:
             yield lo, at
             lo, size = at, 0
-        size += task_error
+        size += item_size
     if lo < len(sizes):
         yield lo, len(sizes)

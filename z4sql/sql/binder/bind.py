@@ -341,10 +341,10 @@ def _column_names(node: exp.Expression, own: Sequence[str]) -> tuple[str, ...]:
     Raises:
         SqlError: If the list and ``own`` differ in length (1353), or a name is duplicated (1060).
     """
-    given = [column.name for column in node.args["alias"].args.get("columns") or ()]
-    if given and len(given) != len(own):
+    column_names = [column.name for column in node.args["alias"].args.get("columns") or ()]
+    if column_names and len(column_names) != len(own):
         raise mysql_error(1353)
-    return _distinct(given or own)
+    return _distinct(column_names or own)
 
 
 def _distinct(names: Sequence[str]) -> tuple[str, ...]:
@@ -364,8 +364,8 @@ def _require_distinct(names: Sequence[str], code: int, spelled: Callable[[str], 
 
 def unknown_column(name: str, table: str, clause: str = "field list") -> UnknownColumn:
     """Return error 1054 for an unknown column in ``clause``. ``table`` is its qualifier, or ""."""
-    shown = f"{table}.{name}" if table else name
-    return UnknownColumn(f"Unknown column '{shown}' in '{clause}'")
+    display_name = f"{table}.{name}" if table else name
+    return UnknownColumn(f"Unknown column '{display_name}' in '{clause}'")
 
 
 class _ItemVisibility(Enum):
@@ -677,11 +677,11 @@ class _Binder:
         return self._joined(item, node, names)
 
     def _derived(self, node: exp.Expression, names: _NameScope) -> TableReference:
-        shown: list[QueryBlock] = []
+        result_blocks: list[QueryBlock] = []
         query, seen = (node.this, names) if isinstance(node, exp.Lateral) else (node, names.outer)
-        arms = self.query(query, names.block.with_tables, seen, shown)
-        columns = _column_names(node, shown[0].headers)
-        reference = TableReference(node.alias, node, names.block, columns, shown=shown)
+        arms = self.query(query, names.block.with_tables, seen, result_blocks)
+        columns = _column_names(node, result_blocks[0].headers)
+        reference = TableReference(node.alias, node, names.block, columns, shown=result_blocks)
         _derive(reference, arms)
         return reference
 
@@ -895,10 +895,14 @@ def _header(select: exp.Select, at: int) -> str:
     column = None if isinstance(item, exp.Alias) else column_of(item.unnest())
     while column is not None and column.table.definition is None:
         # MySQL merges a derived table that needs no materialization, and uses the underlying column.
-        shown = column.table.shown
-        if len(shown) != 1 or not shown[0].is_transparent or shown[0].select.args.get("distinct"):
+        result_blocks = column.table.shown
+        if (
+            len(result_blocks) != 1
+            or not result_blocks[0].is_transparent
+            or result_blocks[0].select.args.get("distinct")
+        ):
             return header
-        column = column_of(shown[0].items[column.table.columns.index(column.name)])
+        column = column_of(result_blocks[0].items[column.table.columns.index(column.name)])
     if column is None or column.table.definition is None or column.name.lower() != header.lower():
         return header
     return column.name if column.table.definition.names_columns else header
@@ -976,8 +980,8 @@ def _keys(table: TableReference) -> list[BoundColumn]:
         keys += [_bound_column_node(column) for own in of_tables for column in own]
     if aggregates(block.select):
         keys = [] if block.has_totals else _group_keys(block)
-    places = [next((at for at, item in enumerate(block.items) if _is_same(item, key)), -1) for key in keys]
-    return [] if -1 in places else [BoundColumn(table, table.columns[at]) for at in places]
+    positions = [next((at for at, item in enumerate(block.items) if _is_same(item, key)), -1) for key in keys]
+    return [] if -1 in positions else [BoundColumn(table, table.columns[at]) for at in positions]
 
 
 # The conditions that scanned rows must satisfy, and the origins of column values.

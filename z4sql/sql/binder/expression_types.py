@@ -295,10 +295,10 @@ class Types:
         """Return the types of a table's columns, in order."""
         found = self._tables.get(table)
         if found is None:
-            found = self._tables[table] = self._columns_of(table)
+            found = self._tables[table] = self._get_column_types(table)
         return found
 
-    def _columns_of(self, table: TableReference | CommonTable) -> Sequence[SqlType]:
+    def _get_column_types(self, table: TableReference | CommonTable) -> Sequence[SqlType]:
         if isinstance(table, CommonTable):
             return self._recursive(table) if table.recursive else self.columns(table.node.this)
         if table.definition is not None:
@@ -340,9 +340,9 @@ class Types:
         blocks = [block_of(select) for select in selects(query)]
         headers = []
         for at, (name, type_) in enumerate(zip(blocks[0].headers, self.columns(query), strict=True)):
-            shown = self._column_metadata(blocks, at)
-            is_same = shown.name == name and shown.type is type_
-            headers.append(shown if is_same else replace(shown, name=name, type=type_))
+            metadata = self._column_metadata(blocks, at)
+            is_same = metadata.name == name and metadata.type is type_
+            headers.append(metadata if is_same else replace(metadata, name=name, type=type_))
         return tuple(headers)
 
     def header(self, column: BoundColumn) -> ResultColumn:

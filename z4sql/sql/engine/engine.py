@@ -290,9 +290,9 @@ class RunningQuery:
             return mysql_error(1242)
         if isinstance(error, duckdb.BinderException) and "volatile" in str(error):
             return Unsupported("This version of z4 doesn't yet support 'RAND() or UUID() in OVER ()'")
-        refused = decode_udf_error(str(error))
-        if refused is not None:
-            return refused
+        udf_error = decode_udf_error(str(error))
+        if udf_error is not None:
+            return udf_error
         is_bad_input = issubclass(kind, duckdb.ConversionException | duckdb.InvalidInputException)
         if is_bad_input and "JSON" in str(error):
             return mysql_error(3141)

@@ -160,7 +160,7 @@ class QueryService:
         run, compiled = await self._begin(query, text, context, system_rows)
         if keep and all(table.database == DATABASE for table in compiled.tables):
             self._statements.keep(text, compiled, context)
-        return _result_of(run)
+        return _to_result_set(run)
 
     def known(self, text: str, modes: Set[str]) -> CachedShape | None:
         """Look up ``text`` in the statement cache, ignoring the values of its literals.
@@ -228,7 +228,7 @@ class QueryService:
         live_rows = await self._fetch_live_rows(planned.plan)
         request = _Request(compiled, planned, context, QueryLimits(context.limits), live_rows=live_rows)
         run = await self._admit(request)
-        return None if run is None else _result_of(run)
+        return None if run is None else _to_result_set(run)
 
     async def is_current(self, dependencies: Dependencies, context: StatementContext) -> bool:
         """Return whether a cached result with these dependencies is still valid for the session's user.
@@ -316,10 +316,10 @@ class QueryService:
             rows = 0
             async for batch in run:
                 rows += batch.num_rows
-            took_ms = (time.perf_counter() - started_s) * 1000
+            elapsed_ms = (time.perf_counter() - started_s) * 1000
             if planned.references:
                 steps.append(("scanned", f"{run.scanned_rows} rows"))
-            steps.append(("result", f"{rows} rows in {took_ms:.1f} ms"))
+            steps.append(("result", f"{rows} rows in {elapsed_ms:.1f} ms"))
         return steps
 
     def close(self) -> None:
@@ -474,7 +474,7 @@ def _dependencies(planned: Plan, lowered: Lowered, view: CopyView) -> Dependenci
     )
 
 
-def _result_of(run: QueryRun) -> ResultSet:
+def _to_result_set(run: QueryRun) -> ResultSet:
     return ResultSet(run.columns, run, run.warnings, lambda: run.scanned_rows, run.dependencies)
 
 
@@ -525,7 +525,7 @@ def _whole_table(table: TableDefinition, view: CopyView, request: _Request) -> p
     if table.bounded:
         raise SqlError(f"Internal error: table '{table.name}' is missing from the query plan")
     if table.database == "z4":
-        step_rows = request.live_rows.get(table.name)
+        live_rows = request.live_rows.get(table.name)
         if table.name == LANES.name:
             return build_lanes_table(table, view.store)
         if table.name == BATCHES.name:
@@ -533,7 +533,7 @@ def _whole_table(table: TableDefinition, view: CopyView, request: _Request) -> p
         if table.name == SCHEDULES.name:
             return build_schedules_table(table, view.store)
         return (
-            build_namespaces_table(table, view.store) if step_rows is None else build_table(table, step_rows)
+            build_namespaces_table(table, view.store) if live_rows is None else build_table(table, live_rows)
         )
     return _system_table(table, request)
 

@@ -277,8 +277,8 @@ def _split(batch: pa.RecordBatch) -> list[pa.RecordBatch]:
 def _warnings(context: StatementContext) -> Warnings:
     if context.variable is None:
         return Warnings()
-    retained, concat = (context.variable(name) for name in ("max_error_count", "group_concat_max_len"))
-    return Warnings(int(str(retained)), int(str(concat)))
+    max_warnings, concat = (context.variable(name) for name in ("max_error_count", "group_concat_max_len"))
+    return Warnings(int(str(max_warnings)), int(str(concat)))
 
 
 class ScannedRelation:

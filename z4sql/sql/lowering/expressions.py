@@ -369,9 +369,9 @@ def _outer_column(lowering: Lowering, column: BoundColumn) -> Typed:
     scope, value = lowering.scopes[at], lowering.value(column)
     if lowering.in_aggregate or lowering.scopes[at + 1].in_aggregate:
         return value
-    shown = next((grouped.shown for grouped in scope.grouped if grouped.raw == value.node), None)
-    shown = shown or _ungrouped_column(lowering, scope, column, value)
-    return value if shown.node == value.node else _as_query(shown)
+    output = next((grouped.shown for grouped in scope.grouped if grouped.raw == value.node), None)
+    output = output or _ungrouped_column(lowering, scope, column, value)
+    return value if output.node == value.node else _as_query(output)
 
 
 def _as_query(value: Typed) -> Typed:

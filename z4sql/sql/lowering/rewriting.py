@@ -121,10 +121,10 @@ def _by_units(deliver_at: Column, zone: tzinfo) -> Callable[[Node], Node]:
     clocks = {deliver_at: (QUARTER_HOUR, MINUTE), to_local(deliver_at, zone): _aligned_units(zone)}
 
     def rule(node: Node) -> Node:
-        shown = _truncation_unit(node)
-        if shown is None:
+        truncation = _truncation_unit(node)
+        if truncation is None:
             return node
-        moment, unit = shown
+        moment, unit = truncation
         units = clocks.get(moment, ())
         if not units:
             return node

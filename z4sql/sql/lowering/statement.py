@@ -168,10 +168,12 @@ def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQu
     operator = " union all " if is_keyed else f" {word}{'' if distinct else ' all'} "
     # Among rows that are equal under the collation, the first is returned with its original spelling.
     distinction = clause("distinct on ({}) ", comma_list(keys)) if is_keyed else ""
-    shown = [clause("{} as {}", *pair) for pair in zip(names, map(quote_identifier, headers), strict=True)]
+    select_list = [
+        clause("{} as {}", *pair) for pair in zip(names, map(quote_identifier, headers), strict=True)
+    ]
     rows = join_operands(operator, [clause("({})", each) for each in sides])
     node = clause(
-        "select {}{} from ({}) as set_({})", distinction, comma_list(shown), rows, comma_list(names)
+        "select {}{} from ({}) as set_({})", distinction, comma_list(select_list), rows, comma_list(names)
     )
     return _apply_order_and_limit(
         lowering, query, LoweredQuery(node, query, united if word == "union" else (), distinct)
@@ -212,8 +214,8 @@ def side(
         is_text = distinct and type_.kind is Kind.STRING
         cells.append(clause("{} as {}", group_key(Typed(cell, type_)) if is_text else cell, names[at]))
     inner = [*names, quote_identifier(step)] if step else names
-    shown = cells if also is None else [*cells, also]
-    return clause("select {} from ({}) as side_({})", comma_list(shown), lowered, comma_list(inner))
+    select_list = cells if also is None else [*cells, also]
+    return clause("select {} from ({}) as side_({})", comma_list(select_list), lowered, comma_list(inner))
 
 
 def _apply_order_and_limit(lowering: Lowering, query: exp.Expression, lowered: LoweredQuery) -> LoweredQuery:
@@ -411,11 +413,11 @@ class _Select:
 
     def _where(self) -> Operand:
         node = self._query.args.get("where")
-        requested = None if node is None else without_implied(node.this)
+        condition = None if node is None else without_implied(node.this)
         return (
             ""
-            if requested is None
-            else clause(" where {}", to_condition(self._lowering.expression(requested)))
+            if condition is None
+            else clause(" where {}", to_condition(self._lowering.expression(condition)))
         )
 
     def _group(self) -> Operand:
@@ -429,13 +431,13 @@ class _Select:
             value = self._lowering.expression(node)
             key = group_key(value)
             keys.append(key)
-            shown = Typed(value.node, value.type, value.exact, stored=value.stored, whole=value.whole)
+            output = Typed(value.node, value.type, value.exact, stored=value.stored, whole=value.whole)
             if key != value.node and value.stored is None:
-                shown = Typed(call("any_value", value), value.type)
+                output = Typed(call("any_value", value), value.type)
                 if rollup:
-                    shown = shown.like(clause("case grouping({}) when 0 then {} end", key, shown))
+                    output = output.like(clause("case grouping({}) when 0 then {} end", key, output))
             if not isinstance(node, exp.Literal):
-                grouped.append(Grouped(node, value.node, shown, key if rollup else None))
+                grouped.append(Grouped(node, value.node, output, key if rollup else None))
         self._scope.grouped = grouped
         return clause(" group by rollup ({})" if rollup else " group by {}", comma_list(keys))
 
@@ -471,17 +473,17 @@ class _Select:
             return guard_result(self._lowering.operands[-1])
         return value
 
-    def _require_grouped(self, place: str) -> None:
+    def _require_grouped(self, location: str) -> None:
         """Check that the most recently translated expression has a single value for each group.
 
-        ``place`` describes the expression's location for the error message.
+        ``location`` describes the expression's location for the error message.
 
         Raises:
             SqlError: If the expression uses a column that is neither grouped nor aggregated (1055, 1140).
         """
         if self._scope.ungrouped:
             grouped = self._query.args.get("group") is not None
-            raise ungrouped_column_error(place, self._scope.ungrouped[0], grouped=grouped)
+            raise ungrouped_column_error(location, self._scope.ungrouped[0], grouped=grouped)
 
     def _require_aggregated(self) -> None:
         """Check that ORDER BY uses aggregates only if the rest of the query is aggregated.
@@ -552,11 +554,11 @@ class _Select:
             # Sort by position, because evaluating RAND() again would give a different value.
             return clause("{}{}", listed_at, direction(ordered))
         if self._distinct:
-            shown = [at for at, cell in enumerate(self._cells, 1) if cell.node in (value.node, key)]
-            if not shown:
+            positions = [at for at, cell in enumerate(self._cells, 1) if cell.node in (value.node, key)]
+            if not positions:
                 self._require_listed(node, at)
             elif not self._has_collation_key:
-                return clause("{}{}", shown[0], direction(ordered))
+                return clause("{}{}", positions[0], direction(ordered))
         return clause("{}{}", key, direction(ordered))
 
     def _require_listed(self, node: exp.Expression, at: int) -> None:
@@ -568,17 +570,17 @@ class _Select:
         """
         if not self._strict:
             return
-        what = f"Expression #{at} of ORDER BY clause is not in SELECT list"
+        description = f"Expression #{at} of ORDER BY clause is not in SELECT list"
         if has_aggregate(node):
-            what += ", contains aggregate function"
-            raise mysql_error(3066, what)
-        shown = set(map(column_of, self._block.items))
+            description += ", contains aggregate function"
+            raise mysql_error(3066, description)
+        listed_columns = set(map(column_of, self._block.items))
         for each in node.find_all(exp.Column):
             found = column_of(each)
-            if found is not None and found.table in self._block.tables and found not in shown:
+            if found is not None and found.table in self._block.tables and found not in listed_columns:
                 column = self._lowering.types.named(found)
-                what += f", references column '{column}' which is not in SELECT list"
-                raise mysql_error(3065, what)
+                description += f", references column '{column}' which is not in SELECT list"
+                raise mysql_error(3065, description)
 
 
 _DEPTH = "cte_max_recursion_depth"

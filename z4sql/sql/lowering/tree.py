@@ -128,10 +128,12 @@ class Node:
         raise NotImplementedError
 
     def _compute_weight(self) -> Weight:
-        return _sum_of(Weight(), self.operands, (1,) * len(self.operands))
+        return _sum_weights(Weight(), self.operands, (1,) * len(self.operands))
 
 
-def _sum_of(own: Weight, operands: Operands, uses: Sequence[int], *, names_heavy: bool = False) -> Weight:
+def _sum_weights(
+    own: Weight, operands: Operands, uses: Sequence[int], *, names_heavy: bool = False
+) -> Weight:
     """Return the total cost of a node, given its own cost ``own`` and its operands.
 
     Each operand's cost is multiplied by the number of times that it is used, as listed in ``uses``. If
@@ -233,7 +235,7 @@ class _Function(Node):
     def _compute_weight(self) -> Weight:
         shape = self._shape
         own = Weight(shape.size, shape.calls_python, shape.has_query)
-        return _sum_of(own, self.operands, shape.uses, names_heavy=shape.repeats)
+        return _sum_weights(own, self.operands, shape.uses, names_heavy=shape.repeats)
 
     def _render(self) -> str:
         shape, operands = self._shape, self.operands
@@ -246,10 +248,10 @@ class _Function(Node):
             if _is_heavy(each, uses) or (isinstance(each, Node) and each.weight.has_query)
         ]
         named_operands = list(operands)
-        for place, at in enumerate(bound, 1):
-            named_operands[at] = f"it_[{place}]"
-        given = ", ".join(str(operands[at]) for at in bound)
-        return f"list_transform([row({given})], lambda it_: {self._substitute(named_operands)})[1]"
+        for position, at in enumerate(bound, 1):
+            named_operands[at] = f"it_[{position}]"
+        bound_text = ", ".join(str(operands[at]) for at in bound)
+        return f"list_transform([row({bound_text})], lambda it_: {self._substitute(named_operands)})[1]"
 
 
 def _is_heavy(operand: Node | str | int, uses: int) -> bool:
@@ -336,7 +338,7 @@ class Pattern:
         operands = [f"operand_{number}_" for number in range(1 + max(numbers, default=-1))]
         # Add spaces so that adjacent operands are counted as separate tokens.
         words = self.start + "".join(f" {operands[number]} {trailing}" for number, _, trailing in self.places)
-        self.shape = _shape_of(words, operands, _macros())
+        self.shape = _compute_shape(words, operands, _macros())
         if is_clause or _AGGREGATE.search(text):
             self.shape = self.shape._replace(repeats=False)
         call_ = None if is_clause else _CALL.fullmatch(text)
@@ -488,11 +490,11 @@ def _macros() -> Mapping[str, Shape]:
     found: dict[str, Shape] = {}
     for name, listed_, body in _DEFINITION.findall(MACROS):
         # Each macro is defined before the macros that use it.
-        found[name] = _shape_of(body, [one.strip() for one in listed_.split(",")], found)
+        found[name] = _compute_shape(body, [one.strip() for one in listed_.split(",")], found)
     return found
 
 
-def _shape_of(text: str, operands: Sequence[str], macros: Mapping[str, Shape]) -> Shape:
+def _compute_shape(text: str, operands: Sequence[str], macros: Mapping[str, Shape]) -> Shape:
     """Compute the size and other cost properties of the SQL ``text`` after macro expansion.
 
     ``operands`` lists the names of the parameters that occur in ``text``.

@@ -142,7 +142,7 @@ def constant_text(value: Typed) -> str | None:
 # Type conversions. MySQL manual: Type Conversion in Expression Evaluation.
 
 _NUMBER = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*", re.ASCII)
-_WHOLE = re.compile(r"\s*([+-]?\d+)", re.ASCII)
+_INTEGER_PREFIX = re.compile(r"\s*([+-]?\d+)", re.ASCII)
 _WHOLE_DIGITS = 18
 
 
@@ -242,7 +242,7 @@ def _without_fraction(value: Typed) -> Typed:
 
 def _parse_integer(value: Typed) -> Node:
     written = constant_text(value)
-    match = None if written is None else _WHOLE.match(written)
+    match = None if written is None else _INTEGER_PREFIX.match(written)
     if written is None or (match is not None and len(match[1]) > _WHOLE_DIGITS):
         return sql("my_signed({})", value)
     if match is not None and not written[match.end() :].strip():
@@ -451,9 +451,9 @@ def divide_exact(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
     """Divide two exact numbers, keeping all the digits that MySQL computes before it rounds."""
     scale = min(left.type.scale + DIVISION_DIGITS, MAX_SCALE)
     left, right = unrounded(left), unrounded(right)
-    left_digits, right_digits = _whole_words(left.type.scale), _whole_words(right.type.scale)
+    left_digits, right_digits = _round_up_to_words(left.type.scale), _round_up_to_words(right.type.scale)
     added = DIVISION_DIGITS - (left_digits - left.type.scale) - (right_digits - right.type.scale)
-    digits = _whole_words(left_digits + right_digits + max(added, 0))
+    digits = _round_up_to_words(left_digits + right_digits + max(added, 0))
     digits = max(min(digits, _MAX_DIGITS), scale)
     places = digits - left.type.scale + right.type.scale
     if places < 0:
@@ -489,7 +489,7 @@ def divisor(left: Typed, right: Typed, node: Node, *, warns: bool) -> Node:
     )
 
 
-def _whole_words(digits: int) -> int:
+def _round_up_to_words(digits: int) -> int:
     return -(-digits // _WORD_DIGITS) * _WORD_DIGITS
 
 

@@ -223,9 +223,9 @@ def split_initial(query: exp.Expression) -> tuple[exp.Expression, list[str]]:
         for node in list(table.this.find_all(exp.PropertyEQ)):
             parameter = node.this
             parameter.meta[FIXED] = True
-            shown = node.sql("mysql")
+            sql_text = node.sql("mysql")
             aliased = isinstance(node.parent, exp.Alias)
-            node.replace(parameter if aliased else exp.alias_(parameter, shown, quoted=True, copy=False))
+            node.replace(parameter if aliased else exp.alias_(parameter, sql_text, quoted=True, copy=False))
     return query, selects
 
 

@@ -107,7 +107,7 @@ _AFTER_QUERY: Final = frozenset({*_SETS, T.ORDER_BY, T.LIMIT})
 _JOINS: Final = frozenset({T.JOIN, T.INNER, T.CROSS, T.LEFT, T.RIGHT, T.NATURAL, T.STRAIGHT_JOIN})
 
 _TEMPORAL: Final = {"DATE": exp.DType.DATE, "TIME": exp.DType.TIME, "TIMESTAMP": exp.DType.TIMESTAMPTZ}
-_SHOWN: Final = {"DATE": "DATE", "TIME": "TIME", "TIMESTAMP": "DATETIME"}
+_TEMPORAL_DISPLAY_NAMES: Final = {"DATE": "DATE", "TIME": "TIME", "TIMESTAMP": "DATETIME"}
 _CAST: Final = {
     "BINARY": exp.DType.BINARY, "CHAR": exp.DType.CHAR, "CHARACTER": exp.DType.CHAR, "NCHAR": exp.DType.NCHAR,
     "SIGNED": exp.DType.BIGINT, "UNSIGNED": exp.DType.UBIGINT, "DATE": exp.DType.DATE, "YEAR": exp.DType.YEAR,
@@ -137,7 +137,7 @@ _PRECISE: Final = _words(
 _COMMENTED: Final = re.compile(r"/\*!(?:\d{5,6})?|\*/")
 
 
-def _call_of(name: str, arguments: list[_Node]) -> _Node:
+def _build_call(name: str, arguments: list[_Node]) -> _Node:
     """Build a generic function call node, which is an aggregate node if `SIGNATURES` lists it as one."""
     function = SIGNATURES.get(name.upper())
     node = exp.AnonymousAggFunc if function is not None and function.kind == "aggregate" else exp.Anonymous
@@ -705,9 +705,11 @@ class MySQL(mysql.MySQL):
                         return this
                     self._advance()
                     compares = rank == _COMPARISON and self._curr.token_type in (T.ALL, T.ANY, T.SOME)
-                    other = self._subquery_of() if compares else self._operation(rank + 1)
+                    other = self._quantified_subquery() if compares else self._operation(rank + 1)
                     is_text = kind is CONCAT
-                    this = _call_of("CONCAT", [this, other]) if is_text else node(this=this, expression=other)
+                    this = (
+                        _build_call("CONCAT", [this, other]) if is_text else node(this=this, expression=other)
+                    )
                 else:
                     rank = _POSTFIX.get(kind, 0)
                     if not least <= rank <= most:
@@ -750,10 +752,10 @@ class MySQL(mysql.MySQL):
                     )
                 case T.SOUNDS_LIKE:
                     self._expect(T.LIKE)
-                    other = _call_of("SOUNDEX", [self._operation(_BIT_OR)])
-                    found = exp.EQ(this=_call_of("SOUNDEX", [this]), expression=other)
+                    other = _build_call("SOUNDEX", [self._operation(_BIT_OR)])
+                    found = exp.EQ(this=_build_call("SOUNDEX", [this]), expression=other)
                 case T.RLIKE:
-                    found = _call_of("REGEXP_LIKE", [this, self._operation(_BIT_OR)])
+                    found = _build_call("REGEXP_LIKE", [this, self._operation(_BIT_OR)])
                 case T.BETWEEN:
                     low = self._operation(_BIT_OR)
                     self._expect(T.AND)
@@ -847,11 +849,11 @@ class MySQL(mysql.MySQL):
             except KeyError:
                 self._defer_error(unsupported(f"the character set introducer {name}", by="MySQL"))
             except UnicodeDecodeError as error:
-                shown = data[error.start : error.start + 6].hex().upper()
-                shown += "..." * (len(data) > error.start + 6)
+                hex_bytes = data[error.start : error.start + 6].hex().upper()
+                hex_bytes += "..." * (len(data) > error.start + 6)
                 set_ = "utf8mb3" if name == "_utf8" else name[1:]
                 other = unsupported("_latin1 with non-ASCII characters", by="MySQL")
-                wrong = SqlError(f"Invalid {set_} character string: '{shown}'", code=1300)
+                wrong = SqlError(f"Invalid {set_} character string: '{hex_bytes}'", code=1300)
                 self._defer_error(other if name == "_latin1" else wrong)
             return exp.Null()
 
@@ -901,10 +903,10 @@ class MySQL(mysql.MySQL):
 
         def _name(self) -> _Node:
             """Parse an operand that starts with a name: a column, a function call or ``DATE'..'``."""
-            token, trailing = self._curr, self._next.token_type
-            if trailing is T.L_PAREN:
+            token, next_type = self._curr, self._next.token_type
+            if next_type is T.L_PAREN:
                 return self._call()
-            if trailing is T.STRING and token.token_type is T.VAR and token.text.upper() in _TEMPORAL:
+            if next_type is T.STRING and token.token_type is T.VAR and token.text.upper() in _TEMPORAL:
                 return self._temporal_literal()
             parts = [self._identifier()]
             while self._match(T.DOT):
@@ -921,8 +923,8 @@ class MySQL(mysql.MySQL):
             if not self._match_set((T.ARROW, T.DARROW)):
                 return column
             is_text = self._prev.token_type is T.DARROW
-            member = _call_of("JSON_EXTRACT", [column, self._text()])
-            return _call_of("JSON_UNQUOTE", [member]) if is_text else member
+            member = _build_call("JSON_EXTRACT", [column, self._text()])
+            return _build_call("JSON_UNQUOTE", [member]) if is_text else member
 
         def _text(self) -> _Node:
             """Parse a single string literal at a position where the grammar allows no other expression."""
@@ -940,7 +942,9 @@ class MySQL(mysql.MySQL):
             moment = None if word == "TIME" else try_temporal(text)
             right = read_time(text)[1] if word == "TIME" else moment and moment.is_date == (word == "DATE")
             if not right:
-                self._defer_error(InvalidTemporal(f"Incorrect {_SHOWN[word]} value: '{text}'"))
+                self._defer_error(
+                    InvalidTemporal(f"Incorrect {_TEMPORAL_DISPLAY_NAMES[word]} value: '{text}'")
+                )
             to = _data_type(_TEMPORAL[word])
             fraction = re.search(r"\.(\d{1,6})", text) if word == "TIME" else None
             if fraction is not None:
@@ -989,7 +993,7 @@ class MySQL(mysql.MySQL):
             self._depth -= 1
             return exp.Case(this=this, ifs=branches, default=otherwise)
 
-        def _subquery_of(self) -> _Node:
+        def _quantified_subquery(self) -> _Node:
             """Parse EXISTS, ANY, SOME or ALL and the subquery that follows it."""
             node: Any = self.SUBQUERY_PREDICATES[self._curr.token_type]
             self._advance()
@@ -1005,7 +1009,7 @@ class MySQL(mysql.MySQL):
             self._enter_nesting()
             self._advance(2)
             function, rule = SIGNATURES.get(name), self._CALLS.get(name)
-            this = rule(self) if rule else _call_of(token.text, self._arguments(token, function))
+            this = rule(self) if rule else _build_call(token.text, self._arguments(token, function))
             self._expect(T.R_PAREN)
             self._depth -= 1
             kind = "" if function is None else function.kind
@@ -1054,11 +1058,11 @@ class MySQL(mysql.MySQL):
         def _count_arguments(self) -> _Node:
             """Parse the arguments of COUNT."""
             if self._match(T.STAR):
-                return _call_of("COUNT", [exp.Star()])
+                return _build_call("COUNT", [exp.Star()])
             if self._match(T.DISTINCT):
-                return _call_of("COUNT", [exp.Distinct(expressions=self._operations())])
+                return _build_call("COUNT", [exp.Distinct(expressions=self._operations())])
             self._match(T.ALL)
-            return _call_of("COUNT", [self._operation()])
+            return _build_call("COUNT", [self._operation()])
 
         def _date_add_arguments(self) -> _Node:
             """Parse the arguments of DATE_ADD, DATE_SUB, ADDDATE or SUBDATE.
@@ -1070,7 +1074,7 @@ class MySQL(mysql.MySQL):
             has_unit = self._curr.token_type is T.INTERVAL
             if not has_unit and name.upper() in ("DATE_ADD", "DATE_SUB"):
                 self._fail()
-            return _call_of(name, [this, self._interval() if has_unit else self._operation()])
+            return _build_call(name, [this, self._interval() if has_unit else self._operation()])
 
         def _with_unit(self) -> _Node:
             """Parse the arguments of TIMESTAMPADD or TIMESTAMPDIFF, the first of which is a unit."""
@@ -1078,12 +1082,12 @@ class MySQL(mysql.MySQL):
             self._expect(T.COMMA)
             first = self._operation()
             self._expect(T.COMMA)
-            return _call_of(token.text, [unit, first, self._operation()])
+            return _build_call(token.text, [unit, first, self._operation()])
 
         def _get_format(self) -> _Node:
             kind = self._unit(_COLUMN)
             self._expect(T.COMMA)
-            return _call_of("GET_FORMAT", [kind, self._operation()])
+            return _build_call("GET_FORMAT", [kind, self._operation()])
 
         def _extract(self) -> _Node:
             unit = self._unit()
@@ -1093,7 +1097,7 @@ class MySQL(mysql.MySQL):
         def _position(self) -> _Node:
             sought = self._operation(_BIT_OR)
             self._expect(T.IN)
-            return _call_of("LOCATE", [sought, self._operation()])
+            return _build_call("LOCATE", [sought, self._operation()])
 
         def _substring(self) -> _Node:
             name, arguments = self._tokens[self._index - 2].text, [self._operation()]
@@ -1103,7 +1107,7 @@ class MySQL(mysql.MySQL):
             arguments.append(self._operation())
             if self._match(mark):
                 arguments.append(self._operation())
-            return _call_of(name, arguments)
+            return _build_call(name, arguments)
 
         def _trim(self) -> _Node:
             """Parse the arguments of TRIM.
@@ -1115,9 +1119,9 @@ class MySQL(mysql.MySQL):
             name = sides[self._expect_word(*sides)] if self._at_word(*sides) else ""
             removed = [] if name and self._curr.token_type is T.FROM else [self._operation()]
             if not name and self._curr.token_type is not T.FROM:
-                return _call_of("TRIM", removed)
+                return _build_call("TRIM", removed)
             self._expect(T.FROM)
-            return _call_of(name or "TRIM", [self._operation(), *removed])
+            return _build_call(name or "TRIM", [self._operation(), *removed])
 
         def _group_concat(self) -> _Node:
             distinct, listed = self._match(T.DISTINCT), self._operations()
@@ -1154,7 +1158,7 @@ class MySQL(mysql.MySQL):
 
         def _characters(self) -> _Node:
             """Parse the arguments of CHAR, including an optional ``USING charset``."""
-            this = _call_of("CHAR", self._operations())
+            this = _build_call("CHAR", self._operations())
             return self._in_character_set(this) if self._match(T.USING) else this
 
         def _match_against(self) -> NoReturn:
@@ -1244,8 +1248,8 @@ class MySQL(mysql.MySQL):
 
         def _default_text(self) -> _Node:
             if self._curr.token_type is not T.STRING:
-                what = "non-string DEFAULT value for a column in a JSON_TABLE expression"
-                self._defer_error(unsupported(what, by="MySQL"))
+                feature = "non-string DEFAULT value for a column in a JSON_TABLE expression"
+                self._defer_error(unsupported(feature, by="MySQL"))
                 return self._operand()
             return self._text()
 
@@ -1306,7 +1310,7 @@ class MySQL(mysql.MySQL):
             if self._next.token_type is T.L_PAREN:
                 return self._call()
             self._advance()
-            return _call_of(self._prev.text, [])
+            return _build_call(self._prev.text, [])
 
         def _reserved_call(self) -> _Node:
             if self._next.token_type is not T.L_PAREN:
@@ -1319,7 +1323,7 @@ class MySQL(mysql.MySQL):
             **dict.fromkeys(
                 (T.NUMBER, T.HEX_STRING, T.BIT_STRING, T.NULL, T.TRUE, T.FALSE, T.PLACEHOLDER), _constant
             ),
-            T.EXISTS: _subquery_of,
+            T.EXISTS: _quantified_subquery,
             **dict.fromkeys(
                 (T.CURRENT_DATE, T.CURRENT_TIME, T.CURRENT_TIMESTAMP, T.CURRENT_USER, T.LOCALTIME,
                  T.LOCALTIMESTAMP, T.UTC_DATE, T.UTC_TIME, T.UTC_TIMESTAMP),

@@ -431,19 +431,19 @@ def _lex(text: str, modes: Set[str]) -> tuple[list[Token], list[str]]:
     real_as_float = "REAL_AS_FLOAT" in modes
     match, markup = _pattern(ansi_quotes, backslashes).match, _Markup(text)
     tokens: list[Token] = []
-    at, before, trailing = 0, T.SENTINEL, 0
+    at, before, previous_end = 0, T.SENTINEL, 0
     while (found := match(text, at)) is not None and (kind := found.lastgroup) is not None:
         value, (start, at) = found[kind], found.span(kind)
         match kind:
             case "word":
-                is_name = trailing == start and before in _BEFORE_NAMES
+                is_name = previous_end == start and before in _BEFORE_NAMES
                 type_ = T.VAR if is_name else KEYWORDS.get(value.upper(), T.VAR)
                 value = "FLOAT" if real_as_float and type_ is UNUSED and value.upper() == "REAL" else value
             case "symbol":
                 type_ = CONCAT if value == "||" and "PIPES_AS_CONCAT" in modes else _SYMBOLS[value]
-            case "number" if before in _BEFORE_NAMES and trailing == start:
+            case "number" if before in _BEFORE_NAMES and previous_end == start:
                 type_ = T.VAR
-            case "number" if value[0] == "." and before in _BEFORE_DOTS and trailing == start:
+            case "number" if value[0] == "." and before in _BEFORE_DOTS and previous_end == start:
                 # In t.1, the dot is a qualifier and 1 is a column name.
                 type_, value, at = T.DOT, ".", start + 1
             case "number":
@@ -464,7 +464,7 @@ def _lex(text: str, modes: Set[str]) -> tuple[list[Token], list[str]]:
         if markup.opened >= 0:
             start, markup.opened = start if type_ is T.PLACEHOLDER else markup.opened, -1
         tokens.append(Token(type_, value, 1, start, start, at - 1))
-        before, trailing = type_, at
+        before, previous_end = type_, at
         if len(tokens) > MAX_TOKENS:
             message = f"The statement exceeds the limit of {MAX_TOKENS} tokens; shorten its lists"
             raise SqlError(message, code=3170)

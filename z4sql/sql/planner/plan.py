@@ -413,9 +413,7 @@ def _table(table: TablePlan, context: StatementContext) -> list[tuple[str, str]]
         for time_range in table.ranges
     ]
     read = read or ["skipped: no row can satisfy the condition"]
-    steps = [
-        (f"scan {table.alias}", time_range) for time_range in (*read, *["newest first"] * table.descending)
-    ]
+    steps = [(f"scan {table.alias}", detail) for detail in (*read, *["newest first"] * table.descending)]
     return steps + [(f"filter {table.alias}", f"metadata contains {needle!r}") for needle in table.needles]
 
 

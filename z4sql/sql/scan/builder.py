@@ -248,11 +248,11 @@ class SegmentBuilder:
             counts = TaskReader(store).counts_of_namespaces()
             sizes = [(name, sum(states.values())) for name, states in counts.items()]
             self._sizes = dict(sorted(sizes, key=lambda size: -size[1])[:_MAX_NAMESPACES])
-        is_queried = [space[1:].decode() for space in cache.accesses.spaces()]
+        queried_names = [space[1:].decode() for space in cache.accesses.spaces()]
         min_rows = cache.settings.min_cached_rows
-        for name in dict.fromkeys((*is_queried, *(() if busy else self._sizes))):
+        for name in dict.fromkeys((*queried_names, *(() if busy else self._sizes))):
             is_large = self._sizes.get(name, min_rows) >= min_rows
-            if is_large and self._read(store, cache, name, is_queried=name in is_queried):
+            if is_large and self._read(store, cache, name, is_queried=name in queried_names):
                 return True
         return False
 

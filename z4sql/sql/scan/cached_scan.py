@@ -93,8 +93,8 @@ def is_selective(request: ScanRequest) -> bool:
     individual metadata keys as columns.
     """
     narrow = all(map(is_narrow, request.columns))
-    sample_states = not narrow or request.batch_rows < MAX_BATCH_ROWS
-    return request.first is not None or (bool(request.needles) and sample_states)
+    prefers_lookup = not narrow or request.batch_rows < MAX_BATCH_ROWS
+    return request.first is not None or (bool(request.needles) and prefers_lookup)
 
 
 @dataclass(slots=True)
@@ -308,7 +308,7 @@ class RawBatch:
             limits.check(0)
         if scan_state.request.descending:
             parts.reverse()
-        self.places = b"".join([places for places, _, _ in parts])
+        self.places = b"".join([suffixes for suffixes, _, _ in parts])
         if parts and not scan_state.keys_only:
             lengths = np.concatenate([lengths for _, _, lengths in parts])
             self.records = JoinedRecords([data for _, data, _ in parts], lengths)
@@ -495,15 +495,15 @@ class CachedSource(TaskSource):
             total += batch.num_rows
         return total
 
-    def _tally(self, entry: TimeRange) -> GroupCounts | None:
-        """Return the number of tasks in each state in the range `entry`, without reading the range.
+    def _tally(self, time_range: TimeRange) -> GroupCounts | None:
+        """Return the number of tasks in each state in the range `time_range`, without reading the range.
 
         The result is the namespace's stored totals minus the tasks outside the range, which are read instead.
         Return None if too many tasks are outside the range.
         """
-        lo, hi = task_bounds(entry.namespace, entry.from_us, entry.to_us)
-        first, last = task_bounds(entry.namespace, MIN_TIMESTAMP_US, MAX_TIMESTAMP_US + 1)
-        space = namespace_prefix(entry.namespace.encode())
+        lo, hi = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
+        first, last = task_bounds(time_range.namespace, MIN_TIMESTAMP_US, MAX_TIMESTAMP_US + 1)
+        space = namespace_prefix(time_range.namespace.encode())
         states = bytearray()
         for bounds in ((first, lo), (hi, last)):
             outside = iter(self._store.scan(*bounds))
@@ -646,9 +646,9 @@ class CachedSource(TaskSource):
             if tally is not None:
                 add(scan_state.tally, tally)
                 return
-        places = segment.places[piece.first * SUFFIX_BYTES : piece.last * SUFFIX_BYTES]
+        suffixes = segment.places[piece.first * SUFFIX_BYTES : piece.last * SUFFIX_BYTES]
         columns = {name: segment.columns[name].slice(piece.first, count) for name in scan_state.cacheable}
-        yield from self._emit(scan_state, namespace, places, columns)
+        yield from self._emit(scan_state, namespace, suffixes, columns)
 
     def _fetch_selected(
         self, scan_state: ScanState, opened: OpenedRange, piece: CachedPiece, rows: NDArray[np.int64]
@@ -777,14 +777,16 @@ class CachedSource(TaskSource):
             return
         ordered = items[::-1] if scan_state.request.descending else items
         keys, records = zip(*ordered, strict=True)
-        places = join_key_suffixes(keys)
+        suffixes = join_key_suffixes(keys)
         columns = self._columns(
-            scan_state, Rows(namespace, places, JoinedRecords.of(records), scan_state.clock), cacheable=False
+            scan_state,
+            Rows(namespace, suffixes, JoinedRecords.of(records), scan_state.clock),
+            cacheable=False,
         )
-        yield from self._emit(scan_state, namespace, places, columns)
+        yield from self._emit(scan_state, namespace, suffixes, columns)
 
     def _emit(
-        self, scan_state: ScanState, namespace: str, places: bytes, columns: Mapping[str, pa.Array]
+        self, scan_state: ScanState, namespace: str, suffixes: bytes, columns: Mapping[str, pa.Array]
     ) -> Generator[pa.RecordBatch, None, None]:
         """Yield the rows as a batch with the requested columns, in scan order.
 
@@ -792,11 +794,11 @@ class CachedSource(TaskSource):
         nothing.
         """
         if scan_state.grouping is not None:
-            tally = scan_state.grouping.of(instants(places), columns)
+            tally = scan_state.grouping.of(instants(suffixes), columns)
             if tally is not None:
                 add(scan_state.tally, tally)
                 return
-        rows = len(places) // SUFFIX_BYTES
+        rows = len(suffixes) // SUFFIX_BYTES
         arrays = []
         for name in scan_state.request.columns:
             stored = stored_column(name)
@@ -805,7 +807,7 @@ class CachedSource(TaskSource):
             elif name == ROWS:
                 arrays.append(pa.array(np.ones(rows, np.int64)))
             elif stored == "deliver_at":
-                arrays.append(pa.array(instants(places)).view(TYPES["deliver_at"]))
+                arrays.append(pa.array(instants(suffixes)).view(TYPES["deliver_at"]))
             else:
                 arrays.append(columns[name] if stored == name else trimmed(columns[stored]))
         batch = pa.RecordBatch.from_arrays(arrays, schema=self.schema(scan_state.request.columns))

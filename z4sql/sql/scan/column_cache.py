@@ -561,8 +561,10 @@ class SegmentCache:
         """
         with self._lock:
             space = self._spaces.get(cache_fill.space)
-            neighbor = space.find_adjacent(lo, hi) if space is not None else ()
-            return next((list(entry.columns) for entry in neighbor if self._can_merge(entry, rows)), None)
+            neighbors = space.find_adjacent(lo, hi) if space is not None else ()
+            return next(
+                (list(neighbor.columns) for neighbor in neighbors if self._can_merge(neighbor, rows)), None
+            )
 
     def _can_merge(self, segment: Segment, rows: int) -> bool:
         """Return True if `segment` should be merged with an adjacent range of `rows` rows."""
@@ -588,9 +590,9 @@ class SegmentCache:
             self._saved = None
             self.clear()
 
-    def _invalidate(self, places: Collection[bytes]) -> None:
+    def _invalidate(self, task_keys: Collection[bytes]) -> None:
         cache_fills = list(self._cache_fills)
-        for task_key in places:
+        for task_key in task_keys:
             name, suffix = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:]
             space = self._spaces.get(name)
             if space is not None:
@@ -697,7 +699,7 @@ def _detach_values(column: pa.Array) -> pa.Array:
 
 
 def _merge(
-    neighbor: Segment, lo: bytes, hi: bytes, places: bytes, columns: Mapping[str, pa.Array]
+    neighbor: Segment, lo: bytes, hi: bytes, suffixes: bytes, columns: Mapping[str, pa.Array]
 ) -> tuple[bytes, bytes, bytes, dict[str, pa.Array]]:
     """Merge the rows of ``[lo, hi)`` with the adjacent segment `neighbor`.
 
@@ -707,8 +709,8 @@ def _merge(
     pairs = {name: (neighbor.columns[name], column) for name, column in columns.items()}
     joined = {name: pa.concat_arrays(pair if is_first else pair[::-1]) for name, pair in pairs.items()}
     if is_first:
-        return neighbor.lo, hi, neighbor.places + places, joined
-    return lo, neighbor.hi, places + neighbor.places, joined
+        return neighbor.lo, hi, neighbor.places + suffixes, joined
+    return lo, neighbor.hi, suffixes + neighbor.places, joined
 
 
 def _size_bytes(column: pa.Array) -> int:

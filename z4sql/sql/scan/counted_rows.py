@@ -92,10 +92,10 @@ def _dictionary_encode(column: pa.Array) -> _Part | None:
 
 
 def _counted(parts: Sequence[_Part], rows: int) -> GroupCounts | None:
-    combined, codes_max = np.zeros(rows, np.int64), 1
+    combined, code_count = np.zeros(rows, np.int64), 1
     for codes, values in parts:
-        codes_max *= len(values)
-        if codes_max > _MAX_CODES:
+        code_count *= len(values)
+        if code_count > _MAX_CODES:
             return None
         combined = combined * len(values) + codes
     counts = np.bincount(combined, minlength=1)

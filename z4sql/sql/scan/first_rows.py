@@ -167,9 +167,9 @@ def _first_values(column: pa.Array, count: int, *, descending: bool) -> list[Any
     distinct, codes = column.dictionary, present.indices.to_numpy()
     for wanted in (count, len(distinct)):
         first = _first(distinct, wanted, descending=descending)
-        places = np.full(len(distinct), len(first))
-        places[first.to_numpy()] = np.arange(len(first))
-        found = places[codes]
+        ranks = np.full(len(distinct), len(first))
+        ranks[first.to_numpy()] = np.arange(len(first))
+        found = ranks[codes]
         found = np.sort(found[found < len(first)])[:count]
         if len(found) == min(count, len(codes)):
             break

@@ -159,9 +159,9 @@ class _Headers:
         found = self._found.get(name)
         if found is None:
             kind, offset = _FIELDS[name]
-            places = len(self._data) - kind.itemsize + 1
+            offset_count = len(self._data) - kind.itemsize + 1
             # This view has a number at every byte offset. Indexing it produces an aligned copy.
-            unaligned = np.ndarray((places,), kind, buffer=self._data, strides=(1,))
+            unaligned = np.ndarray((offset_count,), kind, buffer=self._data, strides=(1,))
             found = self._found[name] = unaligned[self._starts + offset]
         return found
 

@@ -71,8 +71,8 @@ class SavedColumns:
                 self.forget(key)
                 continue
             columns = dict(zip(batch.schema.names, batch.columns, strict=True))
-            places = columns.pop(_SUFFIXES_COLUMN).buffers()[1].to_pybytes()
-            yield key, SavedSegment(metadata[b"space"], metadata[b"lo"], metadata[b"hi"], places, columns)
+            suffixes = columns.pop(_SUFFIXES_COLUMN).buffers()[1].to_pybytes()
+            yield key, SavedSegment(metadata[b"space"], metadata[b"lo"], metadata[b"hi"], suffixes, columns)
 
     def serialize(self, segment: SavedSegment) -> bytes:
         """Serialize a cache entry into the bytes that `put` writes to the store.
@@ -80,7 +80,7 @@ class SavedColumns:
         The entry's timestamps must have been converted with the cluster's current clock adjustments.
         """
         rows = len(segment.places) // SUFFIX_BYTES
-        places = pa.Array.from_buffers(pa.binary(SUFFIX_BYTES), rows, [None, pa.py_buffer(segment.places)])
+        suffixes = pa.Array.from_buffers(pa.binary(SUFFIX_BYTES), rows, [None, pa.py_buffer(segment.places)])
         metadata = {
             "space": segment.space,
             "lo": segment.lo,
@@ -88,7 +88,9 @@ class SavedColumns:
             "clock": read_clock(self._store).encode(),
         }
         batch = pa.RecordBatch.from_arrays(
-            [places, *segment.columns.values()], names=[_SUFFIXES_COLUMN, *segment.columns], metadata=metadata
+            [suffixes, *segment.columns.values()],
+            names=[_SUFFIXES_COLUMN, *segment.columns],
+            metadata=metadata,
         )
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, batch.schema, options=_WRITE_OPTIONS) as stream:

@@ -179,11 +179,11 @@ class StateIndex:
             over completed tasks, most recent first. The iterator is empty unless the view includes done
             tasks. The caller must recheck its tasks, as they may have changed or been deleted.
         """
-        places, headers = list(self._headers), decode_headers(self._headers.values())
+        task_keys, headers = list(self._headers), decode_headers(self._headers.values())
         distances = compute_distances(view, headers, now_us, clock)
         wanted = np.flatnonzero(distances < NEVER)
         order = wanted[np.argsort(distances[wanted], kind="stable")]
-        ordered = (places[row] for row in order.tolist())
+        ordered = (task_keys[row] for row in order.tolist())
         found = list(islice((entry for entry in ordered if entry[:-SUFFIX_BYTES] in spaces), MAX_VIEW_ROWS))
         if State.DONE not in view.states:
             return found, iter(())
@@ -229,8 +229,8 @@ class StateIndex:
         keep_mask = times >= np.median(times)
         self._headers = {
             key: header
-            for (key, header), keep_files in zip(self._headers.items(), keep_mask.tolist(), strict=True)
-            if keep_files
+            for (key, header), is_retained in zip(self._headers.items(), keep_mask.tolist(), strict=True)
+            if is_retained
         }
         self.is_truncated = True
 

@@ -456,9 +456,9 @@ def build_namespaces_table(definition: TableDefinition, store: Store) -> pa.Tabl
     values: dict[str, list[object]] = {
         "name": list(found),
         **{field.name: list(map(attrgetter(field.name), settings)) for field in fields(NamespaceSettings)},
-        "created_at": [clock.to_wall_clock(time_range.created_at_us) for time_range in settings],
+        "created_at": [clock.to_wall_clock(item.created_at_us) for item in settings],
         "dead_retention_seconds": [item.effective_dead_retention_seconds for item in settings],
-        "paused_until": [time_range.paused_until_us for time_range in settings],
+        "paused_until": [item.paused_until_us for item in settings],
         "rate_limit_text": [format_rate(item.rate_limit) or None for item in settings],
         "rate_limit_per_key_text": [format_rate(item.rate_limit_per_key) or None for item in settings],
         "archive": [archives[name].location if name in archives else None for name in found],

@@ -27,7 +27,7 @@ class Meter:
 
     def __init__(self) -> None:
         self._statements: Counter[tuple[str, str]] = Counter()
-        self._took_ms: Counter[float] = Counter()
+        self._durations_ms: Counter[float] = Counter()
         self._rows = 0
         self._scanned_rows = 0
 
@@ -74,7 +74,7 @@ class Meter:
         self._rows += rows
         self._scanned_rows += scanned
         # Round to two significant digits, so that the report stays small however many statements ran.
-        self._took_ms[float(f"{took_s * 1e3:.2g}")] += 1
+        self._durations_ms[float(f"{took_s * 1e3:.2g}")] += 1
 
     def take(self) -> dict[str, object] | None:
         """Return the metrics recorded since the previous call and reset them.
@@ -88,11 +88,11 @@ class Meter:
             return None
         metrics: dict[str, object] = {
             "statements": [[*key, count] for key, count in self._statements.items()],
-            "took_ms": [*self._took_ms.items()],
+            "took_ms": [*self._durations_ms.items()],
             "rows": self._rows,
             "scanned_rows": self._scanned_rows,
         }
-        self._statements, self._took_ms, self._rows, self._scanned_rows = Counter(), Counter(), 0, 0
+        self._statements, self._durations_ms, self._rows, self._scanned_rows = Counter(), Counter(), 0, 0
         return metrics
 
 

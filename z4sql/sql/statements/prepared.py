@@ -66,8 +66,10 @@ class PreparedStatement(Prepared):
         names = prepared_names(source) if offsets else {}
         # Drop the tokens of a long statement, because they take many times as much memory as its text.
         stored = source if len(source.text) <= _MAX_TEXT else replace(source, tokens=[])
-        shown = as_prepared(columns, names)
-        return cls(sql, len(offsets), shown, stored, offsets, find_limit_placeholders(source), names)
+        prepared_columns = as_prepared(columns, names)
+        return cls(
+            sql, len(offsets), prepared_columns, stored, offsets, find_limit_placeholders(source), names
+        )
 
     def text(self, values: Sequence[Parameter]) -> str:
         """Return the statement's SQL text with `values` substituted for the placeholders.
@@ -207,12 +209,12 @@ def prepared_names(source: Statement) -> dict[int, str]:
     if not isinstance(query, exp.Select):
         return {}
     columns = range(len(query.expressions))
-    stars = [place for place in columns if query.expressions[place].is_star] or [len(columns)]
+    stars = [position for position in columns if query.expressions[position].is_star] or [len(columns)]
     # The number of columns that `*` expands to is unknown here, so later items are indexed from the end.
-    places = {place: place for place in range(stars[0])}
-    places |= {place: place - len(columns) for place in range(stars[-1] + 1, len(columns))}
-    names = {counted: column_header(query, place) for place, counted in places.items()}
-    return {place: name for place, name in names.items() if "?" in name}
+    positions = {position: position for position in range(stars[0])}
+    positions |= {position: position - len(columns) for position in range(stars[-1] + 1, len(columns))}
+    names = {counted: column_header(query, position) for position, counted in positions.items()}
+    return {position: name for position, name in names.items() if "?" in name}
 
 
 def as_prepared(columns: Sequence[ResultColumn], names: Mapping[int, str]) -> tuple[ResultColumn, ...]:
@@ -221,11 +223,11 @@ def as_prepared(columns: Sequence[ResultColumn], names: Mapping[int, str]) -> tu
     `names` maps column indexes to names, as returned by `prepared_names`. Without this step, a column whose
     expression contains a placeholder would be named after the bound value.
     """
-    shown = list(columns)
-    for place, name in names.items():
-        if -len(shown) <= place < len(shown):
-            shown[place] = replace(shown[place], name=name)
-    return tuple(shown)
+    renamed = list(columns)
+    for position, name in names.items():
+        if -len(renamed) <= position < len(renamed):
+            renamed[position] = replace(renamed[position], name=name)
+    return tuple(renamed)
 
 
 def read_prepare(source: Statement, variables: Mapping[str, Parameter]) -> tuple[str, str]:

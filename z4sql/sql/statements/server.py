@@ -373,25 +373,25 @@ class Front:
         )
         set_by = assigned_columns(query, len(result.columns))
 
-        def last_of(batch: pa.RecordBatch) -> None:
+        def on_last_batch(batch: pa.RecordBatch) -> None:
             for at, name in set_by:
                 session.user_variables[name] = cell_value(batch.column(at), result.columns[at])
 
-        result.batches = self._track_result(session, result, window, last_of if set_by else None)
+        result.batches = self._track_result(session, result, window, on_last_batch if set_by else None)
         if verbatim:
             self._result_cache.watch(source.text, context, result)
         return result
 
-    async def _run_listing(self, session: Session, source: Statement, shown: str | ResultSet) -> ResultSet:
+    async def _run_listing(self, session: Session, source: Statement, listing: str | ResultSet) -> ResultSet:
         """Return the result of SHOW or DESCRIBE, given either a SELECT to run or a finished result.
 
         Raises:
             SqlSyntaxError: If the client's WHERE condition has a syntax error (1064).
         """
-        if isinstance(shown, ResultSet):
-            return shown
+        if isinstance(listing, ResultSet):
+            return listing
         try:
-            return await self._query(session, await read(shown, session))
+            return await self._query(session, await read(listing, session))
         except SqlSyntaxError:
             raise source.problem(condition_of(source)) from None
 
@@ -417,14 +417,14 @@ class Front:
         session: Session,
         result: ResultSet,
         window: tuple[int, int] | None = None,
-        last_of: Callable[[pa.RecordBatch], None] | None = None,
+        on_last_batch: Callable[[pa.RecordBatch], None] | None = None,
     ) -> ObservedBatches:
         """Wrap the batches of `result` to update the session's row count and warnings at the end.
 
         Args:
             window: For SQL_CALC_FOUND_ROWS, the half-open range of rows to return. All rows are still
                 counted.
-            last_of: A callback that receives the last non-empty batch after all batches have been read.
+            on_last_batch: A callback that receives the last non-empty batch after all batches have been read.
         """
         rows, last = 0, None
 
@@ -434,15 +434,15 @@ class Front:
             if window is not None:
                 first, end = (min(max(edge - before, 0), batch.num_rows) for edge in window)
                 batch = batch.slice(first, end - first)
-            if last_of is not None and batch.num_rows:
+            if on_last_batch is not None and batch.num_rows:
                 last = batch
             return batch
 
         def ended(error: BaseException | None) -> None:
             if error is not None and not isinstance(error, SqlError):
                 return
-            if error is None and last_of is not None and last is not None:
-                last_of(last)
+            if error is None and on_last_batch is not None and last is not None:
+                on_last_batch(last)
             session.found_rows = rows
             if result.warnings.count:
                 session.diagnostics = Diagnostics.of(result.warnings)
@@ -483,11 +483,11 @@ class Front:
         await self._query_columns(session, explain.query)
         context = self._context(session, explain.query.hints)
         steps = await self._runner.explain(query, explain.query.text, context, explain.analyze)
-        shown = format_plan(steps, explain.format)
+        plan_output = format_plan(steps, explain.format)
         if explain.format is not PlanFormat.TREE:
-            shown.warnings.precede([rewritten_query_note(query)])
-            session.diagnostics = Diagnostics.of(shown.warnings)
-        return shown
+            plan_output.warnings.precede([rewritten_query_note(query)])
+            session.diagnostics = Diagnostics.of(plan_output.warnings)
+        return plan_output
 
     async def _kill(self, session: Session, source: Statement) -> None:
         """Execute a KILL statement. See "KILL Statement" in the MySQL manual.
@@ -547,10 +547,10 @@ class Front:
             case _:
                 return ()
 
-    async def _listed_columns(self, session: Session, shown: str | ResultSet) -> tuple[ResultColumn, ...]:
-        if isinstance(shown, ResultSet):
-            return shown.columns
-        return await self._query_columns(session, await read(shown, session))
+    async def _listed_columns(self, session: Session, listing: str | ResultSet) -> tuple[ResultColumn, ...]:
+        if isinstance(listing, ResultSet):
+            return listing.columns
+        return await self._query_columns(session, await read(listing, session))
 
     async def _query_columns(self, session: Session, source: Statement) -> tuple[ResultColumn, ...]:
         query, _ = split_initial(await self._parse_query(session, source))

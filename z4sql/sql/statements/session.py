@@ -64,7 +64,7 @@ SSL_CIPHER: Final = OWN_ATTRIBUTES + "ssl_cipher"
 SSL_VERSION: Final = OWN_ATTRIBUTES + "ssl_version"
 
 
-_SHOWN = frozenset({"WARNINGS", "ERRORS", "COUNT"})
+_DIAGNOSTICS_KEYWORDS = frozenset({"WARNINGS", "ERRORS", "COUNT"})
 _COUNTED = frozenset({"ERROR_COUNT", "WARNING_COUNT"})
 _ERROR = "Error"
 
@@ -105,7 +105,7 @@ def reads_diagnostics(source: Statement) -> bool:
     """Return True if the statement reads the previous diagnostics, and so must not clear them."""
     match source.word(0):
         case "SHOW":
-            return source.word(1) in _SHOWN
+            return source.word(1) in _DIAGNOSTICS_KEYWORDS
         case "SELECT":
             return any(source.value(at) in _COUNTED for at in range(1, 16))
         case _:

@@ -213,10 +213,10 @@ def grantee(user: str) -> str:
 
 
 def _user(view: ServerState) -> Iterator[Row]:
-    refused = ("N",) * 28
+    denied = ("N",) * 28
     limits = (0, 0, 0, 0)
     password = ("caching_sha2_password", "", "N", None, None, "N")
-    yield "%", view.user, "Y", *refused, *("",) * 4, *limits, *password, "N", "N", None, None, None, None
+    yield "%", view.user, "Y", *denied, *("",) * 4, *limits, *password, "N", "N", None, None, None, None
 
 
 _FIXED: dict[tuple[str, str], Callable[[], Iterable[Row]]] = {

@@ -93,5 +93,5 @@ async def assign_row(variables: UserVariables, names: tuple[str, ...], result: R
     if row is None:
         result.warnings.precede([_NO_ROW])
         return
-    for name, column, shown in zip(names, row.columns, result.columns, strict=True):
-        variables[name] = cell_value(column, shown)
+    for name, column, result_column in zip(names, row.columns, result.columns, strict=True):
+        variables[name] = cell_value(column, result_column)

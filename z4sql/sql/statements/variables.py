@@ -116,8 +116,8 @@ def _timestamp(value: Scalar) -> Value:
 
 
 def _wrong_value(name: str, value: Scalar) -> SqlError:
-    shown = "NULL" if value is None else value
-    return mysql_error(1231, name, shown)
+    display_value = "NULL" if value is None else value
+    return mysql_error(1231, name, display_value)
 
 
 def _switch(name: str, value: Scalar) -> Value:

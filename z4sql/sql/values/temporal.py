@@ -165,7 +165,7 @@ def _offset_us(zone: str | None) -> int | None:
     return (-minutes if zone[0] == "-" else minutes) * 60_000_000
 
 
-_MIN_OFFSET, _OFFSET_MAX = -(13 * 60 + 59), 14 * 60
+_MIN_OFFSET, _MAX_OFFSET = -(13 * 60 + 59), 14 * 60
 """The range of valid UTC offsets, in minutes. MySQL manual: MySQL Server Time Zone Support."""
 
 
@@ -180,7 +180,7 @@ def _find_zone(text: str) -> tzinfo | None:
     match = re.fullmatch(r"([+-])(\d{1,2}):([0-5]\d)", text)
     if match:
         minutes = (int(match[2]) * 60 + int(match[3])) * (-1 if match[1] == "-" else 1)
-        if not _MIN_OFFSET <= minutes <= _OFFSET_MAX:
+        if not _MIN_OFFSET <= minutes <= _MAX_OFFSET:
             return None
         return timezone(timedelta(minutes=minutes)) if minutes else UTC
     if text.upper() in ("SYSTEM", "UTC"):

@@ -129,8 +129,8 @@ def _doubles(column: pa.Array) -> pa.Array:
     missing = np.isnan(numbers) | np.isinf(numbers)
     return pa.array(
         [
-            None if gone else double_text(number)
-            for number, gone in zip(numbers.tolist(), missing, strict=True)
+            None if is_null else double_text(number)
+            for number, is_null in zip(numbers.tolist(), missing, strict=True)
         ],
         pa.binary(),
     )

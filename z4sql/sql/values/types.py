@@ -186,9 +186,9 @@ def arrow_type(sql_type: SqlType) -> pa.DataType:
 
 # Formatting of numbers and times, as in MySQL.
 
-_SURE_DIGITS: Final = 15
+_EXACT_DIGITS: Final = 15
 """The number of decimal digits that a double always preserves (``DBL_DIG`` in C)."""
-_SURE: Final = 10.0**_SURE_DIGITS
+_EXACT_LIMIT: Final = 10.0**_EXACT_DIGITS
 _WIDEST: Final = 350
 TEXT_WIDTH: Final = 22
 """Maximum characters when an expression converts a double to a string (MySQL's MAX_DOUBLE_STR_LENGTH)."""
@@ -202,13 +202,13 @@ def double_text(number: float, width: int = _WIDEST) -> bytes:
     matches MySQL's ``my_gcvt``.
     """
     text = repr(number).removesuffix(".0")
-    if "e" not in text and abs(number) < _SURE and len(text) <= width:
+    if "e" not in text and abs(number) < _EXACT_LIMIT and len(text) <= width:
         return text.encode()
     sign, digits, power_of_ten = Decimal(text).normalize().as_tuple()
     exponent = int(power_of_ten)
     point = len(digits) + exponent
     written = f"{Decimal(text):f}"
-    if point > -_SURE_DIGITS and (point <= _SURE_DIGITS or exponent < 0) and len(written) <= width:
+    if point > -_EXACT_DIGITS and (point <= _EXACT_DIGITS or exponent < 0) and len(written) <= width:
         return written.encode()
     power = f"e{point - 1}"
     capacity = width - sign - len(power)

@@ -77,8 +77,8 @@ def internal_error(error: BaseException, connection_id: int) -> SqlError:
         connection_id=connection_id,
         error=type(error).__name__,
         places=[
-            f"{place.filename}:{place.lineno} {place.name}"
-            for place in traceback.extract_tb(error.__traceback__)
+            f"{frame.filename}:{frame.lineno} {frame.name}"
+            for frame in traceback.extract_tb(error.__traceback__)
         ],
     )
     return SqlError(f"internal error (request {request})")
@@ -207,8 +207,8 @@ class Connection:
             async with asyncio.timeout(self._settings.login_timeout_s):
                 stream = await self._log_in()
             await self._serve(stream)
-        except SqlError as refusal:
-            await self._reject(refusal)
+        except SqlError as rejection:
+            await self._reject(rejection)
         except (ClientLost, OSError):
             # The client disconnected, timed out or failed TLS (ssl.SSLError and TimeoutError are OSErrors).
             pass
@@ -325,7 +325,7 @@ class Connection:
             raise
         finally:
             self._running = None
-        error = self._error_of(task)
+        error = self._get_command_error(task)
         if error is not None and error.is_permission_denial and self._accounts is not None:
             self._accounts.log.record_denial(commands.session.user, self.host, self._command)
         if error is not None and payload[:1] not in _NO_REPLY:
@@ -340,7 +340,7 @@ class Connection:
             self._stop_reason = _StopReason.NONE
         await stream.flush()
 
-    def _error_of(self, task: asyncio.Task[None]) -> SqlError | None:
+    def _get_command_error(self, task: asyncio.Task[None]) -> SqlError | None:
         """Return the error to send to the client for a finished command, or None if it succeeded.
 
         Raises:

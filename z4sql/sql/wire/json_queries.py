@@ -81,15 +81,15 @@ def _read(body: bytes) -> _Request:
         SqlError: If the request is invalid. The message starts with the name of the invalid field.
     """
     try:
-        given = json.loads(body)
+        fields = json.loads(body)
     except (ValueError, RecursionError):
-        given = None
-    if not isinstance(given, dict):
+        fields = None
+    if not isinstance(fields, dict):
         raise _invalid_field("body", 'must be a JSON object, such as {"query": "SELECT 1"}')
-    unknown = next((name for name in given if name not in _FIELDS), None)
+    unknown = next((name for name in fields if name not in _FIELDS), None)
     if unknown is not None:
         raise _invalid_field(unknown[:64], f"is unknown; known: {', '.join(_FIELDS)}")
-    request = _Request(**{**given, "params": given.get("params") or []})
+    request = _Request(**{**fields, "params": fields.get("params") or []})
     if not isinstance(request.query, str) or not request.query.strip():
         raise _invalid_field("query", "is required and must be a string with one SQL statement")
     if not isinstance(request.params, list) or not all(
@@ -184,7 +184,7 @@ class JsonQueries:
         """Stop listening, cancel all running queries and wait for them to exit."""
         if self._server is not None:
             self._server.close()
-        running = [*self._running, *(kept.response for kept in self._cache.values())]
+        running = [*self._running, *(cached.response for cached in self._cache.values())]
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
@@ -242,21 +242,21 @@ class JsonQueries:
         disconnects.
         """
         now_s = time.monotonic()
-        kept = self._cache.get(key)
-        if kept is None or (now_s - kept.started_s) * 1000 > request.max_age_ms:
+        cached = self._cache.get(key)
+        if cached is None or (now_s - cached.started_s) * 1000 > request.max_age_ms:
             self._cache.pop(key, None)
             response = asyncio.create_task(self._run(key[0], host, connection_id, request))
-            kept = self._cache[key] = _CachedResponse(now_s, response)
+            cached = self._cache[key] = _CachedResponse(now_s, response)
             response.add_done_callback(partial(self._on_query_done, key))
             while len(self._cache) > _MAX_CACHED_RESPONSES:
                 del self._cache[next(iter(self._cache))]
-        return await asyncio.shield(kept.response)
+        return await asyncio.shield(cached.response)
 
     def _on_query_done(self, key: tuple[str, bytes], response: asyncio.Task[bytes]) -> None:
         """Evict a finished query from the cache if it failed or its response is too large."""
         failed = response.cancelled() or response.exception() is not None
-        kept = self._cache.get(key)
-        if kept and kept.response is response and (failed or len(response.result()) > _MAX_CACHED_BYTES):
+        cached = self._cache.get(key)
+        if cached and cached.response is response and (failed or len(response.result()) > _MAX_CACHED_BYTES):
             del self._cache[key]
 
     async def _run(self, user: str, host: str, connection_id: int, request: _Request) -> bytes:
@@ -326,11 +326,11 @@ async def _rows(result: Result, max_rows: int) -> tuple[list[list[object]], bool
                 if batch_bytes > left_bytes:
                     fitting = fitting * left_bytes // batch_bytes
                 fitting = min(fitting, max_rows - len(rows))
-                consumed = batch.slice(0, fitting)
+                fitting_rows = batch.slice(0, fitting)
                 if batch_bytes <= _MAX_INLINE_BYTES:
-                    rows += _batch_rows(consumed, types)
+                    rows += _batch_rows(fitting_rows, types)
                 else:
-                    rows += await asyncio.to_thread(_batch_rows, consumed, types)
+                    rows += await asyncio.to_thread(_batch_rows, fitting_rows, types)
                 if fitting < batch.num_rows:
                     return rows, True
                 left_bytes -= batch_bytes

@@ -96,10 +96,10 @@ def read_parameters(
         codec: The Python codec for the client's character set.
     """
     values: list[Parameter] = []
-    for place, parameter in enumerate(types):
-        if place in long_data:
-            values.append(_bytes_value(long_data[place], parameter.type, codec))
-        elif nulls[place >> 3] >> (place & 7) & 1:
+    for position, parameter in enumerate(types):
+        if position in long_data:
+            values.append(_bytes_value(long_data[position], parameter.type, codec))
+        elif nulls[position >> 3] >> (position & 7) & 1:
             values.append(None)
         else:
             values.append(_value(reader, parameter, codec))
@@ -303,11 +303,14 @@ class OpenStatement:
         Raises:
             SqlError: If an error occurred while they were being received.
         """
-        consumed, error = {place: bytes(data) for place, data in self.long_data.items()}, self.long_data_error
+        values, error = (
+            {position: bytes(data) for position, data in self.long_data.items()},
+            self.long_data_error,
+        )
         self.long_data, self.long_data_error = {}, None
         if error is not None:
             raise error
-        return consumed
+        return values
 
     async def reset(self) -> None:
         """Discard the long data and close the cursor, but keep the parameter types.

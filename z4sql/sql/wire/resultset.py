@@ -234,10 +234,10 @@ class RowBuilder:
     def add_fixed(self, cells: npt.NDArray[np.uint8], lengths: Lengths) -> None:
         """Append a column that consists of the first ``lengths[row]`` bytes of each row of `cells`."""
         width = cells.shape[1]
-        shown = cells[np.arange(width) < lengths[:, None]]
+        used_bytes = cells[np.arange(width) < lengths[:, None]]
         offsets = np.zeros(self._rows + 1, np.int32)
         np.cumsum(lengths, out=offsets[1:])
-        self._arrays.append(_binary_array(offsets, shown))
+        self._arrays.append(_binary_array(offsets, used_bytes))
         self._lengths += lengths
 
     def frames(self, sequence: int) -> list[Frames] | None:
@@ -392,9 +392,9 @@ def _normalize(column: pa.Array, sql_type: SqlType) -> pa.Array:
 
 def _heads(columns: Sequence[pa.Array], rows: int) -> Bytes:
     nulls = np.zeros((rows, len(columns) + 2), np.uint8)
-    for place, column in enumerate(columns, 2):
+    for position, column in enumerate(columns, 2):
         if column.null_count:
-            nulls[:, place] = column.is_null().to_numpy(zero_copy_only=False)
+            nulls[:, position] = column.is_null().to_numpy(zero_copy_only=False)
     bitmap = np.packbits(nulls, axis=1, bitorder="little")
     return np.concatenate([np.zeros((rows, 1), np.uint8), bitmap], axis=1)
 

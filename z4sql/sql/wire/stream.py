@@ -68,14 +68,14 @@ class WatchedProtocol(asyncio.StreamReaderProtocol):
 
     def __init__(self, reader: asyncio.StreamReader, on_gone: Callable[[], None]) -> None:
         super().__init__(reader)
-        self._on_gone = on_gone
+        self._on_disconnect = on_gone
 
     def eof_received(self) -> bool | None:
-        self._on_gone()
+        self._on_disconnect()
         return super().eof_received()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._on_gone()
+        self._on_disconnect()
         super().connection_lost(exc)
 
 

@@ -55,7 +55,7 @@ SUM_OF_WHOLE: Final = "sum({}({})){}"
 It differs from `SUM` so that the optimizer can recognize integer sums and compute them from row counts.
 """
 AVERAGE: Final = "avg({}{}){}"
-_WHOLE: Final = frozenset({Kind.BOOL, Kind.INT, Kind.UINT})
+_INTEGER_KINDS: Final = frozenset({Kind.BOOL, Kind.INT, Kind.UINT})
 
 
 def argument(lowering: Lowering, node: exp.Expression) -> Typed:
@@ -104,7 +104,7 @@ def _sum(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 def _build_sum(word: str, value: Typed, over: Operand) -> Node:
-    return clause(SUM_OF_WHOLE if value.kind in _WHOLE else SUM, word, value, over)
+    return clause(SUM_OF_WHOLE if value.kind in _INTEGER_KINDS else SUM, word, value, over)
 
 
 @function("AVG", partial(_type_of_sum, digits=DIVISION_DIGITS))
@@ -330,8 +330,8 @@ def _grouping(lowering: Lowering, arguments: Arguments) -> Node:
         raise mysql_error(1111)
     keys = []
     for at, each in enumerate(arguments, start=1):
-        shown = lowering.expression(each).node
-        grouped = next((one for one in lowering.scopes[-1].grouped if one.shown.node == shown), None)
+        lowered = lowering.expression(each).node
+        grouped = next((one for one in lowering.scopes[-1].grouped if one.shown.node == lowered), None)
         if grouped is None:
             raise mysql_error(3602, at)
         keys.append(grouped.rolled_up)
@@ -389,11 +389,11 @@ def _lag_or_lead(name: str) -> None:
         over = lowering.take_over_clause()
         value = lowering.expression(arguments[0])
         counts = [_row_count_argument(lowering, each, name.lower(), 0) for each in arguments[1:2]]
-        given: list[Operand] = [value, *counts]
+        operands: list[Operand] = [value, *counts]
         if len(arguments) > 2:
             default, type_ = lowering.expression(arguments[2]), lowering.result_type
-            given = [convert(value, type_), *counts, convert(default, type_)]
-        return clause("{}({}){}", name.lower(), comma_list(given), over)
+            operands = [convert(value, type_), *counts, convert(default, type_)]
+        return clause("{}({}){}", name.lower(), comma_list(operands), over)
 
 
 _lag_or_lead("LAG")
@@ -450,7 +450,7 @@ def window_specification(lowering: Lowering, node: exp.Expression) -> Node:
 
 
 def _resolve_window(
-    node: exp.Expression, defined: Mapping[str, exp.Expression], trailing: tuple[str, ...]
+    node: exp.Expression, defined: Mapping[str, exp.Expression], visited: tuple[str, ...]
 ) -> _Window:
     own = _Window(node.args.get("partition_by") or (), node.args.get("order"), node.args.get("spec"))
     alias = node.args.get("alias")
@@ -459,9 +459,9 @@ def _resolve_window(
     base = defined.get(alias.name.lower())
     if base is None:
         raise mysql_error(3579, alias.name)
-    if alias.name.lower() in trailing:
+    if alias.name.lower() in visited:
         raise mysql_error(3580)
-    inherited = _resolve_window(base, defined, (*trailing, alias.name.lower()))
+    inherited = _resolve_window(base, defined, (*visited, alias.name.lower()))
     if own == _Window():
         return inherited
     name = window_name(node)
@@ -499,13 +499,13 @@ def _check_bounds(name: str, kind: str, bounds: Sequence[tuple[object, str]], ke
 
     ``keys`` holds the kind of the only ORDER BY key, or NULL if there is not exactly one key.
     """
-    (start, before), (end, trailing) = bounds
+    (start, start_side), (end, end_side) = bounds
     offsets = [isinstance(each, exp.Interval) for each in (start, end) if isinstance(each, exp.Expression)]
     in_range = kind == "RANGE" and bool(offsets)
     problems = {
-        3584: start == "UNBOUNDED" and before == "FOLLOWING",
-        3585: end == "UNBOUNDED" and trailing == "PRECEDING",
-        3586: _PLACES[before] > _PLACES[trailing],
+        3584: start == "UNBOUNDED" and start_side == "FOLLOWING",
+        3585: end == "UNBOUNDED" and end_side == "PRECEDING",
+        3586: _PLACES[start_side] > _PLACES[end_side],
         3587: in_range and not keys <= NUMBERS | _DATES | {Kind.TIME},
         3589: in_range and keys <= NUMBERS and any(offsets),
         3588: in_range and not keys <= NUMBERS and not all(offsets),

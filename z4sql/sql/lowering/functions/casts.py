@@ -46,7 +46,7 @@ from z4sql.sql.values.types import Collation, Kind, SqlType, find_collation
 
 _MAX_SIZE = 2**32 - 1
 _FLOAT_BITS, _DOUBLE_BITS = 24, 53
-_MAX_DIGITS, _SCALE_MAX = 65, 30
+_MAX_DIGITS, _MAX_SCALE = 65, 30
 _MAX_ENGINE_DIGITS = 38
 _DECIMAL_DIGITS = 10
 """The precision of a DECIMAL that is declared without one."""
@@ -136,8 +136,8 @@ def _precision(sizes: list[int], target: exp.Expression) -> tuple[int, int]:
     precision, scale = [*sizes, 0, 0][:2]
     name = target.parent.this.sql("mysql") if target.parent is not None else ""
     precision = precision or max(_DECIMAL_DIGITS, scale)
-    if scale > _SCALE_MAX:
-        raise mysql_error(1425, scale, name, _SCALE_MAX)
+    if scale > _MAX_SCALE:
+        raise mysql_error(1425, scale, name, _MAX_SCALE)
     if precision > _MAX_DIGITS:
         raise mysql_error(1426, precision, name, _MAX_DIGITS)
     if scale > precision:
@@ -151,11 +151,11 @@ def _to_decimal(value: Typed, sizes: list[int], target: exp.Expression) -> Node:
     digits = min(precision, _MAX_ENGINE_DIGITS)
     engine_type = f"decimal({digits},{scale})"
     most = Decimal(10) ** (digits - scale) - Decimal(1).scaleb(-scale)
-    shown = constant((target.parent or target).sql("mysql"))
+    target_text = constant((target.parent or target).sql("mysql"))
     if value.kind not in (Kind.STRING, Kind.JSON, Kind.BINARY) or value.exact:
         converted = unrounded(number(value)).node
         if digits == precision:
-            converted = call("my_fitting", value, converted, constant(most), shown)
+            converted = call("my_fitting", value, converted, constant(most), target_text)
         return sql("{}::{}", converted, engine_type)
     text = call("my_json_decimal", value) if value.kind is Kind.JSON else as_text(value).node
     if digits < precision:
@@ -166,7 +166,7 @@ def _to_decimal(value: Typed, sizes: list[int], target: exp.Expression) -> Node:
     )
     parsed = f"coalesce(try_cast(my_number_prefix({{0}}) as {{1}}), ({bound})::{{1}})"
     pattern = f"(case when {{0}} is not null then {parsed} end)"
-    return sql(pattern, text, engine_type, constant(most), shown)
+    return sql(pattern, text, engine_type, constant(most), target_text)
 
 
 def _to_datetime(lowering: Lowering, value: Typed, fsp: int) -> Node:

@@ -120,10 +120,10 @@ def cut_concat(texts: pa.Array, separators: pa.Array) -> pa.Array:
         if data is None or len(data) <= most:
             cut.append(text)
             continue
-        kept = data[:most].decode(errors="ignore")
-        row = kept.count(separator) + 1 if separator else 1
+        prefix = data[:most].decode(errors="ignore")
+        row = prefix.count(separator) + 1 if separator else 1
         warn(1260, f"Row {row} was cut by GROUP_CONCAT()")
-        cut.append(kept)
+        cut.append(prefix)
     return pa.array(cut, pa.string())
 
 

@@ -87,10 +87,10 @@ def format_timestamp(moment: Operand, pattern: str | Typed) -> Node:
 @function("DATE_FORMAT", TEXT)
 def _date_format(lowering: Lowering, arguments: Arguments) -> Node:
     value, pattern = lowering.expression(arguments[0]), format_argument(lowering, arguments[1])
-    given = Constant(pattern) if isinstance(pattern, str) else pattern
+    pattern_operand = Constant(pattern) if isinstance(pattern, str) else pattern
 
     def of_zeros(text: Operand) -> Node:
-        printed = call("my_zero_date", text, given)
+        printed = call("my_zero_date", text, pattern_operand)
         # A number below 101 (January 1, as MMDD) is not a date.
         return sql("(case when {} >= 101 then {} end)", number(value), printed) if is_number else printed
 
@@ -129,16 +129,16 @@ def zero_date(text: str, pattern: str) -> str | None:
     parts = {"Y": f"{year:04d}", "y": f"{year % 100:02d}", "f": found.fraction[:6].ljust(6, "0")}
     parts |= {} if month else {"m": "00", "c": "0"}
     parts |= {} if day else {"d": "00", "e": "0", "D": "0th"}
-    shown = datetime(max(year, MINYEAR + 1), month or 1, day or 1, hour, minute, second)
+    timestamp = datetime(max(year, MINYEAR + 1), month or 1, day or 1, hour, minute, second)
     # For week numbers and weekdays, a zero day or month counts as the one before the first.
-    counted = shown - timedelta(31 * (not month) + (not day))
+    counted = timestamp - timedelta(31 * (not month) + (not day))
 
     def known(letter: re.Match[str]) -> str:
         if letter[1] in "UVWXajuvwx":
             return date_format(counted, letter[0]) or ""
         return parts.get(letter[1], letter[0])
 
-    return date_format(shown, re.sub("%(.)", known, pattern))
+    return date_format(timestamp, re.sub("%(.)", known, pattern))
 
 
 def with_zeros(
@@ -205,12 +205,12 @@ def time_format(microseconds: int, pattern: str) -> str | None:
 
 @function("GET_FORMAT", TEXT)
 def _get_format(lowering: Lowering, arguments: Arguments) -> Node:
-    formats, place = GET_FORMAT_STRINGS[arguments[0].name], as_text(lowering.expression(arguments[1]))
-    known = formats.get((constant_text(place) or "").upper())
+    formats, standard = GET_FORMAT_STRINGS[arguments[0].name], as_text(lowering.expression(arguments[1]))
+    known = formats.get((constant_text(standard) or "").upper())
     if known:
         return Constant(known)
     cases = [clause("when {} then {}", Constant(name), Constant(form)) for name, form in formats.items()]
-    return clause("(case upper({}) {} end)", place, join_operands(" ", cases))
+    return clause("(case upper({}) {} end)", standard, join_operands(" ", cases))
 
 
 # Weeks. MySQL manual: WEEK(date[,mode]).

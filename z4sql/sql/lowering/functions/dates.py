@@ -90,17 +90,17 @@ def _plain_text(value: Typed) -> Node:
     return unquote(value) if value.kind is Kind.JSON else as_text(value).node
 
 
-def _digits_of(types: Types, arguments: Arguments) -> int:
+def _max_fractional_digits(types: Types, arguments: Arguments) -> int:
     """Return the greatest fractional-second precision among ``arguments``."""
     return max(map(fsp, types.each(arguments)))
 
 
 def _datetime_type(types: Types, arguments: Arguments) -> SqlType:
-    return datetime(_digits_of(types, arguments))
+    return datetime(_max_fractional_digits(types, arguments))
 
 
 def _time_type(types: Types, arguments: Arguments) -> SqlType:
-    return time(_digits_of(types, arguments))
+    return time(_max_fractional_digits(types, arguments))
 
 
 # --- the current date and time
@@ -129,12 +129,12 @@ def _clock(names: str, name: str, *, is_utc: bool, result_type: Callable[[int], 
     @function(names, lambda _, arguments: result_type(_digits(name, arguments)))
     def handler(lowering: Lowering, _arguments: Arguments) -> Node:
         type_ = lowering.result_type
-        shown_us = lowering.context.now_us if is_utc else lowering.now_local_us
-        shown_us -= shown_us % 10 ** (MAX_FSP - type_.scale)
-        shown = EPOCH + timedelta(microseconds=shown_us)
+        now_us = lowering.context.now_us if is_utc else lowering.now_local_us
+        now_us -= now_us % 10 ** (MAX_FSP - type_.scale)
+        timestamp = EPOCH + timedelta(microseconds=now_us)
         if type_.kind is Kind.TIME:
-            return constant(shown_us % DAY_US)
-        return constant(shown.date() if type_ is DATE else shown)
+            return constant(now_us % DAY_US)
+        return constant(timestamp.date() if type_ is DATE else timestamp)
 
 
 _clock("CURRENT_TIMESTAMP LOCALTIME LOCALTIMESTAMP NOW SYSDATE", "NOW", is_utc=False, result_type=datetime)
@@ -430,7 +430,7 @@ def _timestamp_add(lowering: Lowering, arguments: Arguments) -> Node:
 
 def _type_of_clock_sum(types: Types, arguments: Arguments) -> SqlType:
     """Return the type of ADDTIME or SUBTIME, which is a string if the base is a string or a number."""
-    kind, digits = types.of(arguments[0]).kind, _digits_of(types, arguments)
+    kind, digits = types.of(arguments[0]).kind, _max_fractional_digits(types, arguments)
     return datetime(digits) if kind in _TIMED else time(digits) if kind is Kind.TIME else TEXT
 
 
@@ -470,7 +470,7 @@ def _timediff(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 def _type_of_unix_timestamp(types: Types, arguments: Arguments) -> SqlType:
-    digits = _digits_of(types, arguments) if arguments else 0
+    digits = _max_fractional_digits(types, arguments) if arguments else 0
     return decimal(digits, _UNIX_TIME_DIGITS + digits) if digits else INT
 
 
@@ -479,12 +479,12 @@ def _unix_timestamp(lowering: Lowering, arguments: Arguments) -> Node | Typed:
     if not arguments:
         return constant(lowering.context.now_us // 1_000_000)
     node = strip_parentheses(arguments[0])
-    given = lowering.expression(node)
-    is_stored = isinstance(node, (exp.Column, exp.AggFunc)) and given.kind in TIMESTAMP_KINDS
-    utc = given.stored if is_stored else None
-    utc = utc or to_utc(to_datetime(given, lowering.day_of(given)).node, lowering.context.time_zone)
+    argument = lowering.expression(node)
+    is_stored = isinstance(node, (exp.Column, exp.AggFunc)) and argument.kind in TIMESTAMP_KINDS
+    utc = argument.stored if is_stored else None
+    utc = utc or to_utc(to_datetime(argument, lowering.day_of(argument)).node, lowering.context.time_zone)
     # An invalid or out-of-range datetime gives 0.
-    utc_us = call("epoch_us", utc) if is_stored else sql("my_unix_us({} is null, {})", given, utc)
+    utc_us = call("epoch_us", utc) if is_stored else sql("my_unix_us({} is null, {})", argument, utc)
     whole = sql("({} // 1000000)", utc_us)
     if lowering.result_type.kind is Kind.INT:
         return whole

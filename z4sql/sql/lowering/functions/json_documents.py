@@ -92,8 +92,8 @@ def _number(value: float | Decimal) -> bytes:
 
 MAX_DEPTH: Final = 100
 _TEXT: Final = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
-_INT_MIN: Final = -(2**63)
-_UINT_MAX: Final = 2**64 - 1
+_MIN_INT: Final = -(2**63)
+_MAX_UINT: Final = 2**64 - 1
 _INT_DIGITS: Final = 20
 
 
@@ -121,7 +121,7 @@ def read_json(text: str) -> JsonValue:
 
 def _whole(digits: str) -> int | float:
     number = int(digits) if len(digits) <= _INT_DIGITS else _finite(digits)
-    return number if _INT_MIN <= number <= _UINT_MAX else float(number)
+    return number if _MIN_INT <= number <= _MAX_UINT else float(number)
 
 
 def _finite(digits: str) -> float:
@@ -336,8 +336,8 @@ def _stored_size(value: JsonValue, offset: int) -> int:
             return max(1, -(-size.bit_length() // 7)) + size
     names = sum(offset + 2 + len(name.encode()) for name in value) if isinstance(value, dict) else 0
     # Small values are stored inline in their entry.
-    beside = (0 if _fits(each, offset) else _stored_size(each, offset) for each in _members(value))
-    return 2 * offset + names + (1 + offset) * len(value) + sum(beside)
+    member_sizes = (0 if _fits(each, offset) else _stored_size(each, offset) for each in _members(value))
+    return 2 * offset + names + (1 + offset) * len(value) + sum(member_sizes)
 
 
 def _fits(value: JsonValue, size: int) -> bool:

@@ -66,7 +66,7 @@ def _document(lowering: Lowering, node: exp.Expression, argument: int, function_
     return document(lowering.expression(node), argument, function_)
 
 
-def _text_of(value: Typed) -> Node:
+def _cast_to_text(value: Typed) -> Node:
     return sql("{}::varchar", value)
 
 
@@ -94,7 +94,7 @@ def extract(value: Typed, found: Paths) -> Typed:
     if value.type.flat and found.legs == ((("members",),),):
         members = sql("json_extract({},'$.*')::varchar[]", value)
         return Typed(sql("nullif('['||array_to_string({},', ')||']','[]')::json", members), type_)
-    return Typed(sql("my_json_find({}, {})::json", _text_of(value), found.listed), type_)
+    return Typed(sql("my_json_find({}, {})::json", _cast_to_text(value), found.listed), type_)
 
 
 def _type_at_paths(types: Types, arguments: Arguments) -> SqlType:
@@ -131,7 +131,7 @@ def _json_type(lowering: Lowering, arguments: Arguments) -> Node:
     value = _document(lowering, arguments[0], 1, "json_type")
     if value.type.string:
         return sql("(case when {} is not null then 'STRING' end)", value)
-    return call("my_json_type", _text_of(value))
+    return call("my_json_type", _cast_to_text(value))
 
 
 def _name_text(value: Typed) -> Node:
@@ -183,7 +183,7 @@ def _register_edit(name: str, mode: str) -> None:
         document_, *edits = arguments
         if len(edits) % step:
             raise mysql_error(1582, name)
-        text = _text_of(_document(lowering, document_, 1, name.lower()))
+        text = _cast_to_text(_document(lowering, document_, 1, name.lower()))
         changes = []
         for at in range(0, len(edits), step):
             path = paths(lowering, (edits[at],), single_match=True).listed
@@ -240,7 +240,7 @@ def _json_contains(lowering: Lowering, arguments: Arguments) -> Node:
     candidate = _document(lowering, arguments[1], 2, "json_contains")
     if value.type.flat:
         return call("json_contains", value, candidate)
-    return call("my_json_contains", _text_of(value), _text_of(candidate))
+    return call("my_json_contains", _cast_to_text(value), _cast_to_text(candidate))
 
 
 def _one_or_all(lowering: Lowering, node: exp.Expression, function_: str) -> Typed:
@@ -264,7 +264,7 @@ def _json_contains_path(lowering: Lowering, arguments: Arguments) -> Node:
         known = [call("json_exists", value, pointer(path.names or ())) for path in each]
         return sql("({})", join_operands(word, known))
     found = paths(lowering, arguments[2:])
-    return call("my_json_exists", _text_of(value), mode, found.listed)
+    return call("my_json_exists", _cast_to_text(value), mode, found.listed)
 
 
 @function("JSON_SEARCH", JSON)
@@ -277,7 +277,7 @@ def _json_search(lowering: Lowering, arguments: Arguments) -> Node:
             raise SqlError("Incorrect arguments to ESCAPE", code=1210)
         escape = sql("coalesce({}, '')", as_text(lowering.expression(arguments[3])))
     inside = paths(lowering, arguments[4:]).listed
-    found = call("my_json_search", _text_of(value), mode, pattern, escape, inside)
+    found = call("my_json_search", _cast_to_text(value), mode, pattern, escape, inside)
     return sql("{}::json", found)
 
 
@@ -293,7 +293,7 @@ def _json_valid(lowering: Lowering, arguments: Arguments) -> Node:
 def _of_document(name: str, pattern: str, result_type: SqlType) -> None:
     @function(name, result_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
-        return sql(pattern, _text_of(_document(lowering, arguments[0], 1, name.lower())))
+        return sql(pattern, _cast_to_text(_document(lowering, arguments[0], 1, name.lower())))
 
 
 _of_document("JSON_PRETTY", "my_json_pretty({})", TEXT_BIN)
@@ -307,7 +307,7 @@ def _register_merge(names: str, name: str) -> None:
     @function(names, JSON)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         merged, *others = (
-            _text_of(_document(lowering, one, at, name)) for at, one in enumerate(arguments, 1)
+            _cast_to_text(_document(lowering, one, at, name)) for at, one in enumerate(arguments, 1)
         )
         for other in others:
             merged = call(f"my_{name}", merged, other)
@@ -321,7 +321,7 @@ _register_merge("JSON_MERGE_PRESERVE JSON_MERGE", "json_merge_preserve")
 @function("JSON_OVERLAPS", BOOL)
 def _json_overlaps(lowering: Lowering, arguments: Arguments) -> Node:
     one, other = (
-        _text_of(_document(lowering, argument, at, "json_overlaps"))
+        _cast_to_text(_document(lowering, argument, at, "json_overlaps"))
         for at, argument in enumerate(arguments, 1)
     )
     return call("my_json_overlaps", one, other)
@@ -337,7 +337,7 @@ declare_unsupported(
 def _member_of(lowering: Lowering, node: exp.Expression) -> Node:
     """Translate ``value MEMBER OF (array)``. MySQL manual: MEMBER OF()."""
     value = member(lowering, node.this)
-    cells = _text_of(_document(lowering, node.expression, 2, "member of"))
+    cells = _cast_to_text(_document(lowering, node.expression, 2, "member of"))
     known = sql("case when {} is not null then {} end", value, json_text(value))
     return call("my_json_member_of", known, cells)
 
@@ -411,20 +411,20 @@ def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> N
     return call("encode", fitting) if type_.kind is Kind.BINARY else fitting
 
 
-def _single_match(found: Typed, requested: Paths, *, column: bool) -> Typed:
+def _single_match(found: Typed, json_paths: Paths, *, column: bool) -> Typed:
     """Return the value that JSON_VALUE or a JSON_TABLE ``column`` takes from the path matches ``found``.
 
     A path with a wildcard or range produces an array of matches. If that array has one element, the result is
     that element. If it has several, JSON_TABLE uses the whole array and JSON_VALUE uses NULL.
     """
-    if requested.legs is None or not any(isinstance(leg, tuple) for leg in requested.legs[0]):
+    if json_paths.legs is None or not any(isinstance(leg, tuple) for leg in json_paths.legs[0]):
         return found
-    first = sql("my_json_find({}, {})", _text_of(found), constant('["$[0]"]'))
+    first = sql("my_json_find({}, {})", _cast_to_text(found), constant('["$[0]"]'))
     only = "(case when my_json_length({0})=1 then {1}::json else {2} end)"
     return found.like(sql(only, found, first, found if column else "null"))
 
 
-_SHOWN_TYPES: Final = {
+_TYPE_DISPLAY_NAMES: Final = {
     "BIGINT": "SIGNED",
     "UBIGINT": "UNSIGNED",
     **dict.fromkeys(("BINARY", "CHAR", "CHARACTER_SET", "NCHAR"), "STRING"),
@@ -457,12 +457,12 @@ class _ErrorClauses(NamedTuple):
     target: exp.Expression
     default: Callable[[exp.Expression], Node]
 
-    def or_else(self, value: Node, given: Typed, document_: Typed, found: Typed) -> Node:
+    def or_else(self, value: Node, argument: Typed, document_: Typed, found: Typed) -> Node:
         """Wrap ``value`` so that the ON EMPTY or ON ERROR action applies if it is missing or invalid.
 
         Args:
             value: The result, converted to the target type.
-            given: The original argument. If it is NULL, so is the result.
+            argument: The original argument. If it is NULL, so is the result.
             document_: The parsed document, which is NULL if the argument is not valid JSON.
             found: The JSON value at the path, which is NULL if nothing matches.
         """
@@ -472,7 +472,7 @@ class _ErrorClauses(NamedTuple):
             "(case when {0} is null then null when {1} is null then {5} when {2} is null then {4}"
             " when {3} is null and {2}::varchar<>'null' then {5} else {3} end)"
         )
-        return sql(pattern, given, document_, found, value, *map(self._fallback, self.problems))
+        return sql(pattern, argument, document_, found, value, *map(self._fallback, self.problems))
 
     def _fallback(self, event: str) -> Node:
         clauses = self.clauses.get(event)
@@ -490,26 +490,26 @@ class _ErrorClauses(NamedTuple):
     ),
 )
 def _json_value(lowering: Lowering, node: exp.Expression) -> Node:
-    given = lowering.expression(node.this)
-    value = document(given, 1, "json_value")
-    if given.kind is Kind.STRING and str(node.args.get("error")) != "ERROR":
-        value = Typed(sql("my_json_or_null({}, 'json_value')::json", given), JSON)
-    requested, target = paths(lowering, (node.args["path"],)), node.args.get("returning")
-    found, target = extract(value, requested), target or exp.DataType(this=exp.DType.CHAR)
+    argument = lowering.expression(node.this)
+    value = document(argument, 1, "json_value")
+    if argument.kind is Kind.STRING and str(node.args.get("error")) != "ERROR":
+        value = Typed(sql("my_json_or_null({}, 'json_value')::json", argument), JSON)
+    json_paths, target = paths(lowering, (node.args["path"],)), node.args.get("returning")
+    found, target = extract(value, json_paths), target or exp.DataType(this=exp.DType.CHAR)
 
     def default(clauses: exp.Expression) -> Node:
         return _as_type(Typed(sql("{}::json", json_text(lowering.expression(clauses))), JSON), target)
 
-    shown = _SHOWN_TYPES.get(target.this.name, target.this.name)
-    outside = UdfError(1690, f"{shown} value is out of range in 'json_value'", "22003")
+    type_name = _TYPE_DISPLAY_NAMES.get(target.this.name, target.this.name)
+    outside = UdfError(1690, f"{type_name} value is out of range in 'json_value'", "22003")
     error = constant(str(outside))
-    if requested.legs is None or names_of(requested.legs) is None:
+    if json_paths.legs is None or names_of(json_paths.legs) is None:
         error = sql(
             "(case when my_json_length({}) > 1 then {} else {} end)", found, _error_literal(3967), error
         )
     handled = _ErrorClauses(node.args, {"empty": _error_literal(3966), "error": error}, target, default)
     return handled.or_else(
-        _as_type(_single_match(found, requested, column=False), target), given, value, found
+        _as_type(_single_match(found, json_paths, column=False), target), argument, value, found
     )
 
 
@@ -527,8 +527,8 @@ def json_table(lowering: Lowering, node: exp.Expression) -> Node:
         level = column.find_ancestor(exp.JSONColumnDef, exp.JSONTable)
         at = next((at for at, each in enumerate(nested, 1) if each is level), 0)
         cells.append(clause("{} as {}", _cell(lowering, column, at), quote_identifier(column.name)))
-    levels = constant(json.dumps(_paths_of(node)))
-    rows = clause("select unnest(my_json_rows({}, {})) as one_", _text_of(value), levels)
+    levels = constant(json.dumps(_collect_paths(node)))
+    rows = clause("select unnest(my_json_rows({}, {})) as one_", _cast_to_text(value), levels)
     return clause("select {} from ({})", comma_list(cells), rows)
 
 
@@ -536,14 +536,14 @@ def _is_level(column: exp.Expression) -> bool:
     return column.args.get("nested_schema") is not None
 
 
-def _paths_of(level: exp.Expression) -> list[object]:
+def _collect_paths(level: exp.Expression) -> list[object]:
     """Return the JSON paths of a JSON_TABLE COLUMNS clause and its NESTED PATH clauses as a tree.
 
     The result is ``[path, children]``, and each child has the same form.
     """
     path, schema = level.args["path"].name, level.args.get("nested_schema") or level.args["schema"]
     path_legs(path)
-    return [path, [_paths_of(column) for column in schema.expressions if _is_level(column)]]
+    return [path, [_collect_paths(column) for column in schema.expressions if _is_level(column)]]
 
 
 def _cell(lowering: Lowering, column: exp.Expression, level: int) -> Node:
@@ -551,12 +551,12 @@ def _cell(lowering: Lowering, column: exp.Expression, level: int) -> Node:
 
     The expression reads that clause's row number and document from the output of `json_rows`.
     """
-    number, row = (sql("one_[{}]", 2 * level + place) for place in (1, 2))
+    number, row = (sql("one_[{}]", 2 * level + position) for position in (1, 2))
     if column.args.get("ordinality"):
         return sql("{}::ubigint", number)
     target, value = column.args["kind"], Typed(sql("{}::json", row), JSON)
-    requested = paths(lowering, (column.args["path"],))
-    found = _single_match(extract(value, requested), requested, column=True)
+    json_paths = paths(lowering, (column.args["path"],))
+    found = _single_match(extract(value, json_paths), json_paths, column=True)
     if column.args.get("exists"):
         exists = sql("(case when {} is not null then ({} is not null)::int::json end)", row, found)
         return _as_type(Typed(exists, JSON), target, column=True)
@@ -610,10 +610,10 @@ def _rows(value: JsonValue, level: Sequence[Any]) -> Iterator[list[str | None]]:
     widths = list(map(_width, inner))
     for at, row in enumerate(find_matches(value, path_legs(path)).values(), 1):
         own, is_empty = [str(at), canonical(row)], True
-        for place, each in enumerate(inner):
+        for position, each in enumerate(inner):
             for cells in _rows(row, each):
                 is_empty = False
-                yield [*own, *[None] * sum(widths[:place]), *cells, *[None] * sum(widths[place + 1 :])]
+                yield [*own, *[None] * sum(widths[:position]), *cells, *[None] * sum(widths[position + 1 :])]
         if is_empty:
             yield [*own, *[None] * sum(widths)]
 

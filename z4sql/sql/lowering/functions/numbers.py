@@ -206,10 +206,10 @@ def _random(lowering: Lowering, arguments: Arguments) -> Node:
     if not arguments:
         return sql("random()")
     lowering.random_series += 1
-    place = 0 if arguments[0].find(exp.Column) else lowering.random_series
+    series_id = 0 if arguments[0].find(exp.Column) else lowering.random_series
     seed = sql("coalesce({}, 0)", integer(lowering.expression(arguments[0])))
     # The last argument prevents DuckDB from treating the call as a constant and evaluating it only once.
-    return call("my_next_random", constant(place), seed, sql("random()"))
+    return call("my_next_random", constant(series_id), seed, sql("random()"))
 
 
 _MAX_RANDOM: Final = 0x3FFFFFFF

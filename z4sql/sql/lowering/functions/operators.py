@@ -77,7 +77,7 @@ from z4sql.sql.values.temporal import naive_text, parse_temporal
 from z4sql.sql.values.types import Collation, Kind, SqlType
 
 
-def _value_of(node: exp.Expression) -> Value:
+def _read_literal(node: exp.Expression) -> Value:
     """Return the Python value of a literal. TRUE and FALSE become 1 and 0."""
     if isinstance(node, exp.Null):
         return None
@@ -92,13 +92,13 @@ def _value_of(node: exp.Expression) -> Value:
 
 
 def _type_of_constant(types: Types, node: exp.Expression) -> SqlType:
-    type_ = type_of_value(_value_of(node))
+    type_ = type_of_value(_read_literal(node))
     return replace(type_, collation=types.context.collation) if type_.kind is Kind.STRING else type_
 
 
 @lowers(exp.Literal, exp.Boolean, exp.Null, reads="this is_string", result_type=_type_of_constant)
 def _literal(_lowering: Lowering, node: exp.Expression) -> Node:
-    return Constant(_value_of(node))
+    return Constant(_read_literal(node))
 
 
 @lowers(exp.HexString, exp.BitString, reads="this is_integer", result_type=BINARY)
@@ -510,7 +510,10 @@ def _quantified(lowering: Lowering, operator: str, left: exp.Expression, right: 
     if (operator, every) in (("=", False), ("<>", True)):
         found = _in_query(lowering, left, right.this)
         return sql("(not {})", found) if every else found
-    value, (inner, (cell,)) = lowering.expression(left), _columns_of(lowering, right.this, "each_", 1)
+    value, (inner, (cell,)) = (
+        lowering.expression(left),
+        _lower_subquery_columns(lowering, right.this, "each_", 1),
+    )
     if {value.kind, cell.kind} <= NUMBERS:
         word = "all" if every else "any"
         return sql("({} {} {} ({}))", number(value), operator, word, inner)
@@ -526,7 +529,7 @@ def _quantified(lowering: Lowering, operator: str, left: exp.Expression, right: 
     return clause("(select {} from ({}) as each_(c0))", sql(decided, holds), inner)
 
 
-def _columns_of(
+def _lower_subquery_columns(
     lowering: Lowering, query: exp.Expression, relation: str, count: int
 ) -> tuple[LoweredQuery, list[Typed]]:
     """Translate a subquery, and return it with references to its columns under the alias ``relation``.
@@ -578,9 +581,9 @@ def _in(lowering: Lowering, node: exp.Expression) -> Node:
         collation = common_type([value.type, *(member.type for member in members)]).collation
         return _in_list(key(value, collation), [key(member, collation) for member in members])
     if len(members) >= _MIN_LISTED:
-        looked_up = _in_numbers(value, members)
-        if looked_up is not None:
-            return looked_up
+        lookup = _in_numbers(value, members)
+        if lookup is not None:
+            return lookup
 
     return _any_of(
         compare(lowering, "=", *convert_operands(lowering, (value, node.this), (member, each)))
@@ -614,13 +617,13 @@ def _in_numbers(value: Typed, members: list[Typed]) -> Node | None:
 
 def _in_query(lowering: Lowering, node: exp.Expression, query: exp.Expression) -> Node:
     values = [lowering.expression(member) for member in row(strip_parentheses(node)) or [node]]
-    inner, columns = _columns_of(lowering, query, "in_", len(values))
+    inner, columns = _lower_subquery_columns(lowering, query, "in_", len(values))
     pairs = [_make_comparable(lowering, *pair) for pair in zip(values, columns, strict=True)]
     left, right = zip(*pairs, strict=True)
     names = ", ".join(f"c{position}" for position in range(len(values)))
-    shown = left[0] if len(left) == 1 else sql("({})", comma_list(left))
+    left_operand = left[0] if len(left) == 1 else sql("({})", comma_list(left))
     found = clause("select {} from ({}) as in_({})", comma_list(right), inner, names)
-    return sql("({} in ({}))", shown, found)
+    return sql("({} in ({}))", left_operand, found)
 
 
 @lowers(exp.Exists, reads="this", result_type=BOOL)
@@ -638,9 +641,9 @@ def _is(lowering: Lowering, node: exp.Expression) -> Node:
 
 @lowers(exp.Like, reads="this expression negate escape", result_type=BOOL)
 def _like(lowering: Lowering, node: exp.Expression) -> Node:
-    given = node.args.get("escape") or exp.Null()
-    escape = "\\" if isinstance(given, exp.Null) else given.name
-    if not isinstance(given, (exp.Literal, exp.Null)):
+    escape_node = node.args.get("escape") or exp.Null()
+    escape = "\\" if isinstance(escape_node, exp.Null) else escape_node.name
+    if not isinstance(escape_node, (exp.Literal, exp.Null)):
         raise unsupported("non-constant ESCAPE")
     if len(escape) > 1:
         raise SqlError("Incorrect arguments to ESCAPE", code=1210)
@@ -697,7 +700,7 @@ def _with_query(lowering: Lowering, operator: str, values: list[Typed], query: e
 
     The result is NULL if the subquery returns no rows. DuckDB raises an error if it returns several.
     """
-    inner, columns = _columns_of(lowering, query, "row_", len(values))
+    inner, columns = _lower_subquery_columns(lowering, query, "row_", len(values))
     holds = _compare_columns(lowering, operator, list(zip(values, columns, strict=True)))
     names = ", ".join(f"c{position}" for position in range(len(values)))
     return clause("(select {} from ({}) as row_({}))", holds, inner, names)

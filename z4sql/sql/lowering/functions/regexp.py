@@ -109,18 +109,18 @@ def _syntax(pattern: str, at: int) -> UdfError:
 
 
 def _matches(  # noqa: PLR0917 - as above
-    text: str, pattern: str, position: int, mode: str, name: str, trailing: int = 1
+    text: str, pattern: str, position: int, mode: str, name: str, max_overrun: int = 1
 ) -> Iterator[regex.Match[str]]:
     """Yield the matches in ``text``, starting at the 1-based ``position``.
 
-    ``position`` may exceed the length of the string by at most ``trailing``.
+    ``position`` may exceed the length of the string by at most ``max_overrun``.
 
     Raises:
         UdfError: If the pattern is invalid, the position is out of range (3686), or matching times out
             (3699).
     """
     found = _compile(pattern, mode, name)
-    if position < 1 or position > max(len(text) + trailing, 1):
+    if position < 1 or position > max(len(text) + max_overrun, 1):
         raise udf_error(3686)
     try:
         yield from found.finditer(text, position - 1, timeout=_MATCH_TIMEOUT_S, concurrent=True)
@@ -248,8 +248,8 @@ def _operands(lowering: Lowering, nodes: Arguments, name: str) -> tuple[Operand,
 
 
 def _mode(lowering: Lowering, letter: str, nodes: Sequence[exp.Expression], at: int) -> Operand:
-    given = as_text(lowering.expression(nodes[at])) if len(nodes) > at else None
-    return constant(letter) if given is None else sql("{} || {}", constant(letter), given)
+    argument = as_text(lowering.expression(nodes[at])) if len(nodes) > at else None
+    return constant(letter) if argument is None else sql("{} || {}", constant(letter), argument)
 
 
 @function("REGEXP_LIKE", BOOL)

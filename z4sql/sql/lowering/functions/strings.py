@@ -310,8 +310,8 @@ def _make_set(lowering: Lowering, arguments: Arguments) -> Node:
 @function("EXPORT_SET", lambda types, arguments: _string_result_type(types, arguments[1:4]))
 def _export_set(lowering: Lowering, arguments: Arguments) -> Node:
     bits, found = bits_of(lowering.expression(arguments[0])), _texts(lowering, arguments[1:4])
-    on, off, *given = found.texts
-    separator = given[0].node if given else constant(",")
+    on, off, *separators = found.texts
+    separator = separators[0].node if separators else constant(",")
     count = integer(lowering.expression(arguments[4])) if len(arguments) > 4 else constant(64)
     bits = sql("my_reinterpreted({})", bits)
     return found.result_type(call("my_exported", bits, on, off, separator, count))
@@ -454,10 +454,8 @@ def soundex(text: str) -> str:
         return ""
     first = letters[0].upper() if letters[0].isascii() else letters[0]
     sounds = [sound for sound in (_SOUNDS.get(letter.upper(), "") for letter in letters[1:]) if sound]
-    previous_sound = [
-        sound for before, sound in pairwise([_SOUNDS.get(first, ""), *sounds]) if sound != before
-    ]
-    return (first + "".join(previous_sound)).ljust(4, "0")
+    codes = [sound for before, sound in pairwise([_SOUNDS.get(first, ""), *sounds]) if sound != before]
+    return (first + "".join(codes)).ljust(4, "0")
 
 
 @in_python("my_char")
@@ -605,8 +603,8 @@ def inet_aton(text: str) -> int | None:
     Missing middle parts and empty parts count as zero, so ``127.1`` means ``127.0.0.1``.
     """
     parts = [part or "0" for part in text.split(".")]
-    is_up_to_date = all(part.isdecimal() and part.isascii() and int(part) < 256 for part in parts)
-    if not text or text.endswith(".") or len(parts) > 4 or not is_up_to_date:
+    are_octets = all(part.isdecimal() and part.isascii() and int(part) < 256 for part in parts)
+    if not text or text.endswith(".") or len(parts) > 4 or not are_octets:
         warn(1411, _incorrect(f"'{text}'", "inet_aton"))
         return None
     *head, last = map(int, parts)

@@ -242,7 +242,7 @@ def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) ->
             if not self.left:
                 raise no_leader()
             self.left -= 1
-            return range_result(RangeChangeResult(1000, 1000, b"\1n" + bytes(8)))
+            return range_result(RangeChangeResult(1000, 1000, b"\1n" + bytes(16)))
 
     async def run() -> CallError:
         removed: list[tuple[str, str, int]] = []
@@ -251,7 +251,7 @@ def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) ->
                 forwarding=FailingForwarding(),
                 builder=CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST),
                 reader=SimpleNamespace(),
-                metrics=SimpleNamespace(removed=lambda *one: removed.append(one)),
+                metrics=SimpleNamespace(record_removed=lambda *one: removed.append(one)),
             )
         )
         request = pb.ChangeTasksRequest(namespace="n", change="purge")

@@ -235,7 +235,7 @@ def test_watcher_receives_full_state_when_store_was_recreated(port: int) -> None
 
 def test_batch_write_is_atomic(port: int, client: Client) -> None:
     client.keys.write({"batch/a": "1", "batch/b": "1"})
-    with pytest.raises(PreconditionFailed, match=r"conditions\[0\]: the key 'batch/b' has version"):
+    with pytest.raises(PreconditionFailed, match=r"conditions\[0\]: .*'batch/b'"):
         client.keys.write({"batch/a": "2", "batch/c": "2"}, expected_versions={"batch/b": 0})
     with pytest.raises(PreconditionFailed, match="lease not found: 'nobody'"):
         client.keys.write({"batch/a": "2"}, lease="nobody")

@@ -18,7 +18,7 @@ from base64 import b64decode
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
-from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
+from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from typing import Final, TypeVar
 from urllib.parse import urlencode
 
@@ -57,10 +57,12 @@ _UNSUPPORTED_STATUSES: Final = (404, 415, 421)
 """The HTTP statuses with which release 0.2.0 rejects an unknown RPC, a binary message and an unknown host
 name.
 """
+_HTTP2_SETTINGS: Final = "\x04\0\0\0\0\0"
+"""The type, flags and stream ID of the first frame that an HTTP/2 server sends (RFC 9113 §3.4)."""
 
 
 class HttpUnsupported(Z4Error):
-    """The peers run release 0.2.0, which accepts binary messages only over gRPC.
+    """The endpoints accept only gRPC, because the peers run release 0.2.0 or a proxy requires HTTP/2.
 
     The request was not executed.
     """
@@ -343,6 +345,9 @@ class HttpConnection:
                 yield reply
                 is_reusable = reply.isclosed()
         except (OSError, HTTPException, DecodeError) as error:
+            if isinstance(error, BadStatusLine) and error.line[3:9] == _HTTP2_SETTINGS:
+                message = f"{endpoint} accepts only HTTP/2; configure the proxy to pass HTTP/1.1 too"
+                raise AttemptFailed(StatusCode.UNIMPLEMENTED, message, _UNSUPPORTED, was_sent=False) from None
             raise AttemptFailed(StatusCode.UNAVAILABLE, f"{endpoint}: {error}", was_sent=was_sent) from None
         finally:
             pool.busy.discard(connection)

@@ -96,7 +96,7 @@ def test_parallel_run_reports_each_seed_and_the_next_one_to_try() -> None:
     )
     lines = run.stdout.splitlines()
     assert [line.split(",")[0] for line in lines[:-1]] == [f"Summary(seed={seed}" for seed in range(7, 11)]
-    assert lines[-1] == "4 seeds ran clean, failed: none; go on with --first 11"
+    assert lines[-1] == "4 seeds passed, failed: none; continue with --first 11"
 
 
 def test_different_seeds_give_different_traces() -> None:

@@ -68,7 +68,7 @@ async def test_driver_reads_variables_and_show_output_with_correct_types() -> No
     assert limit == ((2**64 - 1,),)
     assert ("tasks", "BASE TABLE") in tables and ("due_next", "VIEW") in tables
     assert status[0][11] == datetime(2025, 1, 1)
-    assert len(described) == 23
+    assert len(described) == 26
     assert processes[0][1] == "root" and processes[0][7] == "SHOW FULL PROCESSLIST"
     assert query == ((1,),)
 

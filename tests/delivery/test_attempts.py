@@ -12,7 +12,7 @@ import pytest
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Delivery, SessionClaim
-from z4sql.delivery.leases import MAX_FREE_LOSSES
+from z4sql.delivery.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES
 from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
 from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
@@ -245,5 +245,42 @@ def test_leases_are_not_revoked_below_cluster_version_4(
         await stream.settle(stream.deliveries[1], SettleKind.DEAD, error="failed", traceback="stack")
         task = read(world, stream.deliveries[1])
         assert (task.last_error, task.traceback, stream.revocations) == ("failed", "", {})
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("report_start", [False, True])
+def test_withheld_suspect_gets_its_full_timeout_and_lease(tmp_path: Path, report_start: bool) -> None:
+    """The time that a suspect waits for another suspect is not part of its attempt."""
+
+    async def scenario(world: World) -> None:
+        await world.create([NewTask("n")] * 2)
+        for _ in range(SUSPECT_LOSSES):
+            stream = Stream(world)
+            await asyncio.sleep(1)
+            stream.consumer.leave(broken=True)
+        stream = Stream(world, timeout_ms=50_000, report_start=report_start)
+        for position in range(2):
+            await asyncio.sleep(1)
+            (delivery,) = stream.deliveries[position:]
+            stream.consumer.begin([delivery.token] * report_start)
+            await asyncio.sleep(25 + 20 * position)
+            assert await stream.settle(delivery, SettleKind.ACK) is SettleOutcome.DONE
+
+    play(tmp_path, scenario)
+
+
+def test_task_that_has_not_started_is_not_a_long_attempt(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        await world.create([NewTask("n")])
+        stream = Stream(world, report_start=True)
+        await asyncio.sleep(1)
+        (delivery,) = stream.deliveries
+        await stream.settle(delivery, SettleKind.EXTEND, lease_ms=100 * LEASE_S * 1000)
+        await asyncio.sleep(11 * LEASE_S)
+        assert stream.consumer.find_long_attempts() == {}
+        stream.consumer.begin([delivery.token])
+        await asyncio.sleep(11 * LEASE_S)
+        assert list(stream.consumer.find_long_attempts()) == ["n"]
 
     play(tmp_path, scenario)

@@ -83,8 +83,7 @@ class AttemptMonitor:
         return worked_s
 
     def _is_running(self, lease: TaskLease) -> bool:
-        is_started = lease.sent and lease.started is not False
-        return is_started and not lease.settling and lease.token not in self._context.state.revoked().leases
+        return lease.is_running and lease.token not in self._context.state.revoked().leases
 
     def _get_timeout_ms(self, ns_prefix: bytes, consumer_ms: int) -> int:
         """Return the shorter of a namespace's timeout and a consumer's, or 0 if neither applies."""

@@ -277,7 +277,8 @@ class Consumer:
         """
         now_us, ages_s = self._context.builder.stamp_us(), dict[str, float]()
         for lease in self.held.values():
-            if (age_us := now_us - lease.started_us) > min(_LONG_LEASES * lease.length_us, _LONG_US):
+            age_us = now_us - lease.started_us
+            if lease.is_running and age_us > min(_LONG_LEASES * lease.length_us, _LONG_US):
                 namespace = namespace_of(lease.task_key)
                 ages_s[namespace] = max(ages_s.get(namespace, 0.0), age_us / 1e6)
         return ages_s
@@ -362,7 +363,7 @@ class Consumer:
                 break
             delivery = None
             if record is not None and now_us < lease.until_us:
-                delivery = self._delivery(lease, record)
+                delivery = self._delivery(lease, record, now_us)
             found.append(delivery)
             if delivery is None:
                 # The lease expired before it was sent, so release it. If it ended because the task was
@@ -378,7 +379,7 @@ class Consumer:
         context.observer.record_delivered(lateness_s, redeliveries)
         return found
 
-    def _delivery(self, lease: TaskLease, record: bytes) -> Delivery | None:
+    def _delivery(self, lease: TaskLease, record: bytes, now_us: int) -> Delivery | None:
         """Build the delivery for a leased task, or return None if ``record`` shows that the lease has ended.
 
         This also marks the lease as sent. The exception is a task that is suspected of crashing workers,
@@ -392,8 +393,11 @@ class Consumer:
             if lease.is_suspect and self._is_running_suspect():
                 self._withhold(lease)
                 return Delivery("", task_key, record, b"", lease.token)
+            if lease.is_suspect:
+                # The task may have been withheld, but the client counts the lease from the delivery.
+                self._extend(lease)
         lease.sent, lease.attempts, lease.task_id = True, header.attempts, task_id_of(task_key, record)
-        lease.sent_s = self._loop.time()
+        lease.sent_s, lease.started_us = self._loop.time(), now_us
         if self.claim.report_start:
             lease.started = False
             self._schedule_renewal(self._context.builder.stamp_us() + int(_UNREAD_S * 1e6))

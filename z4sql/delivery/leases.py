@@ -163,6 +163,11 @@ class TaskLease:
     """
 
     @property
+    def is_running(self) -> bool:
+        """True if the consumer has started the task, or must be assumed to have, and has not settled it."""
+        return self.sent and self.started is not False and not self.settling
+
+    @property
     def is_suspect(self) -> bool:
         return self.losses >= SUSPECT_LOSSES
 

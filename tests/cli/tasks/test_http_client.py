@@ -20,8 +20,9 @@ from tests.cli.tasks.endpoints import create_endpoint
 from z4sql.access.certificates import create_certificates
 from z4sql.cli.base.errors import CommandError
 from z4sql.cli.tasks.throttle import Throttle
-from z4sql.client import Retry, Snooze, Task
+from z4sql.client import Retry, Snooze, Task, Worker, current_attempt
 from z4sql.proto import z4_pb2 as pb
+from z4sql.testing import TestCluster
 
 TASK = Task.from_message(pb.Task(id="a", deliver_at=datetime.now(UTC), created_at=datetime.now(UTC)))
 GZIP = {"content-encoding": "gzip"}
@@ -175,3 +176,21 @@ def test_throttle_ramps_up_from_one_request_after_a_pause() -> None:
     throttle.release(probe)
     first, second = throttle.acquire(60), throttle.acquire(60)
     assert second - first > 0.39 and throttle.acquire(0.5) is None
+
+
+def test_task_that_was_canceled_before_its_request_is_not_posted(server: Server) -> None:
+    """A task can be canceled while it waits for the throttle."""
+    endpoint = create_endpoint(f"http://{server.address}/ok")
+    with TestCluster() as cluster:
+        worker = Worker(cluster.address)
+
+        @worker.handler("hooks")
+        def post(task: Task) -> None:
+            cluster.client.cancel("hooks", task.id)
+            current_attempt().wait_canceled()
+            worker.stop()
+            endpoint.post(task)
+
+        cluster.client.create("hooks")
+        worker.run()
+    assert server.requests == []

@@ -159,11 +159,14 @@ class Endpoint:
             Snooze: If the endpoint is overloaded or unreachable. This costs no attempt.
             Retry: If the request fails in any other way or the status is not 2xx.
         """
-        from z4sql.client import Snooze
+        from z4sql.client import Snooze, is_lease_lost
 
         if (started_s := self._throttle.acquire(_MAX_WAIT_S)) is None:
             raise Snooze(self._throttle.delay_s + _MAX_WAIT_S, "not sent: backing off from the endpoint")
         try:
+            # The task may have been canceled while it waited for the throttle.
+            if is_lease_lost():
+                raise Snooze(0, "not sent: the lease was lost")
             return self._send(task, started_s)
         finally:
             self._throttle.release(started_s)

@@ -1245,6 +1245,19 @@ def test_14_console_works_under_url_prefix_and_stops_polling_when_hidden(
 
 
 @pytest.mark.long
+def test_traceback_stays_open_when_the_page_refreshes(console: ConsoleBrowser, env: ConsoleCluster) -> None:
+    task_id = env.client.create("tracebacks")
+    with env.client.consume("tracebacks", limit=1) as consumer:
+        next(iter(consumer)).dead("failed", traceback=MARKUP)
+    page = console.open(f"#/tasks/tracebacks/{task_id}")
+    page.get_by_text("Traceback", exact=True).click()
+    opened = page.locator("main details[open]").element_handle()
+    wait_for(lambda: not opened.evaluate("element => element.isConnected"), 60, "a refresh")
+    expect(page.locator("main details pre")).to_be_visible()
+    expect(page.locator("main details pre")).to_have_text(MARKUP)
+
+
+@pytest.mark.long
 def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:

@@ -202,7 +202,10 @@ function renderView({ title, nodes, alerts: alertCount, namespaces: total, share
   const focused =
     main.contains(document.activeElement) &&
     (document.activeElement.getAttribute("href") ?? document.activeElement.textContent);
+  // A refresh replaces all elements, so reopen the sections that the user has expanded, such as a traceback.
+  const wasOpen = renderedHash === location.hash ? [...main.querySelectorAll("details")].map((item) => item.open) : [];
   main.replaceChildren(...nodes.flat().filter(Boolean));
+  main.querySelectorAll("details").forEach((item, position) => (item.open ||= wasOpen[position] === true));
   main.removeAttribute("aria-busy");
   renderedHash = location.hash;
   isShowingError = false;

@@ -1,4 +1,7 @@
-"""Measures the longest iteration of a peer's event loop, in CPU time, under the most expensive calls.
+"""Benchmark that checks whether expensive calls block the event loop of a peer.
+
+Each scenario sends such calls to a local cluster. The output has one line per scenario, which shows the
+CPU time of the longest event loop iteration on each peer.
 
 Run ``python -m benchmarks.stalls [--peers N] [SCENARIO ...]``. The exit code is 1 if an iteration took
 longer than two heartbeat intervals on any peer.
@@ -50,7 +53,7 @@ run = uvloop.run
 uvloop.run = lambda serving: run(probed(serving))
 sys.exit(main(["server"]))
 """
-"""Runs a peer with a timer that fires once per loop iteration, as the heartbeat timer would."""
+"""A script that runs a peer and writes the CPU time of each slow event loop iteration to a file."""
 
 
 class ProbedPeer(PeerProcess):
@@ -60,7 +63,7 @@ class ProbedPeer(PeerProcess):
         return [sys.executable, "-c", _PROBE, str(self.directory / "iterations")]
 
     def take_longest_ms(self) -> float:
-        """Return the longest iteration since the previous call."""
+        """Return the CPU time of the longest event loop iteration since this method was last called."""
         with (self.directory / "iterations").open("r+") as file:
             longest_ms = max(map(float, file.read().split()), default=0.0)
             file.truncate(0)
@@ -68,7 +71,7 @@ class ProbedPeer(PeerProcess):
 
 
 class Caller:
-    """Sends requests to one peer."""
+    """A client that sends gRPC and HTTP requests to one peer."""
 
     def __init__(self, channel: grpc.aio.Channel, address: str) -> None:
         self.channel = channel
@@ -243,7 +246,7 @@ async def watchers(caller: Caller) -> None:
 async def disconnect(caller: Caller) -> None:
     requests = [pb.WatchKeysRequest(prefix=f"idle/{number}") for number in range(9_000)]
     streams = []
-    for at in range(0, len(requests), 500):  # All at once could time out on a busy machine.
+    for at in range(0, len(requests), 500):  # Opening all streams together could time out.
         some = requests[at : at + 500]
         streams += await asyncio.gather(*(caller.open("KeyValue/WatchKeys", request) for request in some))
     await caller.channel.close()
@@ -275,7 +278,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     for scenario in (
         *(keyed_tasks, large_metadata, rejected_input, json_bodies, bulk_changes, delete_namespace),
         *(settlements, departing_consumers, many_consumers, key_batches, watchers, disconnect),
-        # The last three use the namespaces of the first.
+        # new_namespaces creates the namespaces that the three scenarios after it use.
         *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),
     )
 }
@@ -284,7 +287,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
 async def _run_scenario(scenario: Scenario, address: str) -> None:
     async with grpc.aio.insecure_channel(address, [("grpc.max_receive_message_length", -1)]) as channel:
         await scenario(Caller(channel, address))
-    # Background work, such as the audit log and the cleanup of closed streams, belongs to the scenario.
+    # Wait so that the measurement includes background work, such as audit logging and stream cleanup.
     await asyncio.sleep(1.2)
 
 

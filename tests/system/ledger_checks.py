@@ -170,7 +170,7 @@ class _Ledger:
             if kept - {final.state}:
                 yield f"I1: {task_id} is {final.state}, and was confirmed as {', '.join(sorted(kept))}"
             if not self._explained(final, words, task_id in canceled):
-                yield f"I1: {task_id} is {final.state}, and nobody did that"
+                yield f"I1: {task_id} is {final.state}, but no recorded client call explains that state"
 
     def _explained(self, final: Final, words: set[Word], canceled: bool) -> bool:
         match final.state:
@@ -190,12 +190,12 @@ class _Ledger:
         for delivery in self._history.deliveries:
             tries = self._requests.get(delivery.request_id, [])
             if not any(one.payload == delivery.payload for one in tries):
-                yield f"I2: {delivery.task_id} was delivered, and nobody asked for it ({delivery.request_id})"
+                yield f"I2: {delivery.task_id} was delivered but never requested ({delivery.request_id})"
         for peer, finals in self._finals.items():
             for final in finals.values():
                 tries = self._requests.get(final.request_id, [])
                 if not any(one.payload == final.payload for one in tries):
-                    yield f"I2: {peer} holds {final.task_id}, and nobody asked for it ({final.request_id})"
+                    yield f"I2: {peer} holds {final.task_id}, but no client created it ({final.request_id})"
 
     def doubled(self) -> Iterator[str]:
         found: dict[str, set[str]] = defaultdict(set)
@@ -376,11 +376,11 @@ class _Ledger:
         if kind == "lease_expired" and at_us + skew_us < self._held_until_us(delivery):
             yield f"{name} was ended {self._held_until_us(delivery) - at_us} us before its time"
         elif kind == "released":
-            yield f"{name} was taken back as if nobody had seen it"
+            yield f"{name} was released as undelivered, although a consumer received it"
         elif kind == "acked" and Word.ACK not in said:
-            yield f"{name} was recorded as acknowledged, and nobody did"
+            yield f"{name} was recorded as acknowledged, but no consumer sent an ack"
         elif kind == "nacked" and detail != GIVEN_BACK and Word.NACK not in said:
-            yield f"{name} was recorded as refused, and nobody did"
+            yield f"{name} was recorded as nacked, but no consumer sent a nack"
         elif kind == "nacked" and detail == GIVEN_BACK:
             left = self._left.get(delivery.consumer, NEVER_US) <= at_us + skew_us
             if not left and not self._history.disturbed(delivery.leased_us, at_us, self._limits.aftermath_us):

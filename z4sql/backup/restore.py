@@ -504,7 +504,7 @@ async def find_live_members(
     if rejecting := [response.address for response in responses if response.is_rejected]:
         raise RecoveryError(
             f"cannot authenticate to the running peer at {' and '.join(rejecting)}. Run this command with "
-            "all settings of `z4 server`, including the access file with the peer_token"
+            "the same settings as `z4 server`, including the access file with the peer_token"
         )
     unreachable = [response.address for response in responses if response.host is None]
     if tls is None:
@@ -516,7 +516,7 @@ async def find_live_members(
         ]:
             raise RecoveryError(
                 f"a peer that uses TLS may still be running at {' and '.join(tls_addresses)}. "
-                "Run this command with all settings of `z4 server`, including the certificates"
+                "Run this command with the same settings as `z4 server`, including the certificates"
             )
     hosts = [response.host for response in responses if response.host is not None]
     return sorted({host.name for host in hosts if host.cluster_id == found.cluster_id and host.leader})

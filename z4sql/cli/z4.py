@@ -378,7 +378,7 @@ def _add_certs(parser: argparse.ArgumentParser) -> None:
         default=[],
         metavar="NAME",
         help="host name or IP address in the certificates; repeatable (default: localhost, 127.0.0.1, ::1 "
-        "and the names)",
+        "and the name that each certificate is created for)",
     )
 
 

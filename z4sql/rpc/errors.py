@@ -238,7 +238,7 @@ def namespace_not_found(name: str) -> CallError:
     """Return the NOT_FOUND error for namespace `name`."""
     return CallError(
         StatusCode.NOT_FOUND,
-        f"namespace not found: {name!r}. A namespace is created by its first task or setting",
+        f"namespace not found: {name!r}. To create a namespace, add a task to it or change its settings",
         reason="NAMESPACE_NOT_FOUND",
     )
 

@@ -376,7 +376,7 @@ class _Ledger:
         if kind == "lease_expired" and at_us + skew_us < self._held_until_us(delivery):
             yield f"{name} was ended {self._held_until_us(delivery) - at_us} us before its time"
         elif kind == "released":
-            yield f"{name} was released as undelivered, although a consumer received it"
+            yield f"{name} was released as undelivered, although it was delivered"
         elif kind == "acked" and Word.ACK not in said:
             yield f"{name} was recorded as acknowledged, but no consumer sent an ack"
         elif kind == "nacked" and detail != GIVEN_BACK and Word.NACK not in said:

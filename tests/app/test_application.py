@@ -56,8 +56,13 @@ async def test_worker_runs_every_kind_of_function_under_its_declared_policy(clus
     async def hang() -> None:
         await asyncio.Event().wait()
 
+    @app.task
+    def start_sleeping() -> int:
+        return asyncio.sleep(0, 7)  # A synchronous decorator around an async function does the same.
+
     working = asyncio.create_task(app.run_worker())
     try:
+        assert await start_sleeping.enqueue().wait_async(PATIENCE) == 7
         assert await (await add.enqueue_async(1, 2)).wait_async(PATIENCE) == Receipt(total=3)
         assert await find_pid.enqueue().wait_async(PATIENCE) != os.getpid()
         from_another_language = app.client.create("kinds.add", payload=b'{"prices": [4, 5]}')

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
+from functools import partial, wraps
 from typing import Any
 from uuid import UUID
 
@@ -162,3 +164,43 @@ def test_invalid_declarations_are_rejected_at_import_time() -> None:
         app.functions["shop.typed"].using(countdown=3)
     with pytest.raises(ValueError, match="name"):
         App("shop.eu")
+
+
+class Mailer:
+    def send(self) -> None: ...
+
+
+def test_mistakes_with_the_decorator_are_rejected_at_import_time() -> None:
+    app = App("shop")
+    for function in (Mailer.send, partial(typed), "name"):
+        with pytest.raises(TypeError):
+            app.task(function)
+    for option in ("timeout", "min_backoff", "max_backoff", "retention", "every"):
+        with pytest.raises(TypeError, match=option):
+            app.task(**{option: 30})(typed)
+    assert not app.functions
+    app.task(Mailer().send)
+    app.task(name="partial", timeout=None)(partial(typed))
+
+
+def test_unresolvable_annotation_is_reported_with_the_name_of_its_function() -> None:
+    def charge(amount: Undefined) -> None: ...  # noqa: F821
+
+    with pytest.raises(NameError, match="charge.*Undefined"):
+        Serializer(charge)
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+def test_async_function_runs_under_a_synchronous_decorator(blocks: bool) -> None:
+    app = App("shop")
+
+    async def count(extra: int) -> int:
+        return current_attempt().task.attempts + extra
+
+    @app.task
+    @wraps(count)
+    def decorated(*args):
+        return asyncio.run(count(*args)) if blocks else count(*args)
+
+    with app.capture():
+        assert decorated.enqueue(2).wait() == 3

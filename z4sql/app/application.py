@@ -7,9 +7,10 @@ import inspect
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import fields
+from datetime import timedelta
 from functools import cached_property
 from typing import Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
@@ -154,8 +155,8 @@ class App:
             The `TaskFunction`, or a decorator that returns it.
 
         Raises:
-            TypeError: An option is unknown, the function is a generator, or it has both a schedule and
-                required parameters.
+            TypeError: An option is unknown, a duration is not a `timedelta`, the function is a generator or
+                an unbound method, or it has both a schedule and required parameters.
             ValueError: Another function has the same name.
         """
         policy = cast(TaskPolicy, options)
@@ -164,6 +165,8 @@ class App:
             raise TypeError(f"unknown option {min(unknown)!r} for @app.task; the options are {known}")
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any, Any]:
+            if not name and not hasattr(function, "__name__"):
+                raise TypeError(f"{function!r} is not a named function; use @app.task(name=...)")
             namespace = f"{self.name}.{name or function.__name__}"
             if namespace in self.functions:
                 raise ValueError(
@@ -240,7 +243,7 @@ class App:
                 register(self._handle_async if is_async else self._handle)
         return worker
 
-    def _handle(self, task: Task) -> bytes:
+    def _handle(self, task: Task) -> bytes | Awaitable[bytes]:
         return self.functions[task.namespace].handle(task)
 
     async def _handle_async(self, task: Task) -> bytes:
@@ -280,6 +283,15 @@ async def _keep_reconciling(reconciler: PolicyReconciler) -> None:
 def _check_function(function: Callable[..., Any], namespace: str, policy: TaskPolicy) -> None:
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{namespace} must not be a generator function, because its body would never run")
+    # Since Python 3.14, `inspect.signature` would evaluate annotations whose types may not exist yet.
+    plain = inspect.unwrap(function, stop=inspect.ismethod)
+    if inspect.isfunction(plain) and plain.__code__.co_varnames[:1] == ("self",):
+        raise TypeError(
+            f"{namespace} must not be a method, because a worker has no instance; use a function instead"
+        )
+    for option in ("min_backoff", "max_backoff", "timeout", "retention", "every"):
+        if not isinstance(value := policy.get(option), timedelta | None):
+            raise TypeError(f"{option} of {namespace}: must be a timedelta, got {type(value).__name__}")
     if SCHEDULE_OPTIONS.intersection(policy):
         try:
             inspect.signature(function).bind()

@@ -55,7 +55,12 @@ class CapturedTask:
         if self.function.is_async:
             return asyncio.run(self.run_async())
         with self._attempt() as task:
-            return self._finish(copy_context().run(self._handler, task))
+            context = copy_context()
+            result = context.run(self._handler, task)
+            if inspect.iscoroutine(result):
+                with asyncio.Runner() as runner:
+                    result = runner.run(result, context=context)
+            return self._finish(result)
 
     async def run_async(self) -> Any:
         """Run one attempt asynchronously, and return the function's return value. See `run`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
@@ -215,17 +215,28 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         """Return the handle of the task with the ID `task_id`, without checking that it exists."""
         return TaskHandle(self.namespace, task_id, self._app.store, self.serializer)
 
-    def handle(self, task: Task) -> bytes:
-        """Run one attempt of a synchronous function, and return its encoded result."""
+    def handle(self, task: Task) -> bytes | Awaitable[bytes]:
+        """Run one attempt of a synchronous function.
+
+        Returns:
+            The encoded result. A synchronous decorator around an async function returns before that function
+            has run, so the result is then an awaitable that finishes the attempt.
+        """
         arguments = self._decode(task)
         result = self._function(*arguments.args, **arguments.kwargs)
+        if inspect.isawaitable(result):
+            return self._encode_awaited(result)
         with _failing_permanently():
             return self.serializer.encode_result(result)
 
     async def handle_async(self, task: Task) -> bytes:
         """Run one attempt of an async function, and return its encoded result."""
         arguments = self._decode(task)
-        result = await self._function(*arguments.args, **arguments.kwargs)  # type: ignore[misc]  # `is_async`
+        running: Any = self._function(*arguments.args, **arguments.kwargs)
+        return await self._encode_awaited(running)
+
+    async def _encode_awaited(self, running: Awaitable[object]) -> bytes:
+        result = await running
         with _failing_permanently():
             return self.serializer.encode_result(result)
 

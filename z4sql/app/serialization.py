@@ -128,7 +128,13 @@ def _build_pydantic_converters(
 ) -> dict[str, _PlainConverter]:
     import pydantic  # noqa: F401 - Without pydantic, the annotations need not be resolvable.
 
-    hints = get_type_hints(function, include_extras=True)
+    try:
+        hints = get_type_hints(function, include_extras=True)
+    except NameError as error:
+        raise NameError(
+            f"cannot resolve the annotations of {function.__qualname__}: {error}; define or import the type "
+            "at the top level of the module, and not under TYPE_CHECKING"
+        ) from error
     annotations = {"return": hints.get("return", Any)}
     for name, parameter in signature.parameters.items():
         annotations[name] = hints.get(name, Any)

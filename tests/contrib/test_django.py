@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import select
+import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -27,3 +30,28 @@ def test_project_runs_tasks_with_results_signals_and_transactions(
             "PYTHONPATH": str(PROJECT),
         }
         subprocess.run([PYTHON, PROJECT / "scenario.py", *flags], cwd=tmp_path, env=environment, check=True)
+
+
+@pytest.mark.long
+def test_reloading_worker_survives_a_syntax_error(tmp_path: Path) -> None:
+    shutil.copytree(Path(__file__).parents[2] / "examples/django", tmp_path, dirs_exist_ok=True)
+    tasks = tmp_path / "shop/tasks.py"
+    source = tasks.read_text()
+    tasks.write_text("def (")
+    with subprocess.Popen(
+        [PYTHON, "-u", "manage.py", "z4_worker", "--reload"],
+        cwd=tmp_path,
+        env=os.environ | {"Z4_ENDPOINT": "127.0.0.1:1"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+    ) as worker:
+        try:
+            assert any("SyntaxError" in line for line in worker.stdout)
+            # Django notices only changes that follow its first scan of the files.
+            while not select.select([worker.stdout], [], [], 1)[0]:
+                tasks.write_text(source)
+            assert any("Running the tasks" in line for line in worker.stdout)
+        finally:
+            os.killpg(worker.pid, signal.SIGKILL)

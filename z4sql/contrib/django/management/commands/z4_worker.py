@@ -30,14 +30,16 @@ class Command(BaseCommand):
         add("--processes", action="store_true", help="run tasks in child processes instead of threads")
         add("--reload", action="store_true", help="restart when the code changes")
 
+    def execute(self, *args: Any, **options: Any) -> None:
+        """Run the system checks and then `handle`, under Django's reloader if it was requested."""
+        # The checks import the project. Outside the reloader, a syntax error would end the command.
+        if options["reload"]:
+            run_with_reloader(super().execute, *args, **options)
+        else:
+            super().execute(*args, **options)
+
     def handle(self, **options: Any) -> None:
         """Run the worker until it is stopped."""
-        if options["reload"]:
-            run_with_reloader(self._run, options)
-        else:
-            self._run(options)
-
-    def _run(self, options: dict[str, Any]) -> None:
         alias = options["backend"]
         backend = task_backends[alias] if alias in task_backends.settings else None
         if not isinstance(backend, Z4Backend):

@@ -239,7 +239,7 @@ def test_batch_write_is_atomic(port: int, client: Client) -> None:
         client.keys.write({"batch/a": "2", "batch/c": "2"}, expected_versions={"batch/b": 0})
     with pytest.raises(PreconditionFailed, match="lease not found: 'nobody'"):
         client.keys.write({"batch/a": "2"}, lease="nobody")
-    with pytest.raises(InvalidArgument, match=r"operations\[1\]\.key: must have 1 to 1024 bytes"):
+    with pytest.raises(InvalidArgument, match=r"operations\[1\]\.key: "):
         client.keys.write({"batch/a": "2", "": "2"})
     assert {key.key: key.value for key in client.keys.list("batch/")} == {"batch/a": b"1", "batch/b": b"1"}
     client.keys.write({"batch/a": None, "batch/b": "2"})

@@ -143,7 +143,7 @@ def test_reader_serves_queries_and_does_not_delay_writes(cluster: Running, tmp_p
     wait_for(lambda: listeners() == [[READER]] * 3, 60, "it listens in every shard")
     copy = str(tmp_path / "copy")
     assert cluster.z4t("-t", reader.service_address, "backup", copy)
-    assert cluster.z4t("backup", "verify", copy)
+    assert "is valid" in cluster.z4t("backup", "verify", copy)
     os.kill(cluster.pid(READER), signal.SIGSTOP)
     try:
         with Client(cluster.peers[cluster.leader()].service_address, timeout_s=60) as client:

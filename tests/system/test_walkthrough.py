@@ -278,7 +278,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     refused = told(without, "bus", "propose", "sessions", '{"sweep": {}}', code=2)
     assert "operation: unsupported operation" in refused
     assert "unknown key-value store 'other'" in told(first, "kv", "get", "a", "--shard", "other", code=2)
-    assert "whole" in told(without, "backup", tmp_path / "copy") + told(
+    assert "is valid" in told(without, "backup", tmp_path / "copy") + told(
         without, "backup", "verify", tmp_path / "copy"
     )
     with (tmp_path / "copy").open("rb") as copied:

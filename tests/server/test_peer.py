@@ -34,8 +34,8 @@ def build_partial(kind: Any, **parts: object) -> Any:
     ("kind", "look"),
     [
         (MetricsPublisher, "_measure_host"),
-        (Health, "obstacle"),
-        (MemberReports, "_look"),
+        (Health, "check_ready"),
+        (MemberReports, "_poll"),
         (ClusterHistory, "_poll"),
         (KvShard, "state"),
     ],

@@ -455,7 +455,7 @@ def test_sql_tables_hide_rows_of_namespaces_without_permission(secured: Secured)
             with secured.sql("grafana", "seen", peer=peer) as connection:
                 assert not _rows_about(connection, "other")
                 assert {"consumers", "leases", "namespaces"} <= set(_rows_about(connection, "mail_out"))
-        seen = {"consumers", "leases", "metrics", "namespaces", "running"}
+        seen = {"backlog", "consumers", "leases", "metrics", "namespaces", "running"}
         assert set(everything) == seen, "it was there to be seen"
 
 

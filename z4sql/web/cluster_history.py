@@ -34,7 +34,7 @@ from z4sql.services.context import ServiceContext
 from z4sql.times import format_timestamp
 from z4sql.web.gateway import CONTENT_TYPE, error_response
 
-_POLL_INTERVAL_S: Final = 5.0
+_POLL_S: Final = 5.0
 _POLL_TIMEOUT_S: Final = 3.0
 """Timeout after which a polled peer is considered unreachable, in seconds."""
 _POINT_INTERVAL: Final = timedelta(minutes=1)
@@ -96,7 +96,7 @@ class ClusterHistory:
                 # A snapshot may be replacing the state. No error may stop this loop.
                 _log.debug("member_poll_failed", reason=f"{type(error).__name__}: {error}")
             self._response_cache.clear()
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            await asyncio.sleep(_POLL_S)
 
     def list_alerts(self) -> Sequence[Alert]:
         """Return the alerts for leaderless shards and unhealthy peers."""

@@ -49,7 +49,7 @@ async def test_wiped_member_forms_no_cluster_and_rejoins_after_remove_and_add(
     await propose(leader, 300, 500)
     await victim.start(bootstrap=bootstrap, **LISTENING)
     await wait_for_log(victim, "name_claimed")
-    assert "remove" in victim.log_text() and victim.name in victim.log_text()
+    assert "Remove" in victim.log_text() and victim.name in victim.log_text()
     assert await victim.call("status") is None
     assert await victim.call("propose", [["add", "key1", 1]]) == ["NotLeader"]
     await leader.call("remove", victim.name, 10)

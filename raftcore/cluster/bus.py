@@ -91,7 +91,7 @@ class Bus:
         *,
         closed: Collection[ShardId] = (),
     ) -> None:
-        """Serve the requests of other hosts' buses on ``host``.
+        """Create the bus, and register it with ``host`` to handle requests from other hosts.
 
         Args:
             host: The local host.
@@ -106,7 +106,10 @@ class Bus:
         host.serve(_METHOD, self._on_request)
 
     def serve(self, shard: ShardId, handler: ServedShard) -> None:
-        """Send this host's requests for ``shard`` to ``handler`` instead of the shard's state machine."""
+        """Register ``handler`` to process requests for ``shard`` on this host.
+
+        Without a handler, requests go directly to the shard's state machine.
+        """
         self._served[shard] = handler
 
     async def propose(self, shard: ShardId | str, command: bytes, timeout_s: float) -> bytes:
@@ -194,7 +197,7 @@ class Bus:
         raise NotAccepted(f"the request to shard {target} timed out after {timeout_s} s: {problem}")
 
     def _addresses(self) -> Iterable[str]:
-        """Return the addresses of all members of the cluster that this host knows."""
+        """Return the addresses of all known cluster members."""
         status = self._host.status(FIRST_SHARD)
         return () if status is None else [member.address for member in status.membership.members]
 

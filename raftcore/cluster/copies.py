@@ -1,7 +1,7 @@
-"""Observes and changes the replicas of partial shards, which are the shards that only some hosts have.
+"""Observes and changes the replicas of partial shards. A partial shard exists on only some of the hosts.
 
-Each host is queried for its replicas, and a shard's leader also reports its membership. A placement step runs
-on that leader, and only if the membership has not changed since the step was planned.
+Each host reports its replicas, and each shard's leader also reports the shard's members. A placement change
+runs on the shard's leader. The change is rejected if the membership has changed since it was planned.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from raftcore.cluster.placement import (
 )
 
 HostStep = ReplicaStep | MoveLeader | EndReplica
-"""The types of placement change that must be executed by a host that has a replica of the shard."""
+"""The types of placement change that must run on one of the affected shard's own hosts."""
 _KINDS: Final = {kind.__name__: kind for kind in get_args(HostStep)}
-"""The step classes, by the name that identifies them in requests between hosts."""
+"""A mapping from type name to class, used to decode the placement changes that other hosts send."""
 _REPLICAS_METHOD: Final = "replicas"
 _STEP_METHOD: Final = "take a step"
 _REPORT_TIMEOUT_S: Final = 1.0
@@ -73,10 +73,10 @@ class LeaderReport:
 
 @dataclass(slots=True, frozen=True)
 class HostReplicas:
-    """One host's report of the replicas that it runs.
+    """One host's report of its shard replicas.
 
-    ``nodes`` holds the host's replica ID in each shard. ``led`` holds the status of each shard of which the
-    host is the leader.
+    ``nodes`` maps each shard to the ID of the host's replica. ``led`` holds the status of the shards that the
+    host leads.
     """
 
     nodes: Mapping[ShardId, NodeId]
@@ -111,9 +111,10 @@ class HostReplicas:
 
 @dataclass(slots=True, frozen=True)
 class PartialShards:
-    """The observed state of the shards that only some hosts have.
+    """The observed state of the partial shards. A partial shard has replicas on only some of the hosts.
 
-    ``led`` holds each leader's report. `raftcore.cluster.placement.ObservedState` describes the other fields.
+    ``led`` holds the status that each shard's leader reported. `raftcore.cluster.placement.ObservedState`
+    describes the other fields.
     """
 
     led: Mapping[ShardId, LeaderReport] = field(default_factory=dict)
@@ -245,9 +246,10 @@ async def execute_step(host: Host, step: HostStep) -> None:
 
 
 class RemoteHosts:
-    """Sends replica queries and placement changes to other hosts, and handles those that they send.
+    """The component that exchanges placement requests with other hosts.
 
-    Use it only on the host's event loop.
+    A request either lists a host's replicas or executes a placement change. Use this class only on the host's
+    event loop.
     """
 
     def __init__(self, host: Host) -> None:
@@ -258,7 +260,7 @@ class RemoteHosts:
     async def replicas(
         self, shards: Collection[ShardId], members: Iterable[Member]
     ) -> dict[str, HostReplicas]:
-        """Query ``members`` concurrently for their replicas of ``shards``.
+        """Ask the hosts in ``members`` which replicas of ``shards`` they run. The requests are concurrent.
 
         Returns:
             The reports by host name. Hosts that do not respond in time are omitted.
@@ -282,8 +284,8 @@ class RemoteHosts:
     async def execute(self, step: HostStep, at: Member, based_on: int) -> None:
         """Execute a placement step on the host ``at``, which may be the local one.
 
-        ``based_on`` is the index of the membership for which the step was planned. The step is rejected if
-        the membership has changed since.
+        The step is rejected if the shard's membership has changed since planning. ``based_on`` is the log
+        index of the membership that the planner saw.
 
         Raises:
             RaftError: If the step fails, or its outcome is unknown.
@@ -319,7 +321,9 @@ class RemoteHosts:
         return b""
 
     async def _execute_locally(self, step: HostStep, based_on: int) -> None:
-        """Execute a step locally, after verifying that the shard's membership index is still ``based_on``.
+        """Execute a placement change on this host, unless the shard's membership has changed since planning.
+
+        ``based_on`` is the log index of the membership that the planner saw.
 
         Raises:
             RaftError: If this host is not the leader, the membership has changed, or the step fails.

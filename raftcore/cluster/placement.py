@@ -28,7 +28,7 @@ Voters are spread across as many zones as possible.
 """
 REPLACE_AFTER_US: Final = 600_000_000
 MAX_SHARDS_PER_HOST: Final = 16
-"""The maximum number of partial shards (those that only some hosts have) to place on one host."""
+"""The maximum number of shards to place on one host, not counting shards that exist on every host."""
 _MAX_STEPS: Final = 100
 
 
@@ -77,7 +77,8 @@ class RelocateReplica:
 class MoveLeader:
     """A step that transfers the leadership of a shard to the host ``name``.
 
-    The new leader of the first shard then also takes over the shards that every host has.
+    Some shards are replicated on every host, and always share a leader with `FIRST_SHARD`. If ``shard`` is
+    `FIRST_SHARD`, the new leader therefore takes over those shards as well.
     """
 
     name: str
@@ -97,7 +98,10 @@ class CreateShard:
 
 @dataclass(slots=True, frozen=True)
 class EndReplica:
-    """A step that deletes a replica that the host ``name`` still runs after its removal from the shard."""
+    """A step that deletes a leftover replica on the host ``name``.
+
+    The replica has been removed from its shard, but is still running.
+    """
 
     shard: ShardId
     name: str
@@ -110,7 +114,10 @@ Step = ReplicaStep | MoveLeader | CreateShard | EndReplica
 
 @dataclass(slots=True, frozen=True)
 class DesiredHost:
-    """The tags of a host and its drain status. A draining host hands its leadership and votes to others."""
+    """The desired state of one host: its tags, and whether it is being drained.
+
+    Draining a host moves its leader and voter roles to other hosts.
+    """
 
     tags: frozenset[str] = frozenset()
     is_draining: bool = False
@@ -118,23 +125,27 @@ class DesiredHost:
 
 @dataclass(slots=True, frozen=True)
 class DesiredShard:
-    """The desired placement of a shard: on every host like the first shard, or on a subset of the hosts."""
+    """The desired placement of one shard's replicas.
+
+    A shard is replicated either on every host or on a fixed number of hosts.
+    """
 
     name: str = ""
     copies: int = 0
     """The number of voting replicas, or 0 if every host has the shard."""
     spread: str = ZONE
-    """The name of a host tag, such as ``zone``. Voters are placed on hosts that differ in this tag's
-    value.
+    """The name of the host tag across which to spread the shard's voters.
+
+    With ``zone``, for example, the voters are placed in different zones.
     """
     tags: frozenset[str] = frozenset()
-    """The tags that are required of a voter. A host is chosen only if it has all of them."""
+    """The tags that a host must have to be chosen as a voter of the shard."""
     voters: frozenset[str] = frozenset()
     """The names of the hosts that should be among the voters, regardless of their tags."""
     readers: frozenset[str] = frozenset()
     """The names of the hosts that have an additional, non-voting replica."""
     avoided: frozenset[str] = frozenset()
-    """The names of the hosts from which an operator has removed this shard's replica.
+    """The names of hosts to avoid, because an operator has removed this shard's replica from them.
 
     Such a host is chosen again only if too few other hosts are eligible.
     """
@@ -148,14 +159,14 @@ class DesiredState:
     hosts: Mapping[str, DesiredHost] = field(default_factory=dict)
     """The desired state of each host, by name.
 
-    A host that is not listed remains a voter if it is one, but is never promoted.
+    An unlisted voter remains a voter. An unlisted learner is never promoted.
     """
     voters: int = 0
     """The number of voters in the first shard, or 0 if every eligible host votes."""
     replace_after_us: int = REPLACE_AFTER_US
     """How long a voter may be unreachable before another host replaces it, in microseconds."""
     shards: Mapping[ShardId, DesiredShard] = field(default_factory=dict)
-    """The shards other than the first. A shard that is not listed is left unchanged."""
+    """The desired placement of each shard except `FIRST_SHARD`. Unlisted shards are left unchanged."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -173,13 +184,16 @@ class ObservedState:
     can_create: bool = True
     """Whether new shards may be created now. This requires that every host supports shard creation."""
     others: Mapping[ShardId, Membership] = field(default_factory=dict)
-    """The membership of each shard, other than the first, that has a leader."""
+    """The membership of each shard except `FIRST_SHARD`. Shards without a leader are omitted."""
     leaders: Mapping[ShardId, str] = field(default_factory=dict)
-    """The name of the leader of each shard that only some hosts have."""
+    """The name of each shard's leader. Shards that are replicated on every host are omitted."""
     strays: Mapping[ShardId, Mapping[str, NodeId]] = field(default_factory=dict)
-    """The replicas that still run after their removal or their shard's deletion, by shard and host name."""
+    """The leftover replicas to delete, by shard and host name.
+
+    A leftover replica is still running, although it was removed from its shard or the shard was deleted.
+    """
     lost: Mapping[ShardId, Collection[str]] = field(default_factory=dict)
-    """For each shard, the names of the members that are still listed but have lost their replica."""
+    """The names of the members that have lost their replica's data, by shard."""
     unready: Mapping[ShardId, Collection[str]] = field(default_factory=dict)
     """The names of each shard's members that lag far behind or are unreachable. They are not promoted."""
     failed: Collection[Step] = ()
@@ -238,7 +252,10 @@ def plan(desired: DesiredState, observed: ObservedState, now: int) -> PlacementP
 
 
 def has_enough_voters(desired: DesiredState, membership: Membership) -> bool:
-    """Return True if ``membership`` has the desired number of voters, so that a new host is a learner."""
+    """Return True if ``membership`` already has the desired number of voters.
+
+    If it does, a new host should join as a learner.
+    """
     return 0 < desired.voters <= len(membership.voters)
 
 
@@ -260,11 +277,13 @@ def has_other_leader_candidate(desired: DesiredState, observed: ObservedState, n
 def next_step_without(
     desired: DesiredState, observed: ObservedState, now: int, name: str
 ) -> ReplicaStep | MoveLeader | None:
-    """Return the next step in moving the replicas on the host ``name`` to other hosts.
+    """Return the next step in moving replicas off the host ``name``.
 
-    Only shards that are placed on a subset of the hosts are considered. The step may promote a learner that
-    still lags, because a promotion waits for the learner to catch up. Return None if the host has no such
-    replicas, or if no other host can take them.
+    Shards that are replicated on every host are ignored. Return None if there is no replica to move, or if no
+    other host can take one.
+
+    The step may promote a learner that still lags. This is safe because a promotion waits for the learner to
+    catch up.
     """
     observed = replace(observed, unready={})
     host = replace(desired.hosts.get(name, DesiredHost()), is_draining=True)
@@ -283,7 +302,7 @@ def _members(observed: ObservedState, shard: ShardId) -> Collection[Member]:
 
 
 def after(step: Step, observed: ObservedState) -> ObservedState:
-    """Return the state that would be observed after ``step`` has succeeded."""
+    """Predict the cluster's placement after ``step`` has succeeded."""
     match step:
         case MoveLeader(name, shard) if shard == FIRST_SHARD:
             return replace(observed, leader=name)
@@ -311,7 +330,7 @@ def after(step: Step, observed: ObservedState) -> ObservedState:
 
 
 def founders(step: CreateShard, first: Membership) -> Membership:
-    """Return the initial membership of a new shard, selected from the first shard's membership ``first``."""
+    """Select the initial members of a new shard from the cluster's membership ``first``."""
     if not step.names:
         return first
     members = tuple(member for member in first.members if member.name in step.names)
@@ -392,7 +411,10 @@ def _align(
 
 
 def _corrections(shard: ShardId, other: Membership, observed: ObservedState) -> Iterator[ReplicaStep]:
-    """Yield steps that fix outdated addresses and remove members whose host or replica is gone."""
+    """Yield steps that repair a shard's membership.
+
+    The steps update outdated addresses, and remove a member if its host or its replica no longer exists.
+    """
     hosts = {member.name: member for member in observed.first.members}
     lost = observed.lost.get(shard, ())
     for member in other.members:
@@ -415,14 +437,16 @@ class _Hosts:
             if not host.is_draining
             and now - observed.last_contact_us.get(name, now) < desired.replace_after_us
         }
-        """The hosts that are not draining and have been in contact within ``replace_after_us``."""
+        """The hosts that are in service. Draining hosts and long-unreachable hosts are excluded."""
 
     def is_majority_reachable(self, voters: Collection[str]) -> bool:
         """Return True if a majority of ``voters`` is reachable."""
         return 2 * len(self.present & set(voters)) > len(voters)
 
     def count_with_same_tag(self, name: str, voting: Collection[str], tag: str) -> int:
-        """Return how many other hosts in ``voting`` have the same value of ``tag`` as the host ``name``."""
+        """Count the other hosts in ``voting`` that share the host ``name``'s value for ``tag``, such as
+        its zone.
+        """
         own = self._tag(name, tag)
         return sum(own == self._tag(other, tag) for other in voting if other != name) if own else 0
 
@@ -464,7 +488,10 @@ class _VoterPlanner:
                     yield DemoteReplica(FIRST_SHARD, name)
 
     def obstacles(self) -> Iterator[str]:
-        """Yield messages that explain why there are too few voters, or why an ineligible host still votes."""
+        """Yield messages that explain why the cluster's voters differ from the desired ones.
+
+        There may be too few voters, or an ineligible host may still be a voter.
+        """
         if len(self.voting) < self._requested_count:
             yield (
                 f"the cluster has only {len(self.voting)} of {self._requested_count} voters: "
@@ -492,7 +519,10 @@ class _VoterPlanner:
 
 
 class _ReplicaPlanner:
-    """The planner for the replicas of one shard that only some hosts have."""
+    """The planner that decides which hosts hold the replicas of one shard.
+
+    It is not used for shards that are replicated on every host.
+    """
 
     def __init__(self, shard: ShardId, desired: DesiredState, observed: ObservedState, hosts: _Hosts) -> None:
         self._shard = shard
@@ -509,7 +539,7 @@ class _ReplicaPlanner:
             if other != shard and other in desired.shards and desired.shards[other].copies
             for member in each.members
         )
-        """For each host, how many other shards with a configured replica count it has a replica of."""
+        """The number of other shards on each host. Shards that are replicated on every host do not count."""
         self._eligible = {
             name
             for name in hosts.in_use - desired_shard.readers
@@ -529,7 +559,10 @@ class _ReplicaPlanner:
         """The hosts that may become additional voters."""
 
     def steps(self) -> Iterator[ReplicaStep | MoveLeader]:
-        """Yield the possible steps in order of priority. A new replica is a learner until it catches up."""
+        """Yield the possible changes to this shard's replicas, in order of priority.
+
+        A new replica is added as a learner, and is promoted after it has caught up.
+        """
         shard, hosts, voting = self._shard, self._hosts, self._voting
         remaining = voting & self._eligible
         yield from _corrections(shard, self._observed.others[shard], self._observed)

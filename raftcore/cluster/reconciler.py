@@ -1,12 +1,14 @@
 """Moves a cluster to its desired state by creating shards and changing their replicas and leaders.
 
-Only the leader of the first shard acts. It executes one step at a time, as planned by
-`raftcore.cluster.placement`. It also leads the *global* shards, which every host has, so that an idle cluster
-sends their heartbeats together. A step for a *partial* shard, which only some hosts have, runs on that
-shard's leader.
+The reconciler is active only on the leader of the first shard. It executes one step at a time, as planned by
+`raftcore.cluster.placement`.
 
-A host that leaves the cluster is removed from the first shard last. Otherwise the other shards would
-permanently lose a vote.
+A *global* shard has a replica on every host. The leader of the first shard also leads all global shards, so
+that their heartbeats can be sent together. A *partial* shard exists on only some hosts, and its steps run on
+its own leader.
+
+A departing host is removed from the first shard last. Otherwise, the other shards would be left with a voter
+that never responds.
 """
 
 from __future__ import annotations
@@ -85,14 +87,14 @@ _LEAD_METHOD: Final = "lead a shard"
 
 
 class ShardCommands(Protocol):
-    """Builds commands for the application's state machine of the first shard."""
+    """The interface through which the reconciler builds the application's command to create a shard."""
 
     def create_shard(self, shard: ShardId, membership: Membership) -> bytes:
         """Return the command that creates ``shard`` with the given initial members."""
 
 
 class LeaderStatus(Protocol):
-    """Reports whether the application is ready to propose commands to the first shard."""
+    """The interface through which the application reports whether it is ready to act as the leader."""
 
     @property
     def is_ready_leader(self) -> bool:
@@ -140,22 +142,25 @@ class Reconciler:
         self._global_shards = dict.fromkeys(global_shards, DesiredShard())
         self._others = RemoteHosts(host)
         self._partial_shards = PartialShards()
-        """The most recent observation of the shards that only some hosts have."""
+        """The latest observed state of the partial shards, which have replicas on only some hosts."""
         self._placements: dict[ShardId, tuple[ShardPlacement, float]] = {}
-        """The last known placement of each shard that only some hosts have.
+        """The last known placement of each shard, with the `time.monotonic` value at which it was observed.
 
-        Each placement is paired with the `time.monotonic` value at which it was observed.
+        Shards that are replicated on every host are omitted.
         """
         self._commands = commands
         self._leader = leader
         self._changing = asyncio.Lock()
-        """A lock that prevents a placement change, such as a shard creation, during the removal of a host."""
+        """A lock that blocks placement changes, such as shard creation, while a host is being removed."""
         self._wakeup = asyncio.Event()
         """The event that makes `run` check for the next step immediately."""
         host.serve(_LEAD_METHOD, self._on_leadership_request)
 
     async def run(self) -> None:
-        """Execute placement steps whenever this host leads the first shard, until canceled."""
+        """Execute placement changes in a loop until canceled.
+
+        The loop is idle unless this host is the leader of `FIRST_SHARD`.
+        """
         while True:
             is_done = True
             # A halted replica of the registry would look like an empty desired state.
@@ -196,9 +201,9 @@ class Reconciler:
         return replace(planned, obstacles=(*planned.obstacles, *blocked, *problems))
 
     def _blocked_drains(self) -> list[tuple[str, ShardId]]:
-        """Return the replicas that cannot be moved off a draining host because their shard has no leader.
+        """Return the voting replicas that block the draining of a host, as (host name, shard ID) pairs.
 
-        Each item is a pair of the host's name and the shard ID. Only voting replicas are included.
+        These replicas cannot be moved because their shard has no leader.
         """
         hosts = self._records.desired_state().hosts
         return [
@@ -220,7 +225,7 @@ class Reconciler:
             raise MembershipError(f"cannot drain {name}: no other peer is eligible to be the leader")
 
     def count_eligible_hosts(self, desired_shard: DesiredShard) -> int:
-        """Return the number of hosts that could be voters of the new shard ``desired_shard``.
+        """Return how many hosts are eligible to be voters of the new shard ``desired_shard``.
 
         Raises:
             NotLeader: If this host is not the leader of the first shard.
@@ -308,7 +313,9 @@ class Reconciler:
                 await self._host.remove_member(name, left_s, shard=shard, force=force)
 
     async def _move_replicas_away(self, name: str, deadline_s: float, *, force: bool) -> None:
-        """Move replicas from the host ``name`` to other hosts, for all shards that only some hosts have.
+        """Move the replicas of the host ``name`` to other hosts.
+
+        Shards that are replicated on every host are skipped.
 
         Raises:
             MembershipError: If a shard would lose its only replica or its quorum, unless ``force`` is true.
@@ -355,9 +362,10 @@ class Reconciler:
                 self._failed[step] = time.monotonic(), str(error)
 
     def placements(self) -> Mapping[ShardId, ShardPlacement]:
-        """Return the placement of the shards that only some hosts have, as last observed by this host.
+        """Return the last observed leader, voters and learners of each shard.
 
-        The result is empty unless this host is, or very recently was, the leader of the first shard.
+        Shards that are replicated on every host are omitted. The result is empty unless this host is the
+        leader of `FIRST_SHARD`, or was until very recently.
         """
         now_s = time.monotonic()
         return {
@@ -398,7 +406,7 @@ class Reconciler:
         return replace(desired, shards={**self._global_shards, **desired.shards})
 
     async def _observe_partial_shards(self) -> None:
-        """Refresh the observed placement of the shards that only some hosts have, by querying the hosts."""
+        """Query the hosts for the current placement of the partial shards, which exist on only some hosts."""
         partial = [each for each in self._host.created_shards() if each.shard not in self._global_shards]
         if not partial:
             self._partial_shards, self._placements = PartialShards(), {}
@@ -462,7 +470,9 @@ class Reconciler:
         )
 
     async def _execute(self, step: Step) -> None:
-        """Execute a step on the shard's leader or, for `EndReplica`, on the host that has the replica.
+        """Execute a placement change on the host that is responsible for it.
+
+        That host is normally the shard's leader. An `EndReplica` step runs on the host that has the replica.
 
         Raises:
             RaftError: If the step fails, or its outcome is unknown.
@@ -492,7 +502,7 @@ class Reconciler:
     async def _find_lost_replicas(
         self, created: CreatedShard, first: Membership, other: Membership
     ) -> list[str]:
-        """Return the names of the members whose hosts are reachable but have lost their replica of a shard.
+        """Return the names of the shard members that are reachable but have lost their replica.
 
         Initial members of the shard are excluded, because their hosts create the replica automatically.
         """
@@ -540,7 +550,9 @@ class Reconciler:
         return self._is_leader(shard)
 
     async def _request_leadership(self, shard: ShardId) -> None:
-        """Request that the leader of ``shard``, if it has one, transfer leadership to this host."""
+        """Ask the leader of ``shard`` to transfer leadership to this host. Do nothing if there is no
+        leader.
+        """
         status, leader = self._host.status(shard), self._host.leader(shard)
         if (leader is None and status is not None) or self._is_leader(shard):
             return

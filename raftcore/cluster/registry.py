@@ -93,13 +93,17 @@ class Registry:
         return {name for name, record in self.hosts().items() if READER in record.tags}
 
     def draining(self) -> set[str]:
-        """Return the names of the draining hosts, whose leadership, votes and replicas move to other
-        hosts.
+        """Return the names of the hosts that are being drained.
+
+        Draining a host moves its replicas and its leader and voter roles to other hosts.
         """
         return {name for name, _ in self._rows(_DRAIN)}
 
     def desired_state(self) -> DesiredState:
-        """Return the desired state for the placement planner, including the deleted shards."""
+        """Return the desired hosts and shards, as input for the placement planner.
+
+        Deleted shards are included.
+        """
         draining = self.draining()
         hosts = {
             name: DesiredHost(frozenset(record.tags), name in draining)
@@ -136,7 +140,9 @@ class Registry:
         }
 
     def replica_hosts(self, shard: ShardId) -> list[str]:
-        """Return the names of the hosts last known to have a replica of ``shard``, with the leader first.
+        """Return the names of the hosts that have a replica of ``shard``, with the leader first.
+
+        The names come from the last recorded placement, so they may be out of date.
 
         If no placement has been recorded yet, return the shard's initial members.
         """
@@ -250,8 +256,8 @@ class Registry:
     ) -> None:
         """Keep the registry up to date by calling `update_records` once a second, until canceled.
 
-        ``own`` returns this host's current record, and ``placements`` returns the observed placement of the
-        shards.
+        The function ``own`` returns this host's current record. The function ``placements`` returns the
+        observed placement of the shards.
         """
         while True:
             try:
@@ -264,8 +270,8 @@ class Registry:
     async def update_records(self, own: HostRecord, placements: Mapping[ShardId, ShardPlacement]) -> None:
         """Update this host's record in the registry if it differs from ``own``.
 
-        If this host is the leader, also delete the records of hosts that are no longer members, and store
-        ``placements``, the result of `Reconciler.placements`.
+        On the leader, this method also deletes the records of former members and stores the shard placements
+        in ``placements``.
         """
         first, status = self._host.status(FIRST_SHARD), self._host.status(self._shard)
         if first is None or status is None:
@@ -288,9 +294,7 @@ class Registry:
                 await self._write([pb.Operation(set=row)], _WRITE_TIMEOUT_S)
 
     def _non_member_keys(self, members: Collection[str]) -> list[bytes]:
-        """Return the registry keys that describe hosts that are not in ``members``, so they can be
-        deleted.
-        """
+        """Return the registry keys to delete because their hosts are no longer in ``members``."""
         return [
             prefix + name.encode()
             for prefix in (_HOST, _DRAIN)
@@ -312,7 +316,7 @@ class Registry:
         return iter(()) if machine is None else _rows(machine, prefix)
 
     def _machine(self) -> KvMachine | None:
-        """Return the local state machine of the registry, or None if it is missing or unreadable."""
+        """Return the registry's local state machine, or None if it is missing or unreadable."""
         try:
             machine = self._host.machine(self._shard)
         except (NotLeader, ReadFailed):
@@ -322,7 +326,7 @@ class Registry:
 
 
 def shards_in(machine: KvMachine) -> dict[ShardId, DesiredShard]:
-    """Return the desired placement of each user-created shard in the registry state ``machine``."""
+    """Read the desired placement of each user-created shard from the registry's state machine."""
     shards = {}
     for name, value in _rows(machine, _SHARD):
         decoded: dict[str, Any] = json.loads(value)
@@ -339,7 +343,7 @@ def _rows(machine: KvMachine, prefix: bytes) -> Iterator[tuple[str, bytes]]:
 
 
 def build_delete_hosts_command(machine: KvMachine) -> bytes:
-    """Return a command that deletes all information about hosts from the registry state ``machine``.
+    """Return a command that deletes all information about hosts from the registry.
 
     The command deletes the host records, the draining flags and the recorded shard placements. It prepares
     the registry for use by a new cluster, which has different hosts.

@@ -1,6 +1,6 @@
 """Handles join requests on the leader.
 
-A host joins either as a new member or as the replacement for a replica whose data it has lost.
+The requesting host is either new, or a member that has lost its data and needs a new replica.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ _RESPONSE_TIMEOUT_S = 5.0
 """How long a join request waits for its result, in seconds. Admission then continues in the background."""
 _PROBE_TIMEOUT_S = 2.0
 _NO_PROGRESS_TIMEOUT_S = 60.0
-"""The seconds without progress after which an admission is abandoned. The host may then retry."""
+"""How long a joining host may make no progress before the leader gives up, in seconds.
+
+The host may then send a new join request.
+"""
 _MAX_CONCURRENT_ADMISSIONS = 16
 _MAX_NAME_CONFLICTS = 1_000
 
@@ -35,9 +38,9 @@ class HostAdmission:
         self._context = context
         self._members = members
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        """The admissions in progress, by the process ID in the request."""
+        """The asyncio task for each join request in progress, by the process ID of the joining host."""
         self._name_conflicts: set[str] = set()
-        """The process IDs of hosts that requested the name of a member that was still responding."""
+        """The process IDs of joining hosts whose name was already in use by a running member."""
         self._reminders = Reminders()
 
     async def requested(self, request: JoinRequest) -> None:
@@ -136,7 +139,7 @@ class HostAdmission:
         return found
 
     async def _check_stopped(self, previous: Member, request: JoinRequest, found: HostInfo) -> None:
-        """Verify that the member ``previous``, whose name the requesting host uses, is no longer running.
+        """Verify that the member ``previous`` has stopped, so that a joining host may take over its name.
 
         Raises:
             MembershipError: If the member is still responding at another address, or may only be restarting.

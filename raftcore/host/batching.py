@@ -1,8 +1,8 @@
 """Delays commands briefly so that they share one log entry and one round of replication.
 
-A round costs every member about the same whether it carries one command or hundreds. An idle leader should
-start a round immediately. A busy leader loses nothing by waiting, because it has other calls to process in
-the meantime. The wait ends early once all active callers have submitted a command.
+Replicating one command costs about as much as replicating hundreds together. An idle leader therefore
+replicates immediately, but a busy leader waits for more commands while it processes other calls. The wait
+ends early once all active callers have submitted a command.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from raftcore.replica import Done
 MAX_DELAY_S: Final = 0.01
 SAMPLE_S: Final = 0.05
 IDLE_SHARE: Final = 0.3
-"""The CPU utilization (0 to 1) below which commands are not delayed. A single caller stays below it."""
+"""The CPU utilization (0 to 1) below which commands are proposed without a batching delay.
+
+The load from a single caller stays below this value.
+"""
 BUSY_SHARE: Final = 0.6
 """The CPU utilization (0 to 1) at and above which commands are delayed by `MAX_DELAY_S`."""
 MIN_DELAY_S: Final = 0.001
@@ -85,15 +88,19 @@ class OpenBatch:
         self._delay = delay or BatchDelay()
         self._gathered = 0
         self._outstanding = 0
-        """The number of commands without a result, in this batch and in earlier ones."""
+        """The number of commands that are still waiting for a result, including those of earlier batches."""
         self._peak = self._previous_peak = 0
         """The peak number of outstanding commands in the current sampling period and in the previous one."""
         self._period_from_s = 0.0
         self._wait_s = 0.0
-        """How long this batch may be delayed, in seconds, if one of its senders is waiting for a result."""
+        """The delay of the open batch, in seconds.
+
+        The delay is extended if all senders pipeline their commands.
+        """
         self._is_pipelined = False
-        """Whether no sender in this batch waits for its result, so that the batch may be delayed for
-        longer.
+        """Whether all senders in the open batch pipeline their commands instead of waiting for each result.
+
+        Such a batch may be delayed for longer.
         """
         self._timer_handle: asyncio.Handle | None = None
 
@@ -148,7 +155,10 @@ class OpenBatch:
         self._schedule_end(self._wait_s * (PIPELINED_FACTOR if pipelined else 1))
 
     def _schedule_end(self, seconds: float) -> None:
-        """Schedule the end of the batch. With 0 seconds, it ends after the current event loop iteration."""
+        """Schedule the open batch to be proposed after a delay.
+
+        If the delay is 0, the batch is proposed after the current event loop iteration.
+        """
         loop = asyncio.get_running_loop()
         if self._timer_handle is not None:
             self._timer_handle.cancel()
@@ -165,7 +175,10 @@ class CommandBatcher:
         self._batch = OpenBatch(self._propose_all, delay)
         self._waiting: list[tuple[bytes, Done, ShardId]] = []
         self.answered = self._batch.answered
-        """A callback that must be called once per command, when its caller stops waiting."""
+        """A function that reports a command as no longer outstanding.
+
+        Call it once per command, when the command's sender stops waiting for the result.
+        """
 
     def add(self, command: bytes, done: Done, shard: ShardId) -> None:
         """Add a command to the batch.

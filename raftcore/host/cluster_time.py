@@ -29,9 +29,9 @@ A slower reading means that the process was descheduled, so the reading is repea
 """
 _MAX_ATTEMPTS: Final = 5
 _SLEW_DIVISOR: Final = 10_000
-"""The rate of gradual clock corrections: 1 microsecond is added per this many elapsed microseconds.
+"""The divisor that limits the speed of gradual corrections to cluster time.
 
-This rate is within the normal drift of clocks.
+A correction adds at most the elapsed time divided by this value, which is within normal clock drift.
 """
 
 
@@ -72,10 +72,10 @@ class HostClocks:
 
 
 class ClockReading(NamedTuple):
-    """One host's clock readings, relative to the cluster time of the host that requested them."""
+    """Another host's clock readings, expressed relative to this host's cluster time."""
 
     count_ahead_us: int
-    """How far the responding host's cluster time is at least ahead of this host's, in microseconds."""
+    """A lower bound on the responder's cluster time minus the requester's, in microseconds."""
     clock_ahead_us: int
     """The responder's wall-clock time minus the requester's cluster time, in microseconds."""
     uncertainty_us: int = 0
@@ -100,7 +100,7 @@ class ClockReading(NamedTuple):
 
 
 class ClockCorrection(NamedTuple):
-    """The corrections that `agree` computes, in microseconds.
+    """The corrections to the cluster's clocks that `agree` computes, in microseconds.
 
     Attributes:
         monotonic_us: The amount to add to cluster time.
@@ -116,8 +116,8 @@ def agree(readings: Collection[ClockReading], unreachable_count: int, offset_us:
 
     Cluster time advances to the largest value of any voter. The offset follows the median wall clock, so a
     minority of wrong clocks has no effect. If no voter's cluster time is synchronized, the whole cluster was
-    down. The amount by which the median clock is ahead then counts as elapsed time, as does any amount up to
-    `STEP_US`.
+    down. In that case, cluster time advances to catch up with the median wall clock. It also catches up if
+    the median is ahead by at most `STEP_US`.
 
     Args:
         readings: The clock readings of the voters that responded, including the caller's own.
@@ -181,7 +181,7 @@ class ClusterTime:
             self._base_us, self._slew_remaining_us = monotonic_us - self.clocks.uptime_us(), 0
 
     def slew(self, missed_us: int) -> None:
-        """Add ``missed_us`` to cluster time gradually, because a jump would make timers expire early."""
+        """Advance cluster time by ``missed_us`` gradually. A sudden jump would make timers expire early."""
         monotonic_us, uptime_us = self.monotonic_us(), self.clocks.uptime_us()
         self._base_us, self._slew_remaining_us, self._slew_started_us = (
             monotonic_us - uptime_us,
@@ -204,8 +204,8 @@ class ClusterTime:
     def is_uncertain(self) -> bool:
         """Whether this host's cluster time may be wrong.
 
-        This is the case before the first synchronization, and if a local clock has paused or jumped since the
-        last one.
+        The time is uncertain until it is first synchronized with the cluster. It becomes uncertain again if a
+        local clock pauses or jumps.
         """
         return not self.is_synchronized or abs(self.clocks.wall_ahead_us() - self._wall_ahead_us) > STEP_US
 

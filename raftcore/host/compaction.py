@@ -1,9 +1,9 @@
-"""Compacts the logs: syncs each state machine to disk, and drops the entries that it has applied.
+"""Compacts the Raft logs by syncing each state machine to disk and then dropping the applied entries.
 
 Syncing also limits how much of the log a restart has to replay.
 
-Deleted data stays in RocksDB's files until they are merged, which may never happen in an idle store. A
-periodic rewrite of the log and of the states bounds that time.
+Deleted data stays in RocksDB's files until they are merged, which may never happen in an idle store. This
+module therefore also rewrites the files periodically to purge that data.
 """
 
 from __future__ import annotations
@@ -31,11 +31,13 @@ _TICK_S = 1.0
 _SAVING_RECLAIM_S = 5.0
 _REWRITE_RETRY_S = 600.0
 _PRESENT_ELECTION_TIMEOUTS = 10
-"""Log entries are retained for a follower that has responded within this many election timeouts."""
+"""How long the leader retains log entries for an unresponsive follower, in election timeouts."""
 
 
 class Compactor:
-    """A background task that syncs states, compacts logs, reclaims disk space and expires snapshots."""
+    """A background task that syncs state machines, compacts logs, frees disk space and deletes old
+    snapshots.
+    """
 
     def __init__(self, context: HostContext, loop: HostLoop, snapshots: Snapshots) -> None:
         self._context = context
@@ -46,12 +48,15 @@ class Compactor:
         self._reminders = Reminders()
         self._rewrite_due_s = 0.0
         self._rewrite_targets: dict[ShardId, Index] = {}
-        """For each shard, the index up to which the log must be compacted before its files are rewritten.
+        """The log index to which each shard must be compacted before deleted data is purged from disk.
 
-        The mapping is empty unless the periodic rewrite that purges deleted data is in progress.
+        The mapping is empty unless a purge is in progress.
         """
         self.is_saving = False
-        """Whether to minimize disk usage: drop every entry that no member needs, and reclaim space early."""
+        """Whether the host is minimizing its disk usage.
+
+        In this mode, it drops all unneeded log entries and reclaims their space early.
+        """
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -107,10 +112,10 @@ class Compactor:
                 synced_s = time.monotonic()
 
     def _log_stall(self, event: str, error: Stalled, **fields: int) -> None:
-        """Log that the store has rejected an operation, at most once a minute for each event.
+        """Log a warning that the store has rejected an operation.
 
-        The rate is limited because the disk may stay full for a long time, and the messages may be written to
-        that same disk.
+        Each kind of warning is logged at most once a minute, because the disk may be full and the warnings
+        may be written to that disk.
         """
         if self._reminders.is_due(f"{event} {fields}"):
             log.info(event, error=str(error), **fields)
@@ -125,7 +130,11 @@ class Compactor:
         self._loop.wake_applier()
 
     def _compact(self, runner: ReplicaRunner) -> None:
-        """Drop the log entries that the state has applied durably and that no follower still needs."""
+        """Drop old entries from a replica's log.
+
+        An entry is dropped only if its effects are durable in the state machine and no follower still needs
+        it.
+        """
         if not runner.durable or runner.stopped or runner.suspended or runner.is_halted:
             return
         replica, sizes = runner.replica, runner.log_sizes
@@ -224,7 +233,9 @@ class Compactor:
             listener()
 
     async def _reclaim(self) -> bool:
-        """Rewrite the log's files without the dropped entries. Return False if the disk is too full."""
+        """Compact the log's files to free the space of dropped entries. Return False if the disk is too
+        full.
+        """
         self._dropped_bytes = 0
         started_s = time.monotonic()
         reclaiming = asyncio.ensure_future(asyncio.to_thread(self._context.store.reclaim))

@@ -86,16 +86,19 @@ class HostConfig:
     A call is never interrupted, so applying can exceed ``apply_slice_ms`` by the duration of one call.
     """
     state_sync_interval_s: float = 60.0
-    """The interval between syncs of a state to disk, in seconds. It limits the log replay after a restart."""
+    """The interval at which each state machine is synced to disk, in seconds.
+
+    A shorter interval leaves fewer log entries to replay after a restart.
+    """
     state_sync_bytes: int = 256 << 20
     join: tuple[str, ...] = ()
-    """The addresses of the hosts that form a cluster together, or that belong to the cluster to join.
+    """The addresses at which to look for a cluster to join, or for other hosts with which to form one.
 
-    Every host must have the same list. A host can form the cluster only if the list contains its ``address``
-    as it is written there. Otherwise it can only join.
+    Every host must have the same list. A host can form a new cluster only if its ``address`` appears in the
+    list with exactly the same spelling.
     """
     is_reader: bool = False
-    """Whether this host is a permanent learner, which joins a cluster but never forms one and never votes."""
+    """Whether this host is a permanent learner. Such a host never votes and never forms a new cluster."""
     secrets: Callable[[], Sequence[str]] = lambda: ("",)
     """A function that returns the secrets with which hosts authenticate each other.
 
@@ -106,7 +109,10 @@ class HostConfig:
     version_needed: Callable[[], int] = lambda: 0
     """A function that returns the application version that a host must support to become a member."""
     formation_wait_s: float = FORMATION_WAIT_S
-    """The seconds that a new host waits before forming a cluster, in case an existing cluster contacts it."""
+    """How long a new host waits before it forms a cluster, in seconds.
+
+    The wait gives an existing cluster time to contact the host.
+    """
     stop_timeout_s: float = 2.0
     """How long a graceful shutdown waits for the transfer of leadership, in seconds."""
     write_retry_ms: float = 20.0
@@ -114,16 +120,16 @@ class HostConfig:
     snapshot_dir: Path | None = None
     """The directory in which snapshots are created and received. The default is next to ``data_dir``.
 
-    It must be on the same file system as the states.
+    It must be on the same file system as the state machines' data.
     """
     watermark_file: Path | None = None
     """The path of the file that records how much of the log is synced, to detect lost writes at startup.
 
-    The file should be on the same file system as the states. The default is next to ``data_dir``. See
-    `raftcore.storage.watermark`.
+    The file should be on the same file system as the state machines' data. The default is next to
+    ``data_dir``. See `raftcore.storage.watermark`.
     """
     trailing_entries: int = 10_000
-    """How many log entries are retained after they have been durably applied to the state.
+    """How many applied log entries to retain after the state machine has been synced to disk.
 
     Lagging followers and change feeds can catch up from these entries without a snapshot.
     """
@@ -135,15 +141,15 @@ class HostConfig:
     This is in addition to ``trailing_bytes``, and applies only while the follower is reachable.
     """
     reclaim_bytes: int = 512 << 20
-    """The bytes that must be dropped from the log before its files are rewritten to reclaim the space."""
+    """The amount of dropped log data that triggers a compaction of the log's files, in bytes."""
     snapshot_bytes_per_s: int = 128 << 20
     """The rate limit for all outgoing snapshots together, in bytes per second."""
     snapshot_idle_s: float = 30.0
-    """The time after which a snapshot that no host is pulling is deleted, in seconds."""
+    """How long an outgoing snapshot is kept after its last download activity, in seconds."""
     scrub_interval_s: float = 24 * 3600.0
-    """The interval between checksum verifications of each state, in seconds. 0 disables verification.
+    """The interval at which the checksums of each state machine's files are verified, in seconds.
 
-    Each state is also verified once after startup.
+    The files are also verified once after startup. 0 disables verification.
     """
     rewrite_interval_s: float = 0.0
     """The interval at which the log and state files are rewritten to purge deleted data, in seconds.
@@ -157,10 +163,10 @@ class HostConfig:
     client_tls: Callable[[], SSLContext] | None = None
     """A function that returns the TLS context for each connection to another host. None disables TLS."""
     services: tuple[Any, ...] = ()
-    """The application's generic gRPC handlers, which are also served at ``listen``.
+    """Additional gRPC handlers that the application serves on the host's ``listen`` address.
 
-    The application's clients can then reach the leader at its address in the membership. The same certificate
-    requirements apply to them as to members.
+    They let the application's clients reach the leader at its Raft address. These clients must meet the same
+    certificate requirements as cluster members.
     """
 
     @property
@@ -170,7 +176,7 @@ class HostConfig:
 
     @property
     def watermark_path(self) -> Path:
-        """The path of the watermark file: ``watermark_file``, or its default."""
+        """The path of the file that records how much of the log is synced."""
         return self.watermark_file or self.data_dir.with_name(self.data_dir.name + "-watermark")
 
     def on_disk(self, disk_bytes: int) -> HostConfig:

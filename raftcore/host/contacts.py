@@ -1,8 +1,8 @@
 """Finds members that have changed their address, and detects that this host has been removed.
 
-A follower without a leader, and a leader that cannot reach a member, probe all addresses that they know:
-those in the membership, those in `HostConfig.join`, and those that incoming callers have advertised. This has
-two effects:
+A host probes all known addresses if it has no leader, or if it is the leader and cannot reach a member. The
+addresses come from the membership, from `HostConfig.join` and from incoming requests. Probing has two
+effects:
 
 - A member that restarted at another address is found there. This also works if all members have moved and
   ``join`` lists their new addresses. The leader then commits the address to the log for the other members.
@@ -37,9 +37,10 @@ _MAX_ADDRESS_PROBES: Final = 10
 
 
 class Contacts:
-    """A background task that checks for unreachable members once a second, and searches for them.
+    """A background task that finds the new addresses of members that have moved.
 
-    It sends nothing while all members are in contact.
+    Once a second, it checks for unreachable members and probes other known addresses for them. It sends
+    nothing while all members are reachable.
     """
 
     def __init__(self, context: HostContext, loop: HostLoop, replicas: Replicas, members: Members) -> None:
@@ -50,8 +51,9 @@ class Contacts:
         self._task: asyncio.Task[None] | None = None
         self._led_term = Term(0)
         self._probes_left = 0
-        """How many more times in this term the leader may ask other members at which address they reach
-        it.
+        """The number of remaining attempts to check the leader's own address in this term.
+
+        In each attempt, the leader asks the other members which address they use to reach it.
         """
 
     def start(self) -> None:
@@ -84,13 +86,13 @@ class Contacts:
                 log.debug("member_discovery_failed", name=self._context.config.name, reason=str(error))
 
     async def _leave_shards(self) -> None:
-        """Delete the replicas that were removed from their shards while this host remains in the cluster."""
+        """Delete any local replica that has been removed from its shard. This host stays in the cluster."""
         for runner in list(self._context.runners.values()):
             if runner.shard != FIRST_SHARD and is_removed_from_shard(runner.replica.state):
                 await self._replicas.delete_replica(runner)
 
     def _unreachable_members(self, raft: RaftState) -> list[Member]:
-        """Return the members that the leader cannot reach and that may be at another address."""
+        """Return the unreachable members that may have moved to a new address."""
         known = {member.address for member in raft.membership.members}
         unreachable = [
             member for member in raft.membership.members if not self._members.is_reachable(member.id)
@@ -106,9 +108,10 @@ class Contacts:
         return self._context.met.get(member.name, "")
 
     async def _search_all(self, runner: ReplicaRunner) -> None:
-        """Search for all other members, because the local replica has no leader.
+        """Probe all known addresses to find out whether the other members have moved.
 
-        If the search shows that this host was removed from the cluster, stop its replicas.
+        This is called when the local replica has no leader. If the responses show that this host was removed
+        from the cluster, its replicas are stopped.
         """
         raft = runner.replica.state
         found = await self._search(
@@ -150,7 +153,10 @@ class Contacts:
         }
 
     async def _commit_addresses(self, runner: ReplicaRunner) -> None:
-        """Commit the new address of each member that has moved and is responding there."""
+        """Update the membership with the new addresses of members that have moved.
+
+        An address is committed only if the member is responding there.
+        """
         raft = runner.replica.state
         for member in raft.membership.members:
             address = runner.routes.get(member.id, member.address)
@@ -160,11 +166,10 @@ class Contacts:
                 await self._members.relocate(member.id, address, _RELOCATE_TIMEOUT_S)
 
     async def _find_own_address(self, runner: ReplicaRunner, own: Member) -> str:
-        """Return the address at which the other members reach this host, which is the leader.
+        """Return the address that the other members use to reach this leader.
 
-        The result differs from the address in the membership if another member has found this host elsewhere.
-        The configured address does not prove that the others can reach it, so it is trusted only in a cluster
-        of one.
+        The result differs from the address in the membership if this host has moved. The configured address
+        may be unreachable for the other members, so it is used only in a single-host cluster.
         """
         raft, address = runner.replica.state, self._context.config.address
         if own.address == address:

@@ -29,8 +29,8 @@ FIRST_SHARD = ShardId(1)
 NAME_RESERVATION_US = 600_000_000
 """How long the name of an unreachable member stays reserved, in microseconds.
 
-This applies if another host has tried to join under that name while the member was running. The member may
-only be restarting, so the other host must not replace it immediately.
+The reservation applies if a second host has already tried to join under the same name. It prevents that host
+from replacing a member that is merely restarting.
 """
 _MAX_ADVERTISED_ADDRESSES = 256
 _MESSAGE_OVERHEAD_BYTES = 1 << 20
@@ -75,7 +75,7 @@ class HostContext:
         self.is_joining = False
         """Whether the host is still trying to join a cluster, or is waiting to be promoted to a voter."""
         self.name_conflict_at: Instant | None = None
-        """The time when this host last found a running member with the same name while trying to join."""
+        """When this host last failed to join because a running member already had its name."""
         self.running = False
         """Whether the host has started and has not begun to shut down."""
         self.changing = asyncio.Lock()
@@ -169,9 +169,10 @@ class HostContext:
         return None if runner is None else runner.replica.status()
 
     def require_repairable(self) -> None:
-        """Raise an error if a replica is halted by damage and this host is the cluster's only member.
+        """Raise an error if a replica has halted because of corruption and cannot be repaired.
 
-        No other host can supply an intact state in that case. The error is the one that revealed the damage.
+        A repair needs a copy from another host, so it is impossible in a single-host cluster. The original
+        corruption error is raised.
         """
         first = self.runners.get(FIRST_SHARD)
         if first is None or first.replica.state.is_repairing:

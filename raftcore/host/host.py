@@ -41,7 +41,7 @@ __all__ = ["Host", "HostConfig"]
 log = structlog.get_logger()
 
 _STRAGGLER_WAIT_S = 0.1
-"""How long an urgent clock request waits for each remaining voter, in seconds.
+"""How long to wait for slow voters when this host urgently needs their clock readings, in seconds.
 
 This short timeout applies once a majority of the voters has responded.
 """
@@ -74,12 +74,12 @@ class Host:
         context.transport.serve_snapshots(self._snapshots.outgoing)
 
     def set_policy(self, policy: MemberPolicy) -> None:
-        """Replace the default policy, under which every host votes and may become the leader.
+        """Set the policy that decides which hosts may be voters and which should become the leader.
 
-        The policy is not part of `HostConfig`, because it usually reads a state machine of this host.
+        By default, every host is a voter and may become the leader.
 
         Args:
-            policy: The application's rules for votes and leadership.
+            policy: The application's policy.
         """
         self._context.policy = policy
 
@@ -222,7 +222,7 @@ class Host:
     async def create_shard(
         self, command: Callable[[Membership], bytes], shard: ShardId = FIRST_SHARD
     ) -> bytes:
-        """Replicate a command that creates a new shard on the members of an existing one.
+        """Replicate a command that creates a new shard. The new shard has the same members as ``shard``.
 
         The membership does not change until the outcome is known. There is no timeout, but the call fails
         within a bounded time after a loss of leadership.
@@ -325,7 +325,7 @@ class Host:
         return runner.machine
 
     def damage(self) -> dict[ShardId, Damage]:
-        """Return the shards whose state is damaged on this host and has not been restored yet."""
+        """Return the shards whose local data is corrupt and has not been repaired yet."""
         return {
             shard: Damage(str(runner.damage), runner.is_halted)
             for shard, runner in self._context.runners.items()
@@ -333,12 +333,12 @@ class Host:
         }
 
     def is_halted(self, shard: ShardId = FIRST_SHARD) -> bool:
-        """Return True if damage prevents this host from applying and reading the state of ``shard``."""
+        """Return True if corruption has stopped the local replica of ``shard``."""
         runner = self._context.runners.get(shard)
         return runner is not None and runner.is_halted
 
     def created_shards(self, shard: ShardId = FIRST_SHARD) -> Sequence[CreatedShard]:
-        """Return the shards that were created from a parent shard, according to its local state.
+        """Return the child shards of ``shard``, as recorded in its local state machine.
 
         Args:
             shard: The parent shard.
@@ -410,7 +410,7 @@ class Host:
 
     @property
     def log_damage(self) -> str:
-        """A message that describes the synced log entries that this host has lost, or an empty string.
+        """A description of any log entries that this host has lost from disk, or an empty string.
 
         The host does not vote in the affected shards until a leader has repaired their logs.
         """
@@ -479,7 +479,7 @@ class Host:
         self._loop.listeners(shard).install.append(callback)
 
     def on_reclaim(self, callback: Callable[[], None], shard: ShardId = FIRST_SHARD) -> None:
-        """Register a callback for when the local state has reclaimed the disk space of deleted data.
+        """Register a callback for when the state machine has freed the disk space of deleted data.
 
         Args:
             callback: Called on the event loop, without arguments.
@@ -732,7 +732,7 @@ class Host:
         return await self._context.transport.call(address, method, request, timeout_s)
 
     async def hello(self, address: str, timeout_s: float) -> HostInfo:
-        """Request the description of the host at an address. It need not belong to this cluster.
+        """Ask the host at ``address`` to describe itself. That host may belong to any cluster, or to none.
 
         Args:
             address: The ``host:port`` to probe.
@@ -833,7 +833,7 @@ class Host:
 
     @property
     def former_cluster_ids(self) -> tuple[str, ...]:
-        """The IDs of the earlier clusters from whose state this cluster was restored or recovered."""
+        """The IDs of this cluster's predecessors. Restoring or recovering a cluster gives it a new ID."""
         identity = self._context.identity
         return () if identity is None else identity.former_cluster_ids
 

@@ -39,10 +39,10 @@ from raftcore.transport.grpc_transport import GrpcTransport, Reminders
 log = structlog.get_logger()
 
 _INVITED_WITHIN_S: Final = 2.0
-"""How long to wait for an invitation after a cluster has addressed this host as a member, in seconds.
+"""How long to wait for an invitation from a cluster that already sends Raft messages here, in seconds.
 
-If no invitation arrives, the host logs an error. The wait is needed because a leader that is adding a host
-sends it messages before the invitation arrives.
+A leader that is adding this host may send such messages before the invitation. If no invitation follows, the
+host logs an error.
 """
 _MAX_CLAIMS: Final = 16
 _HELLO_TIMEOUT_S: Final = 1.0
@@ -64,7 +64,7 @@ class ProbeResult:
 
 @dataclass(slots=True, frozen=True)
 class FormCluster:
-    """The decision to form a cluster of one."""
+    """The decision to form a new cluster with this host as its only member."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -80,7 +80,7 @@ class RequestJoin:
 
 @dataclass(slots=True, frozen=True)
 class Wait:
-    """The decision to wait and probe again later, with the reason to report."""
+    """The decision to neither join nor form a cluster yet. It includes the reason for waiting."""
 
     reason: str
 
@@ -138,7 +138,7 @@ def _step_to_cluster(members: Sequence[HostInfo]) -> Step:
 
 
 def has_namesake(own: HostInfo, probes: Sequence[ProbeResult]) -> bool:
-    """Return True if ``own`` belongs to no cluster and a member at another address has the same name."""
+    """Return True if the new host ``own`` has the same name as a cluster member at another address."""
     members = [each.host for each in probes if each.host and each.host.cluster_id]
     return not own.cluster_id and any(
         host.name == own.name and host.address != own.address and not host.is_removed for host in members
@@ -186,9 +186,9 @@ def conflict(own: HostInfo, other: HostInfo, *, is_listed: bool = True) -> str:
 def duplicated(own: HostInfo, other: HostInfo) -> str:
     """Check whether the host ``own`` must stop because it runs on a copy of another host's data.
 
-    ``other`` is the host that responded at the address that the membership lists for ``own``. If ``other`` is
-    a different process with the same replica ID, both would vote as the same member. This is harmless only in
-    a cluster of one.
+    ``other`` is the host that responded at the registered address of ``own``. If ``other`` is a different
+    process with the same replica ID, both would vote as the same member. This is harmless only in a cluster
+    of one.
 
     Returns:
         The reason to stop, or an empty string if ``own`` is not a duplicate.
@@ -205,8 +205,8 @@ def duplicated(own: HostInfo, other: HostInfo) -> str:
 def superseded(own: HostInfo, hosts: Sequence[HostInfo], addresses_to_probe: Container[str] = ()) -> str:
     """Check at startup whether the host ``own`` must stop because its cluster was restored elsewhere.
 
-    The host must stop if its own cluster has no known leader, and a cluster that was restored from a backup
-    of it does have one. If both clusters have a leader, see `conflict`.
+    The host must stop if the restored cluster has a leader and the original cluster has none. If both
+    clusters have a leader, see `conflict`.
 
     The restored host must be on the join list of ``own``. It must also be at a member's address, or have
     ``own`` on its join list. Any other restored cluster is assumed to be a test of the backup, and is
@@ -314,21 +314,22 @@ class Joining:
 
     def __init__(self, context: HostContext, replicas: Replicas) -> None:
         self.obstacle = "waiting to be added to a cluster"
-        """The reason why this host is not yet a voter. The value is meaningless once it has joined."""
+        """The reason why this host has not finished joining a cluster. Ignore the value after it has
+        joined.
+        """
         self._context = context
         self._replicas = replicas
         self._claims: dict[str, MembershipClaim] = {}
-        """The messages in which other clusters have addressed this host as their member, by sender
-        address.
-        """
+        """Messages from other clusters that consider this host to be their member, by sender address."""
         self._joining: asyncio.Task[None] | None = None
         self._claim_timer: asyncio.TimerHandle | None = None
         self._reminders = Reminders()
 
     def start(self, bootstrap: bool) -> None:
-        """Start to search for a cluster if there is a join list. Otherwise form one if ``bootstrap`` is set.
+        """Start joining or forming a cluster in the background.
 
-        A host with a restored state and no join list forms a cluster even without ``bootstrap``.
+        If join addresses are configured, the host probes them. Otherwise, it forms a new cluster if
+        ``bootstrap`` is set or if its data was restored from a backup.
         """
         context = self._context
         if context.identity is not None and context.identity.is_removed:
@@ -359,11 +360,11 @@ class Joining:
             await asyncio.wait([self._joining])
 
     def claimed(self, claim: MembershipClaim) -> None:
-        """Handle a message in which another cluster addresses this host as one of its members.
+        """Handle a message from another cluster that considers this host to be its member.
 
-        Such a message means that this host has lost the data that it held in that cluster. If the host has
-        since formed a cluster of one, it stops. If its cluster has other members, it continues. The message
-        is ignored if this host's cluster was restored from the sender's cluster.
+        This host probably belonged to that cluster and then lost its data. If the host is now the only member
+        of a new cluster, it stops. Otherwise, it keeps running. The message is ignored if this host's cluster
+        was restored from a backup of the sender's cluster.
         """
         context = self._context
         if claim.cluster_id in self._former_cluster_ids():
@@ -414,7 +415,7 @@ class Joining:
     async def _join(self) -> None:
         """Probe the join list and send join requests until this host has joined or formed a cluster.
 
-        The host has joined once it is a voter, or a learner that is not meant to be promoted. This method
+        Joining is complete when the host has its final role, which is normally that of a voter. This method
         runs only once, so a host that is removed later does not rejoin automatically.
         """
         context, has_waited = self._context, False

@@ -45,13 +45,13 @@ class LogListener(Protocol):
     """Receives the results of a `LogWriter` on the event loop."""
 
     def on_durable(self, runner: ReplicaRunner, write: WriteSet | None, messages: list[Message]) -> None:
-        """Handle a replica's log write that has become durable, along with all earlier writes.
+        """Called when a replica's log write and all earlier writes have become durable.
 
         ``messages`` were waiting for this write, and may now be sent.
         """
 
     def on_log_advanced(self) -> None:
-        """Handle the end of a sync, or another change that may allow more writes."""
+        """Called when the log may accept more writes, for example after an fsync has finished."""
 
     def on_log_failed(self, error: BaseException) -> None:
         """Handle a fatal storage error. This method is called at most once."""
@@ -122,15 +122,17 @@ class LogWriter:
         await waiter
 
     def record_recovered(self) -> None:
-        """Record in the watermark file that all entries of a newly opened store are synced.
+        """Mark all entries of a newly opened log store as synced, so that their loss can be detected later.
 
-        Opening the store has synced it. This must be recorded now, because replicas acknowledge the recovered
-        entries without another sync.
+        Opening the store syncs it. Replicas then acknowledge the recovered entries without another sync, so
+        the synced position must be recorded now.
         """
         self._recorder.record(self._store.watermarks())
 
     def has_unwritten(self, runner: ReplicaRunner) -> bool:
-        """Return True if changes of ``runner`` have been added but not yet written to the store."""
+        """Return True if the replica ``runner`` has queued log changes that are not yet written to the
+        store.
+        """
         return any(each is runner for each, _, _ in self._gathered.parts)
 
     def add(self, runner: ReplicaRunner, write: WriteSet | None, after_persist: list[Message]) -> None:
@@ -141,7 +143,7 @@ class LogWriter:
             self._gathered.has_entries |= bool(write.entries)
 
     def hold(self, *, held: bool) -> None:
-        """Pause or resume writes. While paused, log entries and all later changes stay queued."""
+        """Pause or resume log writes. During a pause, new entries and any changes after them stay queued."""
         if held != self._is_paused:
             self._is_paused = held
             log.info("log_write_paused" if held else "log_resumed")
@@ -203,7 +205,10 @@ class LogWriter:
         return tuple(durations_s.popleft() for _ in range(len(durations_s)))
 
     def _advance(self) -> None:
-        """Complete the oldest pending batches if they need no fsync, and request one fsync for all others."""
+        """Complete the pending write batches that are ready, and request one fsync for the rest.
+
+        Batches complete in order. A batch is ready if it needs no fsync and all earlier batches are complete.
+        """
         if self._syncing:
             return
         rounds = self._rounds
@@ -260,7 +265,9 @@ class LogWriter:
 
 
 class WatermarkRecorder:
-    """Records in a file how much of each log is synced (the watermarks), so that lost writes are detected.
+    """A writer for the file that records how much of each log is synced.
+
+    At startup, the host compares the logs with this file to detect lost writes.
 
     The file is written immediately, and synced in the background at most once a second. A failure is logged
     and does not stop the host, because an outdated file only means that some losses could go undetected.

@@ -41,7 +41,7 @@ class Listeners:
     install: list[Callable[[Index], None]] = field(default_factory=list)
     """The callbacks that receive the applied index after a snapshot has replaced the state."""
     reclaim: list[Callable[[], None]] = field(default_factory=list)
-    """The callbacks for when the state has reclaimed the disk space of deleted data."""
+    """The callbacks that run after the state machine has freed the disk space of deleted data."""
 
 
 class HostLoop:
@@ -55,7 +55,7 @@ class HostLoop:
     on_snapshot_request: Callable[[ReplicaRunner, CreateSnapshot | InstallSnapshot], None]
     """The callback that creates or installs a snapshot for a replica. `Snapshots` sets it."""
     shards_created: Callable[[], None]
-    """The callback for when a state's list of created shards has changed. `Replicas` sets it."""
+    """The callback that runs when a state machine has created child shards. `Replicas` sets it."""
 
     def __init__(self, context: HostContext) -> None:
         self._listeners: dict[ShardId, Listeners] = {}
@@ -102,7 +102,7 @@ class HostLoop:
             self._asyncio_loop.call_soon(self._run_iteration)
 
     def wake_applier(self) -> None:
-        """Schedule the application of committed entries, if any replica is able to apply some."""
+        """Schedule committed entries to be applied, if any replica is ready to apply them."""
         if not self._apply_pending and any(runner.can_apply for runner in self._context.runners.values()):
             self._apply_pending = True
             self._asyncio_loop.call_soon(self._apply)
@@ -132,7 +132,9 @@ class HostLoop:
     # -- suspending a replica
 
     async def suspend(self, runner: ReplicaRunner) -> bool:
-        """Stop delivering input to a replica, after its pending actions and log writes have been executed.
+        """Stop delivering messages and timer events to a replica.
+
+        The call first waits for the replica's pending actions and log writes.
 
         Returns:
             True if the replica is suspended, or False if the host stopped first.
@@ -282,7 +284,10 @@ class HostLoop:
         self.wake()
 
     def _retry_load(self, runner: ReplicaRunner, request: LoadEntries) -> None:
-        """Retry a stalled read of log entries. The replica ignores the result if it no longer needs it."""
+        """Retry a read of log entries that the store temporarily rejected.
+
+        The replica ignores the entries if it no longer needs them.
+        """
         if runner.stopped or not self._context.is_live:
             return
         try:

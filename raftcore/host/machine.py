@@ -1,4 +1,4 @@
-"""The state machine interface that an application implements, and a base class that uses a table."""
+"""Defines the `StateMachine` interface, and a base class for state machines that store data in a table."""
 
 from __future__ import annotations
 
@@ -93,10 +93,11 @@ class StateMachine(Protocol):
 
 
 def syncs_while_applying(machine: StateMachine) -> bool:
-    """Return True if the machine's ``sync`` may run in its thread while entries are being applied.
+    """Return True if entries may be applied while the state machine syncs in another thread.
 
-    A machine opts in by setting an attribute of this name to True. Its ``sync`` must then make durable at
-    least the entries that were applied when it was called, and return that index.
+    A state machine opts in by setting its ``syncs_while_applying`` attribute to True. Its ``sync`` method
+    must then persist at least the entries that were applied before the call, and return the last persisted
+    index.
     """
     return getattr(machine, "syncs_while_applying", False) is True
 
@@ -105,8 +106,8 @@ def syncs_while_applying(machine: StateMachine) -> bool:
 class DirectoryMachine(Protocol):
     """A `StateMachine` that stores its state in a `raftcore.host.states.state_directory`.
 
-    Knowing the directory lets the host delete the states of the shard's former replicas. The host also
-    refuses to start if this directory is missing and another host's state is present instead.
+    The host uses the directory to find and delete data left by former replicas. It also detects a wrong disk,
+    on which this directory is missing and another host's data is present.
     """
 
     @property
@@ -136,9 +137,10 @@ class ReclaimingMachine(Protocol):
 
 @runtime_checkable
 class StoreMachine(Protocol):
-    """A `StateMachine` whose state is one `Store`, and whose checkpoints are checkpoints of that store.
+    """A `StateMachine` that keeps all of its data in one `Store`.
 
-    The host verifies the checkpoints of such a machine, scrubs its store and rewrites it periodically.
+    Its checkpoints must be checkpoints of that store. The host verifies their checksums. It also periodically
+    checks the store for corruption and purges deleted data from it.
     """
 
     @property
@@ -149,7 +151,9 @@ class StoreMachine(Protocol):
 
 @runtime_checkable
 class CostedMachine(Protocol):
-    """A `StateMachine` whose commands can take much longer to apply than their size suggests.
+    """A `StateMachine` that can estimate how long each command takes to apply.
+
+    Implement it if small commands can be slow to apply.
 
     The host uses the estimates to bound the work in one entry and in one call of ``apply``.
     """
@@ -166,7 +170,8 @@ class CostedMachine(Protocol):
 class NewShardMachine(Protocol):
     """A `StateMachine` for a shard that is created from a parent shard.
 
-    The log of such a shard starts after the parent's entry that created it, not at index 1.
+    The log of such a shard does not start at index 1. If entry N of the parent's log created the shard, the
+    new log starts at N + 1.
     """
 
     def begin(self, index: Index) -> None:

@@ -256,7 +256,7 @@ class Members:
         return leader
 
     async def propose(self, command: Callable[[Membership], bytes]) -> bytes:
-        """Build a command from the committed membership, replicate it, and return its result.
+        """Replicate a command that depends on the shard's current membership, and return its result.
 
         The membership does not change until the outcome is known, so the caller should not cancel the call.
         It finishes within a bounded time after a loss of leadership.
@@ -307,8 +307,8 @@ class Members:
         return 0 if progress is None else max(0, raft.now - progress.contact)
 
     def _replica(self) -> Replica:
-        """Return the local replica, and wake the host's loop so that the caller's request to it is
-        processed.
+        """Return the local replica. Also wake the host's loop, which will process any change to the
+        replica.
         """
         self._loop.wake()
         return self._context.runner(self._shard).replica
@@ -442,12 +442,13 @@ class Members:
 
 
 class _CatchUpTracker:
-    """A progress tracker that extends a timeout for as long as a new member is catching up.
+    """A tracker that extends a timeout for as long as a new member is catching up.
 
-    The member makes progress while its first snapshot is being created, when it receives new snapshot data,
-    and when it replicates entries. Replication counts only for `_MAX_ROUNDS` rounds. A round ends when the
-    member has all entries that the leader had at the start of the round. A member that still lags after that
-    cannot keep up with the write rate.
+    Waiting for the first snapshot, receiving snapshot data and replicating entries all count as progress.
+
+    Replication is measured in rounds. In each round, the member fetches the entries that the leader had when
+    the round started. After `_MAX_ROUNDS` rounds, the member evidently cannot keep up with new writes, so
+    replication no longer counts as progress.
     """
 
     def __init__(

@@ -48,7 +48,7 @@ class HostUtilization:
     refused: Mapping[str, int]
     """The number of rejected commands, by the class name of the error."""
     restores: int = 0
-    """The number of damaged states that were restored."""
+    """The number of times that a corrupt state machine was restored from another replica."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -107,7 +107,7 @@ class HostReport:
     snapshots: tuple[SnapshotProgress, ...]
     log_bytes: int
     snapshot_bytes: int
-    """The size of the snapshot directory, including files that are hard-linked with a state."""
+    """The size of the snapshot directory in bytes, including hard links to state machine files."""
 
 
 async def build_report(
@@ -171,8 +171,9 @@ class Saturation:
         self.snapshots_s: deque[float] = deque(maxlen=_MAX_SNAPSHOT_SAMPLES)
         self.contact_gap_us = 0
         self._missed_since = Instant(0)
-        """When the most recently counted loss of leader contact began. It prevents counting that loss
-        twice.
+        """The start time of the last recorded loss of contact with the leader.
+
+        It prevents the same loss from being counted twice.
         """
         self._since_s = time.perf_counter()
 

@@ -1,4 +1,4 @@
-"""Finds damaged states, and restores them from healthy replicas.
+"""Detects corruption in state machine data, and restores the data from healthy replicas.
 
 Damage is found by a periodic scrub, by the verification of a checkpoint, or by any operation on the store.
 A damaged replica continues to vote and to replicate its log, which is stored separately. It also continues to
@@ -55,7 +55,10 @@ class Damage:
 
 
 class Scrubber:
-    """Verifies the states of a host, one at a time, every `HostConfig.scrub_interval_s` seconds."""
+    """A background task that verifies the checksums of each local state machine's files.
+
+    It checks one state machine at a time, and repeats every `HostConfig.scrub_interval_s` seconds.
+    """
 
     def __init__(self, context: HostContext, loop: HostLoop) -> None:
         self._context = context
@@ -63,7 +66,7 @@ class Scrubber:
         self._path = context.config.snapshots / "scrub"
 
     async def run(self) -> None:
-        """Verify the checksums of each state whenever it is due, until the task is canceled."""
+        """Verify the checksums of each state machine's files periodically, until canceled."""
         interval_s = self._context.config.scrub_interval_s
         await asyncio.to_thread(shutil.rmtree, self._path, ignore_errors=True)
         while interval_s:
@@ -92,9 +95,9 @@ class Scrubber:
 
 
 class Repairer:
-    """The background task that detects damaged states and restores them from other hosts.
+    """A background task that detects corrupt state machine data and restores it from other hosts.
 
-    It also serves snapshots of this host's intact states to hosts that need a repair.
+    It also serves snapshots to other hosts that need a repair.
     """
 
     def __init__(self, context: HostContext, loop: HostLoop, snapshots: Snapshots) -> None:
@@ -107,7 +110,7 @@ class Repairer:
         context.handlers[_SNAPSHOT_METHOD] = self._on_snapshot_request
 
     def start(self) -> None:
-        """Start verifying and repairing states in the background."""
+        """Start the background task that detects and repairs corrupt state machine data."""
         self._task = asyncio.create_task(self._run(), name="state repair")
 
     async def stop(self) -> None:
@@ -134,9 +137,9 @@ class Repairer:
     # The damaged side
 
     async def _repair(self, runner: ReplicaRunner) -> None:
-        """Restore a damaged state from another member, trying each in turn until one succeeds.
+        """Replace a replica's corrupt data with a snapshot from another member.
 
-        Give up only if the replica stops.
+        The members are tried in turn until the repair succeeds or the replica stops.
         """
         await self._snapshots.outgoing.drop(runner)
         retry_s = _POLL_S
@@ -222,7 +225,7 @@ class Repairer:
         return b"{}"
 
     async def _on_snapshot_request(self, data: bytes) -> bytes:
-        """Handle another host's request for a snapshot with which to repair its damaged state.
+        """Handle a snapshot request from a host that needs to repair its corrupt data.
 
         The JSON response holds the index and ID of the snapshot. It is an empty object if the snapshot is
         still being created.

@@ -1,7 +1,8 @@
 """Manages the lifecycle of a host's replicas: recovery at startup, creation, replacement and removal.
 
-Any caller that can reach a host can learn its cluster ID and send it an invitation. An invitation is
-therefore not trusted. It replaces a replica only if that replica's own state shows that it has been removed.
+A leader adds a host to a shard by sending it an *invitation*. Any caller that can reach the host could forge
+one, so invitations are not trusted. An existing replica is replaced only if it knows that it has been
+removed.
 """
 
 from __future__ import annotations
@@ -59,10 +60,10 @@ A replica ID is the index of the entry that added the replica, so a much larger 
 """
 _UNREACHABLE_ELECTION_TIMEOUTS = 2
 _REMOVED_ELECTION_TIMEOUTS = 4
-"""How many election timeouts to wait for an old replica to learn that it was removed.
+"""How long to wait for an old replica to learn that it was removed, in election timeouts.
 
-An invitation can replace the replica only after that. A voter starts an election within two timeouts, and the
-responses notify it of the removal.
+A new replica of the same shard cannot replace the old one until then. A removed voter starts an election
+within two timeouts, and learns of its removal from the responses.
 """
 _REMOVED_POLL_S = 0.02
 _CREATE_RETRY_S = 1.0
@@ -110,7 +111,9 @@ class Replicas:
         self._context.require_repairable()
 
     async def form(self) -> None:
-        """Durably form a cluster of one. Do nothing if this host already has a cluster or is stopping.
+        """Durably form a new cluster with this host as its only member.
+
+        Do nothing if the host already belongs to a cluster or is stopping.
 
         Raises:
             StorageError: If the log or the state cannot be opened, or the state of another host is present.
@@ -146,7 +149,7 @@ class Replicas:
         self._loop.wake()
 
     async def _until_removed(self, invitation: Invitation) -> None:
-        """Wait until this host's existing replica of the invitation's shard can be replaced.
+        """Wait until this host's old replica of a shard can be replaced by the newly invited one.
 
         The replica can be replaced once it has stopped, or has learned that it was removed from the shard.
 
@@ -172,7 +175,9 @@ class Replicas:
             await asyncio.sleep(_REMOVED_POLL_S)
 
     async def _replace(self, invitation: Invitation) -> None:
-        """Start the replica that the invitation specifies, and discard the shard's previous replica."""
+        """Start a new replica for a leader's invitation to a shard, and discard any old replica of that
+        shard.
+        """
         context, name = self._context, self._context.config.name
         if (running := context.runners.get(invitation.shard)) is not None:
             check_plausible(invitation, running.replica.state)
@@ -208,7 +213,7 @@ class Replicas:
             creating.add_done_callback(self._creating.discard)
 
     def _due(self) -> tuple[CreatedShard, ReplicaRunner] | None:
-        """Find a newly created shard of which this host should have a replica but has none yet.
+        """Find a newly created shard that still needs a replica on this host.
 
         Return the shard's record and the runner of its parent shard, or None if there is no such shard.
         """
@@ -334,7 +339,9 @@ class Replicas:
         context.transport.retain(())
 
     async def close(self, *, sync: bool) -> None:
-        """Fail all pending calls and close every state, after syncing it if ``sync`` is true."""
+        """Fail all pending calls and close every state machine. If ``sync`` is true, sync them to disk
+        first.
+        """
         for runner in self._context.runners.values():
             try:
                 await runner.stop(sync=sync)
@@ -388,8 +395,8 @@ class Replicas:
 def init_applied_index(machine: StateMachine, identity: HostIdentity, shard: ShardId) -> Index:
     """Initialize the applied index of an empty state machine, and return that index.
 
-    The index is one less than that of the first entry in the shard's log. It is 0 unless the shard was
-    created from a parent shard.
+    The index is normally 0. For a shard created from a parent shard, it is the index just before the new
+    shard's first log entry.
 
     Raises:
         StorageError: If the index is not 0 and the machine is not a `NewShardMachine`.
@@ -412,10 +419,10 @@ def _is_alone(raft: RaftState) -> bool:
 
 
 def form_cluster(store: RocksLogStore, name: str, address: str) -> HostIdentity:
-    """Durably initialize ``store`` as a cluster of one, and return the host's new identity.
+    """Durably initialize ``store`` for a new single-host cluster, and return the host's new identity.
 
-    If the store has a seed (a restored state), the cluster starts from it. The identity is written last, so
-    an interrupted attempt has never participated in a cluster and can safely be repeated.
+    If data was restored from a backup, the cluster starts with that data. An interrupted call can safely be
+    repeated, because the identity is written last.
     """
     member = Member(FIRST_NODE, name, address)
     membership = Membership(voters=frozenset((member.id,)), members=(member,))
@@ -490,7 +497,7 @@ def force_new_cluster(
 
 
 def is_new(invitation: Invitation, name: str, identity: HostIdentity | None) -> bool:
-    """Return True if the invitation is new, or False if the host has already accepted it.
+    """Return True if a leader's invitation to join a shard is new, or False if it was already accepted.
 
     Duplicates occur because the leader repeats an invitation until it receives a response.
 
@@ -511,7 +518,7 @@ def is_new(invitation: Invitation, name: str, identity: HostIdentity | None) -> 
 
 
 def check_plausible(invitation: Invitation, raft: RaftState) -> None:
-    """Reject an invitation whose replica ID is implausibly large.
+    """Reject an invitation to join a shard if it assigns an implausibly large replica ID.
 
     If the host accepted such an ID, it would reject all later valid invitations as outdated.
 
@@ -564,13 +571,13 @@ def accept(
     identity: HostIdentity | None,
     created_shards: Sequence[CreatedShard],
 ) -> HostIdentity:
-    """Record the invited replica in ``store`` with an empty log, and return the host's new identity.
+    """Record a new replica in ``store`` for a leader's invitation, and return the host's new identity.
 
-    The change is durable once the store is synced. IDs are never reused, so any previous replica of the shard
-    has left the cluster. The caller must discard that replica's log after stopping it.
+    The replica starts with an empty log. The change is durable once the store is synced. If the host has an
+    old replica of the shard, the caller must stop that replica and discard its log.
 
-    If the shard is in ``created_shards``, the new log starts at the shard's creation, so that the leader need
-    not send a snapshot of the empty state.
+    For a shard in ``created_shards``, the log starts at the index at which the shard was created. This saves
+    the leader from sending an empty snapshot.
     """
     shard, node = invitation.shard, invitation.node
     if identity is None or identity.is_removed:

@@ -53,7 +53,7 @@ Further messages are dropped, and their senders resend them later.
 
 _MARK_BYTES = 1 << 20
 _MAX_CHUNK_COST_US = 20_000
-"""The limit on the estimated time to apply the entries of one state machine call, in microseconds.
+"""The maximum estimated duration of one call to the state machine's ``apply``, in microseconds.
 
 A call always gets at least one entry, even if that entry exceeds the limit.
 """
@@ -89,7 +89,7 @@ class LogSizes:
     def reaching(self, size_bytes: int) -> Index:
         """Return the index up to which the log can be compacted so that about ``size_bytes`` remain.
 
-        Return 0 if the entries that were applied since startup are smaller than that in total.
+        Return 0 if fewer than ``size_bytes`` bytes of entries have been applied since startup.
         """
         floor = Index(0)
         for index, total_bytes in self._marks:
@@ -132,38 +132,41 @@ class ReplicaRunner:
         self.stalled = False
         """Whether applying is paused because the store rejected a write. `HostLoop` resets it to retry."""
         self.is_repairing = False
-        """Whether the replica was repairing its log at the last check. It is used to report each change
-        once.
+        """Whether the replica was repairing its log at the last check.
+
+        The host compares with this value to report the start and the end of a repair only once.
         """
         self.is_disk_full = False
         """Whether the state machine is stalled because its disk is full."""
         self.damage: StorageError | None = None
-        """The error that showed that the state is damaged. See `raftcore.host.repair`."""
+        """The error that revealed corruption in the state machine's data. See `raftcore.host.repair`."""
         self.is_halted = False
         """Whether the state is too damaged to apply entries. The replica still votes and replicates its
         log.
         """
         self.is_restoring = False
-        """Whether applying is paused because a copy of the state is being fetched from another replica."""
+        """Whether this replica has paused applying entries while it fetches intact data from another
+        replica.
+        """
         self.scrubbed_s = -math.inf if applied else time.monotonic()
-        """When the state's checksums were last verified, as a `time.monotonic` value.
+        """The `time.monotonic` value at which the state machine's files were last checked for corruption.
 
-        It starts at minus infinity for a state that existed before startup, so that such a state is verified
+        For files from a previous run, the value starts at minus infinity so that they are checked
         immediately.
         """
         self.created_shards: Sequence[CreatedShard] = ()
-        """The child shards that were recorded in the state machine at the last check, to detect new ones."""
+        """The last known child shards of this shard. The host compares with this value to detect new ones."""
         self.routes: dict[NodeId, str] = {}
         self.applied_bytes = 0
         """The bytes of entries that have been applied since the state was last synced."""
         self.durable = Index(0)
-        """The highest applied index that is known to be durable in the state."""
+        """The index of the last log entry whose effects the state machine has synced to disk."""
         self.log_sizes = LogSizes()
         self._total_bytes = 0
         self._waiting: list[tuple[Index, asyncio.Future[None]]] = []
         self._learned: dict[NodeId, str] = {}
         self._moved: dict[NodeId, tuple[str, str]] = {}
-        """For each member that has moved, its address in the membership and its actual address."""
+        """The outdated address and the new address of each member that has moved."""
         self._queue: deque[Entry] = deque()
         self._paused = False
         self._is_stall_logged = False
@@ -280,7 +283,8 @@ class ReplicaRunner:
     def set_membership(self, membership: Membership) -> None:
         """Rebuild ``routes``, the addresses of the other members, from ``membership``.
 
-        An address recorded by `find` takes precedence until the member's address in the membership changes.
+        If `find` has recorded a new address for a member, that address is used until the membership is
+        updated.
         """
         self.routes = {}
         for member in membership.members:
@@ -305,7 +309,9 @@ class ReplicaRunner:
         self._moved[member.id] = member.address, address
 
     def found(self) -> list[tuple[NodeId, str]]:
-        """Return the ID and the actual address of each member whose address in the membership is outdated."""
+        """Return the ID and new address of each member that has moved but is still listed at its old
+        address.
+        """
         members = self.replica.state.membership.members
         return [
             (member.id, address)
@@ -314,7 +320,7 @@ class ReplicaRunner:
         ]
 
     def learn(self, message: Message, source: str) -> None:
-        """Remember the address ``source`` of a message's sender if the sender is not a known member.
+        """Remember ``source`` as the address of a message's sender, unless the sender is a known member.
 
         A new replica needs this address to respond to the leader, because the replica has no membership yet.
         """
@@ -363,7 +369,9 @@ class ReplicaRunner:
         return await self._link_state(path)
 
     async def verify(self, path: Path, *, is_scrub: bool = False) -> None:
-        """Verify the checksums of a copy from `link_state`. Entries are applied in the meantime.
+        """Verify the checksums of a checkpoint that `link_state` created.
+
+        The replica continues to apply entries during the check.
 
         Raises:
             StateDamaged: If the copy, and therefore the state, is damaged.
@@ -384,9 +392,9 @@ class ReplicaRunner:
     async def scrub(self, path: Path) -> None:
         """Verify the checksums of the state on disk, using a temporary copy at ``path``.
 
-        The caller must remove the copy. If a state that was marked as damaged passes the check, the mark is
-        cleared. This can happen after a compaction has dropped the damaged block. The method raises the same
-        errors as `verify`.
+        The caller must remove the copy. If the check passes, any earlier report of corruption is cleared,
+        because a compaction may have dropped the corrupt block. The method raises the same errors as
+        `verify`.
         """
         store, damage = self.store, self.damage
         if store is None:
@@ -428,7 +436,10 @@ class ReplicaRunner:
                 self._paused = False
 
     async def sync_held(self) -> Index:
-        """Make the state durable and return its durable index. The caller must hold the lock; see `held`."""
+        """Sync the state machine to disk, and return the last durable log index.
+
+        Call this only inside an ``async with`` block of `held`.
+        """
         if self.is_halted:
             raise self._damage_error()
         applied_bytes = self.applied_bytes
@@ -457,7 +468,7 @@ class ReplicaRunner:
             return not self.stopped and await self._compact_files(machine.reclaim)
 
     async def rewrite(self) -> None:
-        """Rewrite the files of a `StoreMachine` without the values that were deleted.
+        """Compact the state machine's files to purge deleted data from disk.
 
         Raises:
             Stalled: If the disk has too little space, or the state is damaged.
@@ -492,7 +503,7 @@ class ReplicaRunner:
         self._wake_waiters()
 
     def restored(self, index: Index) -> None:
-        """Resume applying entries after an intact state at ``index`` has replaced the damaged one.
+        """Resume applying entries after corrupt data has been replaced by a snapshot taken at ``index``.
 
         The log is unchanged.
         """

@@ -1,4 +1,4 @@
-"""Creates a shard from a parent shard. Each replica of the parent creates its own replica of the new one.
+"""Creates a child shard from a parent shard. Each host of the parent creates its own replica of the child.
 
 One entry in the parent's log creates the shard, and the parent's state records it as a `CreatedShard`. Hosts
 read the state instead of the log, so that a host that skipped the entry by installing a snapshot also finds
@@ -84,7 +84,7 @@ def get_created_shards(machine: StateMachine) -> Sequence[CreatedShard]:
 
 
 def is_due(created: CreatedShard, parent: NodeId, identity: HostIdentity, *, alone: bool = False) -> bool:
-    """Return True if this host should create a replica of the shard ``created`` and never had one.
+    """Return True if this host still needs to create its first replica of the shard ``created``.
 
     Args:
         created: The new shard, as recorded in the parent's state.

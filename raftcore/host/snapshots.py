@@ -43,7 +43,7 @@ _MIN_PAUSE_S = 0.005
 _CREATION_LOG_BYTES = 1 << 30
 """How much log is retained for a snapshot that is still being created, in bytes.
 
-The amount normally equals the size of the snapshot, but that size is not known yet.
+For a finished snapshot, the limit is the snapshot's size. This constant is used until that size is known.
 """
 
 _INITIAL_RETRY_S = 0.1
@@ -57,7 +57,7 @@ _FREE_SHARE = 1.05
 """The free disk space required to receive a snapshot, as a multiple of the bytes still to be received."""
 _FILES = "files"
 _MAX_RESTORE_FAILURES = 3
-"""How many transfers from one host may fail before the repair of a damaged state tries another host."""
+"""How many snapshot downloads from one host may fail before a repair switches to another host."""
 
 _Result = TypeVar("_Result")
 
@@ -224,7 +224,7 @@ class _PendingCheckpoint:
 
     number: int
     index: Index
-    """The applied index when the creation started. The checkpoint includes at least this entry."""
+    """The applied index when the checkpoint was started. The checkpoint includes at least this entry."""
     peers: set[NodeId] = field(default_factory=set)
     task: asyncio.Task[None] | None = None
 
@@ -246,7 +246,7 @@ class OutgoingSnapshots:
         self._free_at_s = 0.0
 
     def start(self) -> None:
-        """Create the directory, and delete the snapshots of a previous run, which are no longer offered.
+        """Create the directory for outgoing snapshots, and delete any that a previous run left there.
 
         Raises:
             OSError: If the directory cannot be created.
@@ -292,9 +292,9 @@ class OutgoingSnapshots:
     def log_in_use(self, shard: ShardId, excluding: Collection[NodeId] = ()) -> list[tuple[Index, int]]:
         """Return the parts of the log that compaction must retain for the snapshot transfers of ``shard``.
 
-        A peer needs the entries that follow a snapshot once it has installed that snapshot. At most as many
-        bytes are retained as the snapshot has, which suffices if the peer downloads faster than the log
-        grows.
+        After a peer installs a snapshot, it needs the log entries that follow the snapshot. The retained
+        entries are limited to the size of the snapshot. This is enough if the peer downloads faster than the
+        log grows.
 
         Args:
             shard: The shard whose log is about to be compacted.
@@ -334,7 +334,7 @@ class OutgoingSnapshots:
         return 0 if pending is None else pending.number
 
     def sent_bytes(self, shard: ShardId, peer: NodeId) -> int:
-        """Return how many bytes of its current snapshot download ``peer`` has been sent."""
+        """Return how many bytes have been sent to ``peer`` in its current snapshot download."""
         return sum(each.done_bytes for each in self.progress(shard) if each.node == peer)
 
     async def drop(self, runner: ReplicaRunner) -> None:
@@ -489,12 +489,16 @@ class IncomingSnapshots:
         self._directory.mkdir(parents=True, exist_ok=True)
 
     async def stop(self) -> None:
-        """Stop all pulls. The files received so far stay on disk, so that a pull can resume later."""
+        """Stop all snapshot downloads. The received files stay on disk, so that a download can resume
+        later.
+        """
         for shard in list(self._pulls):
             await self.abandon(shard)
 
     def install(self, runner: ReplicaRunner, request: InstallSnapshot) -> None:
-        """Start to pull and install a snapshot, and retry for as long as the replica needs it."""
+        """Start downloading and installing a snapshot. Failures are retried while the replica still needs
+        it.
+        """
         previous = self._pulls.get(runner.shard)
         self._pulls[runner.shard] = _Pull(
             self._context,
@@ -562,7 +566,7 @@ class IncomingSnapshots:
         return applied
 
     async def expire(self) -> None:
-        """Delete the received files of snapshots that have not been needed for ``snapshot_idle_s``."""
+        """Delete downloaded snapshot files that have been unused for ``snapshot_idle_s`` seconds."""
         now_s, idle_s = time.monotonic(), self._context.config.snapshot_idle_s
         for shard, runner in list(self._context.runners.items()):
             pull, replica_directory = self._pulls.get(shard), self._replica_directory(shard, runner.node)
@@ -856,8 +860,9 @@ def _append(file: BinaryIO, data: bytes, crc: int, *, sync: bool) -> int:
 
 
 def _remove_others(replica_directory: Path, id: str) -> None:
-    """Delete the replica's downloaded snapshots except ``id``, because the disk may have space for only
-    one.
+    """Delete all of a replica's downloaded snapshots except the one with the ID ``id``.
+
+    The disk may have space for only one snapshot.
     """
     if replica_directory.exists():
         for other in replica_directory.iterdir():

@@ -1,7 +1,7 @@
-"""Locates the replicas' state directories, and verifies that a log and a state belong to the same host.
+"""Locates each replica's state machine directory, and verifies that it matches the host's log.
 
-The log is stored separately, often on a dedicated disk, and that disk may be missing or the wrong one. The
-states of former replicas are therefore deleted only after the log and the state are known to match.
+The log is often stored on a separate disk, and that disk may be missing or the wrong one. The data of former
+replicas is therefore deleted only after this check has passed.
 """
 
 from __future__ import annotations
@@ -121,9 +121,10 @@ def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Inde
 
 
 def remove_old_states(machine: StateMachine, shard: ShardId, node: NodeId) -> None:
-    """Durably delete the states of a shard's former replicas. This blocks the calling thread.
+    """Durably delete the state machine directories of a shard's former replicas.
 
-    Call it only after verifying that the current replica's state matches its log.
+    This blocks the calling thread. Call it only after verifying that the current replica's data matches its
+    log.
     """
     others, _ = _states(machine, shard, node)
     for old_state in others:
@@ -133,7 +134,9 @@ def remove_old_states(machine: StateMachine, shard: ShardId, node: NodeId) -> No
 
 
 def _states(machine: StateMachine, shard: ShardId, node: NodeId) -> tuple[list[Path], bool]:
-    """Return the state directories of the shard's other replicas, and whether this replica has one.
+    """Return the state machine directories that a shard has on this host.
+
+    Return the directories of other replicas, and a flag that is True if this replica's directory exists.
 
     If the application does not use `state_directory`, the result is ``([], True)``.
     """

@@ -345,7 +345,7 @@ class HttpConnection:
                 yield reply
                 is_reusable = reply.isclosed()
         except (OSError, HTTPException, DecodeError) as error:
-            if isinstance(error, BadStatusLine) and error.line[3:9] == _HTTP2_SETTINGS:
+            if isinstance(error, BadStatusLine) and str(error)[3:9] == _HTTP2_SETTINGS:
                 message = f"{endpoint} accepts only HTTP/2; configure the proxy to pass HTTP/1.1 too"
                 raise AttemptFailed(StatusCode.UNIMPLEMENTED, message, _UNSUPPORTED, was_sent=False) from None
             raise AttemptFailed(StatusCode.UNAVAILABLE, f"{endpoint}: {error}", was_sent=was_sent) from None

@@ -9,9 +9,9 @@ revision number. If two programs archive the same namespace, only one of them ma
 
 Since cluster version 4, a retained copy includes the task's payload and counts toward quotas. Copies are
 deleted by key range, which does not reveal their sizes. The archive record therefore keeps two running
-totals, one for older and one for newer copies. New copies are added to the newer total. When the last copy in
-a total has been archived, that total is subtracted from the quotas, and the newer total becomes the older
-one. The reported usage is therefore never too low, and it is exact whenever the archiver has caught up.
+totals, one for older and one for newer copies. New copies are added to the newer total. When all older copies
+have been archived, their total is subtracted from the quota usage. The newer total then takes its place. The
+reported usage is therefore never too low, and it is exact whenever the archiver has caught up.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ It allows the longest file path. The limit matters because every namespace listi
 
 
 class Finish(NamedTuple):
-    """A task's key and its stored record as of the time when the task finished.
+    """A snapshot of a task's key and record, taken when the task finished.
 
     ``position`` is a sort key that orders the tasks of a namespace by finish time.
     """
@@ -76,8 +76,9 @@ class ArchiveTable:
         self._quotas = quotas
         self._archives: dict[bytes, pb.Archive] = {}
         self._last_retained: dict[bytes, bytes] = {}
-        """For each namespace that keeps copies of redriven tasks for its archive, the newest copy's sort
-        key.
+        """The sort key of the newest task copy that awaits archiving, by namespace.
+
+        A finished task is copied if it is redriven before it has been archived.
         """
         self._batch: Batch
 
@@ -134,7 +135,10 @@ class ArchiveTable:
             self._delete_copies(ns_prefix, _AFTER_ALL)
 
     def needs_copy(self, task_key: bytes, record: Record) -> bool:
-        """Return True if a finished task has not been archived yet, so it must be copied before a redrive."""
+        """Return True if a finished task has not been archived yet.
+
+        Such a task must be copied before it is redriven, or the archive would miss its earlier outcome.
+        """
         archive = self._archives.get(task_key[:-SUFFIX_BYTES])
         return (
             archive is not None
@@ -167,7 +171,7 @@ class ArchiveTable:
             self._quotas.count_copies(ns_prefix, 1, record.size_bytes)
 
     def add_copies_to(self, quota: Quota) -> None:
-        """Charge a newly created quota for the task copies in its namespaces that await archiving."""
+        """Add the task copies that await archiving to the usage of a newly created quota."""
         for ns_prefix in self._last_retained:
             if quota.covers(ns_prefix[1:]):
                 for usage in (self._archives[ns_prefix].older_copies, self._archives[ns_prefix].newer_copies):
@@ -175,10 +179,10 @@ class ArchiveTable:
                     quota.used_bytes += usage.size_bytes
 
     def _release_copies(self, ns_prefix: bytes, archive: pb.Archive, after: bytes) -> list[pb.CopyUsage]:
-        """Stop charging quotas for the copies of redriven tasks that have now been archived.
+        """Subtract task copies from the quota usage after they have been archived.
 
-        ``archive`` tracks the copies in two totals. A total is subtracted from the quotas if all of its
-        copies are at or before the archive position ``after``. Return the totals that still count.
+        ``archive`` counts the copies in two totals, one for older and one for newer copies. A total is
+        subtracted once the archive position ``after`` has reached its last copy. Return the remaining totals.
         """
         remaining = []
         for usage in (archive.older_copies, archive.newer_copies):
@@ -237,7 +241,7 @@ def check_archive(archive: pb.Archive, now_us: int) -> None:
 
 
 def position_us(position: bytes) -> int:
-    """Return the time up to which an archive position covers finished tasks, in monotonic cluster time."""
+    """Return the finish time that is encoded in an archive position, in monotonic cluster time."""
     return int.from_bytes(position[:TIME_BYTES], "big") - BIAS if position else -BIAS
 
 

@@ -55,15 +55,18 @@ class ClockSteps:
 
     @property
     def reach_us(self) -> int:
-        """The spread between the largest and smallest clock offsets so far, in microseconds.
+        """The difference between the largest and the smallest clock offset so far, in microseconds.
 
-        The initial offset of 0 is included.
+        An offset is wall-clock time minus monotonic cluster time. The initial offset of 0 is included.
         """
         return max(0, *self._offsets) - min(0, *self._offsets) if self._offsets else 0
 
     @property
     def set_back_us(self) -> int:
-        """How far the clock has been set back from its furthest-ahead setting, in microseconds."""
+        """The largest wall-clock offset so far minus the current one, in microseconds.
+
+        This is how far the cluster's wall clock has been set back.
+        """
         return max(0, *self._offsets) - self.offset_us if self._offsets else 0
 
     def __bool__(self) -> bool:
@@ -71,7 +74,10 @@ class ClockSteps:
         return bool(self._counts)
 
     def with_step(self, monotonic_us: int, offset_us: int) -> ClockSteps:
-        """Return a copy of the history in which ``offset_us`` applies from ``monotonic_us`` on."""
+        """Return a copy of this history with one more clock change.
+
+        The new offset ``offset_us`` takes effect at the time ``monotonic_us``.
+        """
         return ClockSteps(
             (*self._counts, monotonic_us)[-MAX_STEPS:],
             (*self._offsets, offset_us)[-MAX_STEPS:],

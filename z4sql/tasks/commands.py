@@ -105,7 +105,7 @@ _ITEM_BYTES = 17
 _OVER_QUOTA_ITEM = struct.Struct("<IIQ")
 """The binary layout of the error details for a task that exceeded a quota.
 
-The fields are an index into the list of exceeded limits, the amount that the task would add, and the usage.
+The fields identify the exceeded limit, the amount that the task would add, and the quota's current usage.
 """
 
 
@@ -119,9 +119,12 @@ class CreateOutcome(IntEnum):
     CONFLICT = 2
     """The command's request ID was already used for a different request. Nothing was created."""
     STALE = 3
-    """Nothing was created, because the schedule has already advanced past this run or has been changed."""
+    """Nothing was created, because the command was built from an outdated version of a recurring schedule."""
     OVER_QUOTA = 4
-    """Nothing was created, because the schedule's tasks would exceed a quota. The schedule remains due."""
+    """Nothing was created, because a recurring schedule's tasks would exceed a quota.
+
+    The schedule remains due.
+    """
 
 
 class ItemOutcome(IntEnum):
@@ -143,9 +146,9 @@ class ItemOutcome(IntEnum):
 class ExceededLimits:
     """Encodes the quota errors in the result of a CreateTasks command.
 
-    Each task's entry in the result has a fixed size, which is too small for a quota's name. The entry
-    therefore holds only numbers, including an index into a JSON list of (quota, field, limit) that follows
-    the last entry.
+    Each task's entry in the result has a fixed size, which is too small for a quota's name. The exceeded
+    limits are therefore appended to the result as a JSON list of (quota, field, limit). Each entry refers to
+    its limit by position in that list.
     """
 
     def __init__(self) -> None:
@@ -158,8 +161,9 @@ class ExceededLimits:
         return _OVER_QUOTA_ITEM.pack(index, added, used)
 
     def encode_list(self) -> bytes:
-        """Encode the list of exceeded limits that ends the result, or return empty bytes if there are
-        none.
+        """Encode the list of exceeded quota limits, which is appended to the command's result.
+
+        Return empty bytes if no limit was exceeded.
         """
         return json.dumps(list(self._indexes)).encode() if self._indexes else b""
 
@@ -173,7 +177,7 @@ def item_outcomes(command: pb.CreateTasks, result: bytes) -> bytes:
 
 
 def created_count(command: pb.CreateTasks, result: bytes) -> int:
-    """Return the number of tasks that an applied create command created."""
+    """Return how many tasks a CreateTasks command created."""
     if result[0] == CreateOutcome.DONE:
         return len(command.records)
     return item_outcomes(command, result).count(ItemOutcome.CREATED)
@@ -184,10 +188,10 @@ class CreateResult:
     """The result of a create request: an ID or an error for each requested task."""
 
     ids: list[str]
-    """The ID of each task, or an empty string at positions that have an entry in ``problems``."""
+    """The ID of each requested task. The ID is empty if the task has an error in ``problems``."""
     problems: dict[int, CreateError]
     etags: list[str] = field(default_factory=list)
-    """The etag of each task, if etags were requested. Tasks that this request did not create have ""."""
+    """The etag of each task, if etags were requested. The etag is empty if this request did not create it."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -248,7 +252,7 @@ class CreateCommand:
         self._clock_us = clock_us
 
     def counts(self, created: CreateResult) -> Mapping[str, int]:
-        """Return the number of tasks that have an ID in ``created``, by namespace."""
+        """Count the successfully created tasks in the result ``created``, by namespace."""
         if len(self._namespaces) == 1:
             (namespace,) = self._namespaces
             return {namespace: len(created.ids) - len(created.problems)}
@@ -282,7 +286,7 @@ class CreateCommand:
     def _compute_etags(self, outcome: int, clock_us: int, result: bytes) -> list[str]:
         """Return the etag of each task that this command created, and empty strings for the others.
 
-        A task that an earlier command created may have changed since, so its etag is not known here.
+        A duplicate refers to an existing task, which may have changed. Its etag is therefore unknown.
         """
         if not self._etags:
             return []
@@ -317,7 +321,7 @@ class CreateCommand:
 
 
 class _AcceleratedCreate(CreateCommand):
-    """A `CreateCommand` that was encoded by the C extension, which accepts only fully valid requests."""
+    """A `CreateCommand` that was encoded by the C extension. All of its tasks are valid."""
 
     __slots__ = ("_encoded", "_prefixes")
 
@@ -347,7 +351,10 @@ class _AcceleratedCreate(CreateCommand):
 
 
 def _format_new_ids(delivery_times_us: Sequence[int], first: int) -> list[str]:
-    """Return the IDs of tasks with these delivery times and consecutive sequence numbers from ``first``."""
+    """Return the IDs of new tasks, given their delivery times.
+
+    The tasks have consecutive sequence numbers, starting at ``first``.
+    """
     count, loops = len(delivery_times_us), accelerator.loops
     if loops or count < 64:  # Vectorizing has a fixed cost of about 64 IDs that are formatted in Python.
         return list(
@@ -426,7 +433,8 @@ class CommandBuilder:
         delays: dict[int, bytes] = {}
         """The encoded delay of each task that has no explicit delivery time, by position.
 
-        The request fingerprint uses the delay instead of the resulting time, so that a retry matches.
+        Retries are detected by hashing the request. The hash uses the delay, because the computed delivery
+        time would differ on each retry.
         """
         accepted: list[int] = []
         invalid: dict[int, InvalidTask] = {}
@@ -634,7 +642,7 @@ class CommandBuilder:
         ).SerializeToString()
 
     def set_quota(self, namespace: str, max_tasks: int | None = None, max_bytes: int | None = None) -> bytes:
-        """Return a command that sets a quota and counts some of the existing tasks toward it.
+        """Return a command that sets a quota and starts or continues to measure its usage.
 
         A new quota must add up the sizes of the tasks that already exist. Each command does this for a
         limited number of tasks. Its result is 1 if the command must be repeated to count more tasks, and
@@ -793,11 +801,11 @@ def digest(data: bytes) -> bytes:
 
 
 def _request_scope(cluster_version: int, parts: Iterable[bytes]) -> bytes:
-    """Return a hash of the namespaces that a request uses, within which its request ID must be unique.
+    """Return a hash of the namespaces in a request. Request IDs are unique only within this scope.
 
-    ``parts`` holds the key prefixes of the namespaces. Two requests can match only if they use the same set
-    of namespaces, so one tenant cannot block, probe or replay the request of another. Below cluster version
-    4, request IDs are global and the result is empty.
+    ``parts`` holds the key prefixes of the namespaces. The scope prevents one tenant's request IDs from
+    affecting another tenant's requests. Below cluster version 4, request IDs are global and the result is
+    empty.
     """
     return digest(b"".join(sorted(parts))) if cluster_version >= 4 else b""
 
@@ -863,10 +871,9 @@ class LifecycleCommands:
     ) -> bytes:
         """Return a command that leases due tasks to one consumer until ``lease_until_us``.
 
-        When the command is applied, it skips any task that is no longer scheduled for the time given in
-        ``due_tasks``, or that is not yet due at the command's timestamp. The command includes the consumer's
-        session, so that a future leader can recover the session from the log. Decode the result with
-        `lease_outcome`.
+        The command skips a task if its due time no longer matches ``due_tasks``, or if it is not due yet. The
+        command includes the consumer's session, so that a future leader can recover the session from the log.
+        Decode the result with `lease_outcome`.
         """
         command = pb.Lease(
             task_keys=[due.task_key for due in due_tasks],

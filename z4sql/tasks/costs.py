@@ -1,4 +1,4 @@
-"""Estimates how long a command takes to apply, which bounds the work in one log entry.
+"""Estimates how long a command takes to apply. The estimates are used to limit the work in one log entry.
 
 The figures are microseconds on a slow core; ``benchmarks/stalls.py`` measures the result. They affect only
 how commands are grouped, never what a command does, so they can change without a new cluster version.
@@ -19,7 +19,7 @@ _PLAIN_TASK_US: Final = 10
 _CHANGED_TASK_US: Final = 50
 """The estimated time to lease, ack, nack or delete one task, in microseconds."""
 _KEYED_TASK_US: Final = 100
-"""The estimated time to create a task that needs a lookup or a new namespace, in microseconds."""
+"""The estimated time to create a task that needs a key lookup or a new namespace, in microseconds."""
 _REDRIVE_US: Final = 2_000
 """The estimated time to redrive a task, in microseconds. A redrive may copy a payload of up to 1 MiB."""
 _UNKNOWN_US: Final = 1_000_000

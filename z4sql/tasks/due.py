@@ -44,15 +44,18 @@ _MAX_TIMESTAMP_US: Final = (1 << 63) - 1
 _COUNTED_PER_STEP: Final = 1_000
 
 _Item = tuple[bytes, bytes, int | None]
-"""An index key, its value, and the clock offset if the key holds a wall-clock time (otherwise None)."""
+"""An index entry as a tuple of key, value and clock offset.
+
+The offset is None unless the key holds a wall-clock time.
+"""
 
 
 class Due(NamedTuple):
     """A task's entry in the index that orders unfinished tasks by due time. Times are in microseconds.
 
-    ``lease_token`` is 0 unless the task is leased. A leased task is indexed at its lease deadline, which
-    ``next_attempt_at_us`` then holds, so its entry becomes due when the lease expires. The task must not be
-    delivered at or after the wall-clock time ``expire_at_us``.
+    ``lease_token`` is 0 unless the task is leased. For a leased task, ``next_attempt_at_us`` holds the lease
+    deadline, so the entry becomes due when the lease expires. The task must not be delivered at or after the
+    wall-clock time ``expire_at_us``.
     """
 
     task_key: bytes
@@ -63,9 +66,9 @@ class Due(NamedTuple):
     offset_us: int | None = None
     """The clock offset if ``next_attempt_at_us`` is a wall-clock time, otherwise None."""
     index_entry: bytes = b""
-    """The index position of a task with a priority, a group or a limit key, or empty for other tasks.
+    """The task's position in the due-time index, if the task has a priority, a group or a limit key.
 
-    The position of the other tasks is computed from their key and due time.
+    For any other task, this field is empty and the position is computed from the key and due time.
     """
 
     @property
@@ -93,19 +96,20 @@ class DueReader:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._finished_from: dict[bytes, bytes] = {}
-        """For each namespace, a key before all entries of its finish-time index.
+        """The key at which to start scanning each namespace's finish-time index.
 
-        Scans start here in order to skip the tombstones of deleted tasks.
+        All earlier entries have been deleted, and skipping their tombstones makes the scan faster.
         """
         self._examined_to: dict[tuple[bytes, bool], bytes] = {}
-        """The key at which `scan_finished` resumes, by namespace and by the value of its ``dead``
-        argument.
+        """The key at which the next `scan_finished` call resumes.
+
+        Each namespace has one position for dead tasks and one for other finished tasks.
         """
         self._offset_us = read_clock(store).offset_us
         self._times_from: dict[bytes, bytes] = {}
-        """For each namespace, an index position before all tasks that are due at a wall-clock time.
+        """A lower bound on the index position of each namespace's tasks with a wall-clock due time.
 
-        It lets most scans skip the wall-clock index.
+        A scan that ends before this bound can skip the wall-clock index.
         """
 
     def clock_set(self) -> None:
@@ -117,7 +121,9 @@ class DueReader:
         self._times_from.clear()
 
     def on_wall_clock_insert(self, namespace: bytes | None, cursor: bytes) -> None:
-        """Notify the reader that tasks due at a wall-clock time were indexed after the position ``cursor``.
+        """Notify the reader that tasks with a wall-clock due time were added to the index.
+
+        The new entries are located after the position ``cursor``.
 
         If ``namespace`` is None, the new tasks may be at any position in any namespace.
         """
@@ -178,8 +184,8 @@ class DueReader:
     def has_levels(self, ns_prefix: bytes, count: int) -> bool:
         """Return True if a namespace has indexed tasks with a priority, a group or a limit key.
 
-        Such tasks are in numbered sections of the due-time index, and sections 1 to ``count`` - 1 are
-        checked.
+        The due-time index keeps such tasks in separate, numbered sections. This method checks sections 1 to
+        ``count - 1``.
         """
         lo, hi = level_prefix(ns_prefix, 1), level_prefix(ns_prefix, count)
         for kind in (DUE, AT_TIME):
@@ -274,9 +280,10 @@ class DueReader:
             lo = items[-1][0] + b"\0"
 
     def _due_ranges(self, ns_prefix: bytes, after: bytes | None, until_us: int) -> list[tuple[bytes, bytes]]:
-        """Return the index ranges that hold the due tasks that do not wait for a group, limit key or batch.
+        """Return the index key ranges to scan for a namespace's due tasks.
 
-        The range for the default priority starts at the position ``after``, if one is given.
+        Tasks that wait for a group, a limit key or a batch are not included. If ``after`` is given, the range
+        for priority 0 starts at that position.
         """
         # Skip the odd levels. They hold the heads of lanes, which are counted in their lane queues.
         levels = range(0, LEVELS, 2) if self.has_levels(ns_prefix, LEVELS) else (0,)
@@ -289,7 +296,7 @@ class DueReader:
     def scan_finished(
         self, namespace: bytes, until_us: int, limit: int, *, dead: bool
     ) -> tuple[list[bytes], bool]:
-        """Find finished tasks to delete, when dead tasks have a different retention period than other tasks.
+        """Find finished tasks whose retention period is over, scanning dead and other tasks separately.
 
         Examine up to ``limit`` tasks that finished before ``until_us``. Select the dead tasks if ``dead`` is
         True, and all other tasks otherwise. Later calls skip the tasks that were not selected, but return the

@@ -68,38 +68,41 @@ EXPIRING: Final = 255
 SLACK_US: Final = 20_000
 """How early a task may start under a high rate limit, in microseconds.
 
-It applies if the interval between starts is shorter than this, to allow for the latency of a log commit.
+Each start needs a log commit. Without this tolerance, commit latency would keep a high rate from being
+reached.
 """
 LATE_US: Final = 50_000
 UNLIMITED: Final = 1 << 31
 _SECOND_US: Final = 1_000_000
 _GROUP: Final = bytes((Extra.GROUP,))
 LIMIT_KEY: Final = bytes((Extra.LIMIT_KEY,))
-"""The type byte that marks an encoded name as that of a limit key, as opposed to a group or a batch."""
+"""The first byte of an encoded limit key name. It distinguishes limit keys from groups and batches."""
 _BATCH: Final = bytes((Extra.AFTER_BATCH,))
 _NOT_INDEXED: Final = b"\0"
 _LANE: Final = struct.Struct("<IIQqid")
 _BURST: Final = struct.Struct("<I")
-"""The binary layout of a limit key's own burst size, which is optionally stored after `_LANE`.
+"""The binary layout of a limit key's burst size.
 
-A decoder detects this field from the total length, because the field is shorter than a `_HEAD` entry.
+This field is optional, and follows the fixed `_LANE` header. The decoder infers its presence from the total
+length of the value.
 """
 _PROGRESS: Final = struct.Struct("<QQqq?4Q")
 """The binary layout of a batch's `BatchProgress` counters, which are stored after `_LANE`."""
 UNREPORTED_BATCH_US: Final = 86_400_000_000
-"""How long a batch's counters are kept after its last change if all its tasks are deleted, in microseconds.
+"""How long to keep a batch's counters after all of its tasks are deleted, in microseconds.
 
-A task that waits for the batch may still be created during this time, and needs the counters.
+The period starts at the batch's last change. A client may still create a task that waits for the batch, and
+that task needs the counters.
 """
 _WAITING_VALUE: Final = struct.Struct("<BBqQ")
-"""The binary layout of the value that is stored for each task waiting in a group, limit key or batch.
+"""The binary layout of a waiting task's entry in the queue of a group, limit key or batch.
 
 The fields are the task's section of the due-time index, a flag for wall-clock time, the due time, and a
 running count of the tasks added to the queues (see `Lane.read_latest`).
 """
 _SORT_KEY_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
 _HEAD: Final = struct.Struct(f"B{len(_NOT_INDEXED)}s{TIME_BYTES}s{_SORT_KEY_BYTES}s{_WAITING_VALUE.size}s")
-"""The binary layout of the summary that is stored after `_LANE` for the first task of each queue.
+"""The binary layout that describes the first waiting task in a queue of a group, limit key or batch.
 
 The fields are the queue number, the type and time of the task's index entry, its sort key and its value.
 """
@@ -157,10 +160,9 @@ class Limits(NamedTuple):
     def next_start_us(self, stored_us: int, stamp_us: int) -> int:
         """Return the time at which the rate limit next allows a task to start, or 0 if it imposes no wait.
 
-        ``stored_us`` is the time that was saved when the previous task started, and ``stamp_us`` is the
-        current time. The saved time is ignored if it is more than `late_us` in the past. It is also ignored
-        if it is further in the future than the current rate could produce, which means that it was computed
-        for an earlier, lower rate.
+        ``stored_us`` is the next start time that was computed when the previous task started. ``stamp_us`` is
+        the current time. The stored time is ignored if it is more than `late_us` in the past, or if it is
+        left over from a lower rate limit.
         """
         is_relevant = -self.late_us <= stored_us - stamp_us <= self.interval_us + self.slack_us
         return stored_us if is_relevant and self.interval_us else 0
@@ -178,7 +180,7 @@ class Limits(NamedTuple):
         return min(free, in_time)
 
     def after_start_us(self, next_start_us: int, stamp_us: int) -> int:
-        """Account for a task that starts at ``stamp_us``, and return when the rate limit allows the next one.
+        """Return the earliest start time of the next task, given that one task starts at ``stamp_us``.
 
         Return 0 if there is no rate limit.
         """
@@ -230,8 +232,8 @@ class BatchProgress:
     def add_member(self, now_us: int) -> None:
         """Update the counters for a task that was just added to the batch.
 
-        If the previous batch with this name is complete and has been reported, the finished counts start from
-        zero.
+        Batch names can be reused. If the previous batch has finished and its result was delivered, the counts
+        of finished tasks are reset.
         """
         if not self.changed_at_us or (self.is_reported and not self.unfinished):
             self.finished, self.started_at_us = dict.fromkeys(self.finished, 0), now_us
@@ -268,7 +270,7 @@ _Item = tuple[bytes, bytes]
 
 
 class Head(NamedTuple):
-    """The first waiting task in a queue of a group, limit key or batch, with its due-time index entry."""
+    """The first waiting task in a queue, together with its entry in the due-time index."""
 
     suffix: bytes
     level: int
@@ -317,7 +319,10 @@ class _Queue:
         self.last: bytes | None = b""
         """The last key in the queue. It is empty if the queue is empty, and None if it must be looked up."""
         self.unwritten: dict[bytes, bytes | None] = {}
-        """Pending changes to the part of the queue that is not cached in ``ahead``. None marks a deletion."""
+        """The queue changes that are not yet written to the store. None marks a deletion.
+
+        Changes to the cached tasks in ``ahead`` are not included.
+        """
 
     def begin(self, head: _Item, index_entry: bytes) -> None:
         """Initialize the queue with its first task and that task's index key. Later tasks are read on
@@ -366,9 +371,10 @@ class _Queue:
             self._end = self.ahead[-1][0] + b"\0"
 
     def read_last(self, store: Store) -> int:
-        """Load the key of the queue's last task, and return the running task count that is stored with it.
+        """Load the key of the queue's last task, and return that task's arrival number.
 
-        Return 0 if the queue is empty. The queue must have no pending changes.
+        Tasks are numbered as they are added. Return 0 if the queue is empty. The queue must have no unwritten
+        changes.
         """
         scan = store.scan(self.prefix, self._upper_bound, backwards=True)
         try:
@@ -480,7 +486,7 @@ class Lane:
         self.count_latest()
 
     def count_latest(self) -> None:
-        """Add the recently appended tasks, which ``latest`` counts, to ``waiting`` and ``arrival_count``."""
+        """Update ``waiting`` and ``arrival_count`` to include the recently appended tasks."""
         self.waiting += self.latest
         self.arrival_count += self.latest
         self.latest = 0
@@ -542,7 +548,7 @@ class Lane:
     def is_obsolete_batch(self, now_us: int) -> bool:
         """Return True if this is a batch whose counters can be deleted.
 
-        That requires that all of its tasks are deleted and that no task waits for it. In addition, the
+        All tasks of the batch must be deleted, and no task may be waiting for the batch. In addition, the
         batch's result must have been delivered, or `UNREPORTED_BATCH_US` must have passed since its last
         change.
         """
@@ -559,7 +565,10 @@ class Lane:
         )
 
     def starts_from_us(self, due_us: int, limits: Limits, now_us: int) -> int:
-        """Return the earliest monotonic time at which the rate limit lets a task due at ``due_us`` start."""
+        """Return the earliest monotonic time at which a task may start under the rate limit.
+
+        ``due_us`` is the task's due time.
+        """
         if not limits.interval_us:
             return due_us
         return max(due_us, limits.next_start_us(self.next_start_us, now_us) - limits.slack_us)
@@ -608,8 +617,8 @@ class Lane:
         """Return the encoded time that determines a task's position in its queue.
 
         A group orders tasks by their original delivery time, so a task keeps its position while it waits for
-        a retry. A limit key orders tasks by ``at_us``, the time of the next attempt, so other tasks can
-        overtake a retried one.
+        a retry. A limit key orders tasks by their next attempt time ``at_us``, so other tasks can overtake a
+        retry.
         """
         return suffix[:TIME_BYTES] if self.is_group else time_bytes(at_us)
 
@@ -669,9 +678,7 @@ def uses_wall_clock(key: bytes, ns_prefix: bytes) -> bool:
 
 
 def is_waiting_task_due(value: bytes, now: ClusterMoment) -> bool:
-    """Return True if a task that waits in a group, limit key or batch is due, given its queue entry's
-    value.
-    """
+    """Return True if the queue entry of a waiting task shows that the task is due."""
     _, by_clock, at_us, _ = _WAITING_VALUE.unpack(value)
     return bool(at_us <= (now.clock_us if by_clock else now.monotonic_us))
 
@@ -697,14 +704,15 @@ def all_lanes(store: Store) -> Iterator[Lane]:
 
 
 class LaneTable:
-    """The part of the state machine that enforces group order, concurrency and rate limits, and batch waits.
+    """The part of the state machine that decides when a task may start.
 
-    It manages one `Lane` per group, limit key or batch, including changes that are not written yet.
+    It enforces the order within groups, concurrency limits and rate limits. It also blocks tasks that wait
+    for a batch to finish. Each group, limit key or batch is represented by one `Lane`.
 
     Attributes:
         now: The time of the command that is being applied.
-        insertions: For each section of the due-time index (see `level_prefix`), a position before all entries
-            that were inserted since the last call to `take_insertions`.
+        insertions: A lower bound on the position of new entries in each section of the due-time index.
+            `take_insertions` returns and resets these bounds.
     """
 
     def __init__(self) -> None:
@@ -720,9 +728,9 @@ class LaneTable:
         """The `Lane` objects that were loaded from the store, including their unwritten changes."""
         self._changed: dict[Lane, None] = {}
         self._grown: dict[_Queue, None] = {}
-        """The queues to which tasks were appended without marking the owning `Lane` as changed."""
+        """The queues that have new tasks, but whose `Lane` has not been marked as changed."""
         self._touched: dict[Lane, None] = {}
-        """The `Lane` objects whose due-time index entries `reindex` must update after the current command."""
+        """The groups, limit keys and batches to pass through `reindex` after the current command."""
 
     def open(
         self,
@@ -777,7 +785,7 @@ class LaneTable:
             self.wait([task_key], [data], [order])
 
     def wait(self, task_keys: Iterable[bytes], records: Iterable[bytes], orders: Iterable[Order]) -> None:
-        """Enqueue scheduled tasks that have a priority, a group, a limit key or a batch to wait for.
+        """Add scheduled tasks to the queue of their group, limit key or awaited batch.
 
         A task that has only a priority goes directly into the due-time index. Expiry times are indexed too.
         Tasks with none of these properties are skipped.
@@ -817,7 +825,7 @@ class LaneTable:
                 self._touched[lane] = None
 
     def _dequeue(self, task_key: bytes, order: Order, at_us: int, by_clock: bool, expire_at_us: int) -> None:
-        """Remove a task from the queue and the indexes to which `wait` added it."""
+        """Remove a waiting task from its queue and from the due-time index."""
         ns_prefix, suffix, priority, name = (
             task_key[:-SUFFIX_BYTES],
             task_key[-SUFFIX_BYTES:],
@@ -844,9 +852,7 @@ class LaneTable:
             )
 
     def _dequeue_previous(self, task_key: bytes, record: Record, order: Order) -> None:
-        """Remove a changed task from its queue and indexes, using the due time that it had before the
-        change.
-        """
+        """Remove a changed task's outdated entries from its queue and from the due-time index."""
         self._dequeue(
             task_key, order, record.was_at_us, record.was_flags & FLAG_BY_CLOCK != 0, record.expire_at_us
         )
@@ -884,7 +890,7 @@ class LaneTable:
             self.ended(task_key, order)
 
     def start(self, task_key: bytes, record: bytes, order: Order) -> bool:
-        """Start a due task if its group order and all limits allow it, and return True if they do.
+        """Count a due task as running if its group and all limits allow it to start. Return True if they do.
 
         When leasing several tasks, the caller must update the namespace's leased count after each one.
         """
@@ -913,7 +919,7 @@ class LaneTable:
         return True
 
     def _start_group(self, ns_prefix: bytes, suffix: bytes, name: bytes) -> bool:
-        """Start a task if it is first in its group and no task of the group is running. Return True if so.
+        """Count a task as running if it is next in its group and the group is idle. Return True if so.
 
         This also updates the due-time index, so the group needs no later `reindex`.
         """
@@ -958,10 +964,9 @@ class LaneTable:
         """Unblock a task that waits for a batch, and return how many of the batch's tasks ended in each
         state.
 
-        Return None, and leave the task blocked, if the batch still has unfinished tasks or if the namespace's
-        limits allow no task to start. The second condition ensures that an unblocked task without a group or
-        limit key is leased by the same command. Otherwise, the task would remain in the due-time index, where
-        the dispatcher would not notice it.
+        If the batch still has unfinished tasks, leave the task blocked and return None. Do the same if the
+        namespace's limits allow no task to start, because the dispatcher could miss a task that is unblocked
+        without being leased.
         """
         ns_prefix = task_key[:-SUFFIX_BYTES]
         lane, namespace_lane = self._touch(ns_prefix, callback.lane), self._touch(ns_prefix, b"")
@@ -1021,7 +1026,7 @@ class LaneTable:
         return is_complete
 
     def refresh(self, key: bytes) -> None:
-        """Have `reindex` re-evaluate a group, limit key or batch whose limits or state may be outdated.
+        """Mark a group, limit key or batch for `reindex`, because its limits or state may be outdated.
 
         ``key`` is the namespace's key prefix followed by the encoded name of the group, limit key or batch.
         """
@@ -1031,8 +1036,8 @@ class LaneTable:
     def reindex(self) -> None:
         """Update the due-time index for the groups, limit keys and batches that a command has changed.
 
-        Afterward, the first task of each of their queues is in the index if the concurrency limit allows it
-        to start. Call this method after each command.
+        The first task of each queue is indexed only if the concurrency limit allows it to start. Call this
+        method after each command.
         """
         wanted: list[tuple[Lane, _Queue, _Item, Limits]] = []
         for lane in self._touched:
@@ -1059,7 +1064,10 @@ class LaneTable:
             self._index_head(*arguments)
 
     def take_insertions(self) -> dict[bytes, bytes]:
-        """Return the positions at which index entries were inserted since the last call. See `insertions`."""
+        """Return a lower bound on the position of the new entries in each section of the due-time index.
+
+        An entry is new if it was inserted since the previous call.
+        """
         insertions, self.insertions = self.insertions, {}
         return insertions
 

@@ -54,7 +54,9 @@ MAX_RANGE_LIMIT: Final = 1_000
 MAX_RETIRED: Final = 1_000
 """The maximum number of task keys in one `Retire` command."""
 _MAX_COPIED_BYTES: Final = 4 << 20
-"""The maximum number of bytes that one bulk redrive command copies to preserve tasks for archiving.
+"""The maximum number of bytes that one bulk redrive command may copy.
+
+A redrive copies each task that has not been archived yet.
 
 The value affects the replicated state, so it must be the same on all replicas.
 """
@@ -69,11 +71,11 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _PLAIN_END: Final = pb.AttemptEnd()
 _EMPTY_CHANGE: Final = pb.ChangeTask()
 OVER_QUOTA_RESULT: Final = b"\xff"
-"""The byte that starts a result if a task change exceeded a quota. The error details follow as JSON."""
+"""The first byte of a command result that reports an exceeded quota. The details follow as JSON."""
 _RANGE_OVER_QUOTA: Final = OVER_QUOTA_RESULT * 4
 """The bytes that start a result if a bulk change exceeded a quota.
 
-A successful result starts with the number of changed tasks, which never has this value.
+A successful result starts with a task count instead, and no count is encoded as these bytes.
 """
 _RETIRED = struct.Struct("<II")
 
@@ -179,7 +181,7 @@ CHANGE_OF_RANGE: Final[Mapping[RangeKind, ChangeKind]] = {
     RangeKind.RUN_NOW: ChangeKind.RUN_NOW,
     RangeKind.REDRIVE: ChangeKind.REDRIVE,
 }
-"""The single-task change that each kind of bulk change applies to the selected tasks."""
+"""A mapping from each kind of bulk change to the equivalent change of a single task."""
 
 
 class ChangeProblem(IntEnum):
@@ -248,7 +250,7 @@ class ChangeResult:
 
 @dataclass(slots=True, frozen=True)
 class RangeChangeResult:
-    """The result of one command of a bulk change, which processes a limited number of tasks.
+    """The result of one step of a bulk change. Each step processes a limited number of tasks.
 
     To continue, pass ``next_key`` as `RangeChange.from_key`. It is None when the whole range has been
     processed.
@@ -484,7 +486,10 @@ def _report_progress(record: Record, progress: bytes, lease_until_us: int) -> No
 def _settle_revoked(
     table: TaskTable, token: int, kind: SettleKind, end: pb.AttemptEnd | None, stamp_us: int
 ) -> None:
-    """Remove a revoked lease if it has expired, or if its consumer reports that the task has stopped."""
+    """Handle an ack, nack or expiry for a lease that was revoked while its task was running.
+
+    The lease is removed if it has expired, or if the consumer reports that the task has stopped.
+    """
     if kind in (SettleKind.LEASE_EXPIRED, SettleKind.LEASE_EXPIRED_DEAD):
         has_ended = table.revoked.leases[token].until_us <= stamp_us
     else:
@@ -614,7 +619,7 @@ def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *,
 
 
 def _makes_counted_copy(table: TaskTable, task_key: bytes, record: Record, kind: ChangeKind) -> bool:
-    """Return True if the change will save a copy of the task for archiving that counts toward quotas."""
+    """Return True if the change will copy the task for archiving, and that copy counts toward quotas."""
     return (
         kind is ChangeKind.REDRIVE
         and table.archives.counts_copies
@@ -623,7 +628,7 @@ def _makes_counted_copy(table: TaskTable, task_key: bytes, record: Record, kind:
 
 
 def _check_copy(table: TaskTable, task_key: bytes, record: Record) -> QuotaExceeded | None:
-    """Return the quota error that an additional copy of the task would cause, or None if it fits."""
+    """Return the quota error that copying the task would cause, or None if the quotas allow the copy."""
     return find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 1, record.size_bytes)
 
 

@@ -5,8 +5,8 @@ crash, the state therefore corresponds exactly to a prefix of the log.
 
 A batch cannot be read until it is written, so the data that commands look up is also held in memory until
 then (`NamespaceTable`, `RequestTable`, `TaskTable`). The result of an entry never depends on how the entries
-were divided into batches. Newly created tasks are the exception and are not held in memory. Instead, a batch
-that contains them is written before any entry that looks up tasks is applied.
+were divided into batches. Newly created tasks are not held in memory. Instead, their batch is written early
+if a later entry needs to look up tasks.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ _CREATED = ItemOutcome.CREATED
 _OVER_QUOTA = frozenset({ItemOutcome.OVER_QUOTA})
 _COMMANDS = int(EntryKind.COMMANDS)
 _LOOKUP_COMMANDS = frozenset({"lease", "settle", "change_task", "change_tasks", "retire", "set_quota"})
-"""The kinds of commands that read existing tasks, which must therefore be visible before they run.
+"""The kinds of commands that read existing tasks. Newly created tasks must be written before these run.
 
 A command that creates tasks with unique keys also reads existing tasks.
 """
@@ -122,14 +122,14 @@ _MAX_DELETED_KEYS = 1_000
 The same maximum applies separately to limit keys.
 """
 _MAX_UNWRITTEN_BYTES = 16 << 20
-"""The size of unwritten task changes, in bytes, at which they are written before the next log entry."""
+"""The size of the buffered task changes that triggers an early write to the store, in bytes."""
 
 
 class ChangeObserver(Protocol):
     """An observer that is notified of task changes before readers can see them."""
 
     def changing(self, task_keys: Collection[bytes]) -> AbstractContextManager[None]:
-        """Return a context manager that is entered while the tasks with these keys are written.
+        """Return a context manager that wraps the write of the tasks with these keys.
 
         It exits when the write has completed or failed.
         """
@@ -191,7 +191,7 @@ class TaskMachine:
         self.clock = NEVER_SET
         """The history of offsets that converts monotonic cluster time to wall-clock time."""
         self.created_shards: tuple[CreatedShard, ...] = ()
-        """The other shards that were created by commands in this shard's log."""
+        """The child shards that were created by commands in this shard's log."""
         self.snapshot_at_s = 0.0
         """The Unix time of the last checkpoint taken or installed, or 0 if there was none since startup."""
 
@@ -267,7 +267,7 @@ class TaskMachine:
     def prepare_bootstrap(self, node: NodeId, index: Index) -> None:
         """Prepare this state to be the initial state of a new cluster whose log starts after ``index``.
 
-        ``node`` becomes the only initial member of every shard that the task shard has created.
+        The replica ``node`` becomes the only initial member of each child shard.
         """
         batch = Batch()
         batch.put(APPLIED_KEY, POSITION.pack(index, self.applied_term, self.clock_us))
@@ -415,9 +415,12 @@ class _ApplyBatch:
         self._schedules.begin(self._batch)
         self._lanes.begin(self._batch)
         self._has_unreadable_tasks = False
-        """True if the batch contains new tasks that cannot be looked up until it is written."""
+        """True if the write batch contains new tasks. They cannot be looked up until the batch is written."""
         self._looked_up = False
-        """True if the current entry looks up tasks, so the tasks that it creates must be held in memory."""
+        """True if the current log entry looks up tasks.
+
+        Any tasks that it creates must then be cached in memory.
+        """
 
     def entry(self, entry: Entry) -> list[bytes]:
         """Apply one log entry, and return the result of each of its commands."""
@@ -602,10 +605,9 @@ class _ApplyBatch:
         self._requests.remember(self._batch, key, self._clock_us, command.fingerprint, result)
 
     def _expire_requests(self, command: pb.Command) -> None:
-        """Delete a batch of expired request IDs and unique keys.
+        """Delete some expired request IDs and unique keys.
 
-        The batch grows with the size of ``command``, so that deletion keeps up with the rate at which IDs are
-        added.
+        A larger ``command`` deletes more of them, so that cleanup keeps up with new requests.
         """
         create = command.create_tasks
         if self._has_expired and self._cluster_version >= 4:
@@ -650,7 +652,7 @@ class _ApplyBatch:
             return settings_result(problem)
 
     def _delete_namespace(self, ns_prefix: bytes) -> bytes:
-        """Delete a namespace, or as much of its data as one command may delete.
+        """Delete a namespace. A namespace with much data may need several commands.
 
         Return the byte 1 if the namespace is gone, 2 if it still has schedules, or 0 if it still has tasks,
         unique keys or limit keys.
@@ -742,7 +744,7 @@ class _ApplyBatch:
     def _list_outcomes(
         self, command: pb.Command, result: bytes, superseded_id: str
     ) -> Iterator[pb.ScheduleHistory.Outcome]:
-        """Yield the schedule history entries for a command that has just created a schedule's tasks.
+        """Yield the entries to add to a schedule's run history after its tasks have been created.
 
         Each entry records that a run was created, skipped, missed or superseded. The oldest entry is first.
         """
@@ -958,7 +960,7 @@ class _ApplyBatch:
 
 
 def _delay_base_us(command: pb.Command) -> int:
-    """Return the wall-clock time from which the delays of a create command were measured."""
+    """Return the wall-clock time from which a CreateTasks command measures its tasks' delays."""
     return command.create_tasks.clock_us or command.stamp_us
 
 

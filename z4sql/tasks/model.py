@@ -68,7 +68,7 @@ class NewTask:
     group: str = ""
     """The task's group. Tasks of one group run one at a time, in order of delivery time."""
     limit_key: str = ""
-    """The name under which tasks share a concurrency limit and a rate limit."""
+    """The task's limit key. Tasks with the same limit key share a concurrency limit and a rate limit."""
     unique_key: str = ""
     """A name that only one task of the namespace can hold at a time (`z4sql.tasks.unique_keys`)."""
     unique_for_ms: int = 0
@@ -218,7 +218,7 @@ def validate_extras(task: NewTask) -> dict[int, bytes]:
 
 
 def validate_name(field_name: str, name: str) -> bytes:
-    """Validate the name of a group or a batch, a limit key or a unique key, and return it as UTF-8.
+    """Validate a group name, batch name, limit key or unique key, and return it as UTF-8.
 
     Raises:
         InvalidTask: If the name is empty, too long, not valid Unicode, or contains control characters.
@@ -326,7 +326,7 @@ class Task:
     request_id: str
     expire_at_us: int | None
     lease_token: int
-    """The token of the current lease, or of the acknowledged lease if the task is done. Otherwise 0."""
+    """The token of the task's current lease, or 0 if it has none. A done task keeps its last token."""
     events: tuple[TaskEvent, ...]
     """The task's most recent events, oldest first. The first event is always its creation."""
     task_key: bytes
@@ -343,7 +343,7 @@ class Task:
     """The progress that a worker reported most recently."""
     traceback: str = ""
     blocked_by: str = ""
-    """The reason why the task cannot start even if it is due. It is not set for tasks in a listing."""
+    """The reason why the task cannot start, such as a concurrency limit. Task listings omit this field."""
     batch: str = ""
     after_batch: str = ""
     batch_result: BatchResult | None = None

@@ -55,7 +55,7 @@ class NamespaceSettings:
     attempt_timeout_ms: int = 0
     """The time after which an attempt fails, or 0 if there is no timeout."""
     max_snoozes: int = 1_000
-    """How many times a task may be snoozed or released. Each further time counts as a failed attempt."""
+    """How many times a task may be snoozed or released. After that, doing so counts as a failed attempt."""
 
     @property
     def effective_dead_retention_seconds(self) -> int:
@@ -85,7 +85,7 @@ _NO_LIMIT: Final[Mapping[str, int]] = {
     "burst": 0,
     "burst_per_key": 0,
 }
-"""For each limit, the special value that removes the limit when it is used in a `SettingsChange`."""
+"""The special value that removes each kind of limit in a `SettingsChange`."""
 VERSION_4_DEFAULTS: Final[Mapping[str, object]] = {
     name: getattr(NamespaceSettings(), name) for name in ("attempt_timeout_ms", "max_snoozes")
 }
@@ -184,7 +184,7 @@ def merge_settings(
 ) -> NamespaceSettings:
     """Return the result of applying ``change`` to ``settings`` at the wall-clock time ``now_us``.
 
-    Pausing without an end time retains an existing end time in the future, and clears one that has passed.
+    If the change pauses delivery without an end time, any earlier end time is kept unless it has passed.
 
     Raises:
         InvalidTask: If the minimum backoff would exceed the maximum backoff.
@@ -311,8 +311,8 @@ class NamespaceTable:
         self._store: Store
         self._known: set[bytes] = set()
         self._pattern_sizes: set[int] = set()
-        """The lengths of all known wildcard patterns, used to quickly find those that match a new
-        namespace.
+        """The lengths of all known wildcard patterns. They speed up the search for a new namespace's
+        pattern.
         """
         self.limited: dict[bytes, NamespaceSettings] = {}
         """Settings of the namespaces that have limits."""
@@ -337,7 +337,11 @@ class NamespaceTable:
             self._put(batch, name, self._new(name, stamp_us))
 
     def _new(self, name: bytes, stamp_us: int) -> NamespaceSettings:
-        """Return a new namespace's settings: those of the longest matching pattern, or the defaults."""
+        """Return the initial settings of a new namespace.
+
+        The settings are copied from the longest matching wildcard pattern. If none matches, the defaults
+        apply.
+        """
         settings = None
         for size in sorted(self._pattern_sizes, reverse=True) if self.applies_patterns else ():
             pattern = b"%c%b*" % (size, name[1:size])

@@ -62,8 +62,8 @@ class Quota:
     def is_measured(self, task_key: bytes) -> bool:
         """Return True if this task's size is already counted in ``used_bytes``.
 
-        That is not the case for a task that is older than the quota until the quota's initial scan reaches
-        it.
+        A new quota scans the existing tasks to add up their sizes. An existing task is counted only after the
+        scan has reached it.
         """
         return (
             not self.cursor
@@ -72,9 +72,7 @@ class Quota:
         )
 
     def unmeasured_ranges(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the key ranges of the existing tasks whose sizes a new quota has yet to add to
-        ``used_bytes``.
-        """
+        """Yield the key ranges that a new quota must still scan to add up the sizes of existing tasks."""
         # Keys start with the length of the namespace, so a pattern has one range for each length.
         prefix = self.name.removesuffix(_ANY)
         longest = MAX_NAMESPACE_BYTES if self.name.endswith(_ANY) else len(prefix)
@@ -176,7 +174,7 @@ class QuotaTable:
             self._changed.add(quota.name)
 
     def count_copies(self, ns_prefix: bytes, tasks: int, size_bytes: int) -> None:
-        """Add the task copies that are kept for archiving to the usage of a namespace's quotas.
+        """Update a namespace's quota usage for task copies that await archiving.
 
         Negative values subtract. Unlike `count`, this always updates the size, because a new quota's initial
         scan does not visit copies.

@@ -71,9 +71,9 @@ MAX_EXAMINED = 10_000
 PAGE_BYTES = 2 << 20
 """The size limit of one page of a task listing, in bytes. A page may exceed it by one task."""
 _ELEMENT_BYTES = 128
-"""The extra bytes that each metadata pair and event counts toward a page's size limit.
+"""The overhead added for each metadata pair and event when a page of tasks is sized, in bytes.
 
-This accounts for the CPU time needed to convert them.
+The overhead accounts for the CPU time needed to decode these items.
 """
 
 _MAX_TIMESTAMP_US = (1 << 63) - 1
@@ -95,14 +95,14 @@ def task_bounds(namespace: str, from_us: int, to_us: int) -> tuple[bytes, bytes]
 
 
 class FinishedTask(NamedTuple):
-    """A finished task, with its ``position`` in the order in which tasks finished."""
+    """A finished task. Its ``position`` is a sort key that orders tasks by finish time."""
 
     position: bytes
     task: Task
 
 
 class TaskReader:
-    """A reader for the task store. Each call sees the state that is applied at that moment."""
+    """A reader for the task store. Each call sees the most recently applied state."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -281,7 +281,7 @@ class TaskReader:
         return {key[2:].decode(): decoded_counts(value) for key, value in counters}
 
     def due_since_us(self, namespace: str, now_us: int) -> int | None:
-        """Return the time at which the oldest task awaiting delivery became due, or None if none is due.
+        """Return the due time of the oldest task that awaits delivery, or None if no task is due.
 
         ``now_us`` and the result are wall-clock times.
         """
@@ -386,7 +386,7 @@ class TaskReader:
         return any(lane.name for lane in first)
 
     def lane_of(self, task: Task) -> Lane | None:
-        """Return the state of the group, limit key or batch that determines when a task may start.
+        """Return the state of the group, limit key or batch that controls when a task may start.
 
         Return None if the task depends on none of these.
         """

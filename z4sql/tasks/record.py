@@ -43,7 +43,7 @@ FLAG_MOVED: Final = 2
 FLAG_BY_CLOCK: Final = 4
 """The flag for a task whose next_attempt_at is a wall-clock time.
 
-Without this flag, next_attempt_at is in monotonic cluster time, like all header timestamps except expire_at.
+Without this flag, next_attempt_at is in monotonic cluster time.
 """
 FLAG_EXTRAS: Final = 8
 """The flag for a record that contains optional fields (see `Extra`)."""
@@ -69,7 +69,7 @@ _MAX_ATTEMPTS: Final = (1 << 32) - 1
 
 ORIGIN_BYTES: Final = 8
 EXTRA: Final = struct.Struct("<BH")
-"""The kind and the length that precede the value of each optional field."""
+"""The binary layout of the header of an optional record field: its kind and its length."""
 EXTRAS_LENGTH_BYTES: Final = 2
 
 U8 = Annotated[int, c_uint8]
@@ -98,9 +98,9 @@ class Extra(IntEnum):
     GROUP = 2
     """The name of the task's group, whose tasks run one at a time."""
     LIMIT_KEY = 3
-    """The name under which the task shares concurrency and rate limits."""
+    """The task's limit key. Tasks with the same limit key share concurrency and rate limits."""
     UNIQUE_KEY = 4
-    """The name that only one task can hold at a time (`z4sql.tasks.unique_keys`)."""
+    """The task's unique key. Only one task of a namespace can hold a given key at a time."""
     RESULT = 5
     """The result that the worker reported when it acknowledged the task."""
     PROGRESS = 15
@@ -178,7 +178,7 @@ class Header(LittleEndianStructure):
     request_id_length: U16
     events_length: U16
     lease_token: U64
-    """The token of the current lease, or of the acknowledged lease if the task is done. Otherwise 0."""
+    """The token of the task's current lease, or 0 if it has none. A done task keeps its last token."""
     expire_at_us: Timestamp
 
 
@@ -199,21 +199,22 @@ def _header_slice(first: str, last: str) -> slice:
 STATE_AT: Final = _header_slice("state", "state").start
 FLAGS_AT: Final = _header_slice("flags", "flags").start
 REQUEST_FIELDS_OFFSET: Final = _header_slice("metadata_length", "metadata_length").start
-"""The offset after which a new record contains only data from the request, and no creation time.
+"""The offset at which the client-supplied part of a new record begins.
 
-The bytes from this offset onward are hashed to recognize retried requests.
+This part does not depend on the creation time, so it is hashed to recognize retried requests.
 """
 DUE_VALUE: Final = _header_slice("lease_token", "expire_at_us")
 """The byte range of a record's lease token and expiry time, which the due-time index also stores."""
 EXPIRES_AT: Final = DUE_VALUE.stop - 1
 NEVER: Final = 0x80
-"""The last byte of an encoded expire_at that is `NONE`. It allows a fast check for tasks with no expiry."""
+"""The last byte of an encoded expire_at if the task never expires. Testing this byte avoids decoding."""
 _NEITHER: Final = struct.pack("<Qq", 0, NONE)
 _TOKEN: Final = struct.Struct("<Q")
 _LENGTHS: Final = struct.Struct("<I4xHHH")
-"""The binary layout of the header fields that give the metadata, owner, error and request ID lengths.
+"""The binary layout of four length fields in a record's header.
 
-Their sum locates a record's optional fields.
+They hold the lengths of the metadata, the lease owner, the last error and the request ID. Their sum is used
+to locate the record's optional fields.
 """
 _NEXT_ATTEMPT_AT: Final = _header_slice("next_attempt_at_us", "next_attempt_at_us").start
 _TIMES: Final = struct.Struct(f"<q{DUE_VALUE.stop - _NEXT_ATTEMPT_AT - 16}xq")
@@ -383,8 +384,8 @@ class Record(Header):
 Order = bytes
 """The encoded properties that determine a task's place in the delivery order.
 
-The first byte is the priority, from 0 to 9. The encoded name of the task's group, limit key or awaited batch
-follows, if the task has one. The value is empty for a task with priority 0 and no such name.
+The first byte is the priority, from 0 to 9. It is followed by the encoded name of the task's group, limit key
+or awaited batch, if any. The value is empty for a task with priority 0 and no such name.
 """
 _LANES: Final = (Extra.GROUP.value, Extra.LIMIT_KEY.value)
 """The optional fields that name a task's group or limit key."""
@@ -523,9 +524,9 @@ _UNATTEMPTED: Final = bytes(
     )
 )
 _CREATED: Final = struct.Struct("<H4xqq")
-"""The layout for writing the flags, created_at and next_attempt_at of a new record."""
+"""The binary layout for writing the flags, the creation time and the due time of a new record."""
 _REQUEST_FIELDS: Final = struct.Struct("<II4xH10xq")
-"""The layout for writing the metadata, payload and request ID lengths and expire_at of a new record."""
+"""The binary layout for writing a new record's expiry time and the lengths of its client-supplied fields."""
 
 
 # Every delivered task passes through the next two functions, so they work directly on bytes. Decoding,
@@ -564,11 +565,13 @@ def apply_lease(
 
 
 def apply_ack(record: bytes, token: int, stamp_us: int) -> tuple[bytes, int] | None:
-    """Apply an acknowledgment that has no message or result to an encoded record.
+    """Mark a leased task's encoded record as done.
+
+    This is a fast path for acknowledgments that carry no additional data, such as a result.
 
     Returns:
-        The record in the done state and the former lease deadline, or None if the task is not leased with
-        ``token``.
+        A tuple of the updated record and the deadline of the lease that just ended. The result is None if the
+        task is not leased with ``token``.
     """
     header = read_header(record)
     if header.state != _LEASED or header.lease_token != token:
@@ -615,7 +618,7 @@ def due_value(record: bytes) -> bytes:
 
 
 def token_of(record: bytes) -> int:
-    """Return the token of a record's current or acknowledged lease, or 0 if it has neither."""
+    """Return the lease token in an encoded record, or 0 if it has none. A done task keeps its last token."""
     return _TOKEN.unpack_from(record, DUE_VALUE.start)[0]  # type: ignore[no-any-return]  # struct is untyped
 
 

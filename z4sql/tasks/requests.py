@@ -32,7 +32,7 @@ class KnownRequest(NamedTuple):
 
 
 def command_key(request_id: str, scope: bytes = b"") -> bytes:
-    """Return the storage key for a request ID that applies to a whole command.
+    """Return the storage key for the request ID of a whole command, as opposed to that of one task.
 
     The key consists of `REQUEST`, a zero byte, the optional scope and the ID. In a `task_request_key`, the
     second byte is the length of a namespace name and is never zero, so the two kinds of keys cannot collide.
@@ -129,8 +129,8 @@ class RequestTable:
     def expire(self, batch: Batch, clock_us: int, max_count: int) -> None:
         """Delete up to ``max_count`` request IDs that have expired by ``clock_us``.
 
-        Each call resumes after the last key that the previous call deleted. The result is therefore the same
-        whether or not earlier deletions have been written to the store.
+        Each call resumes where the previous call stopped, so it does not revisit deletions that are still
+        unwritten.
         """
         end_us = clock_us - WINDOW_US
         end = EXPIRY + time_bytes(max(end_us, 0)) + b"\xff"

@@ -55,7 +55,10 @@ CATCH_UPS: Final = ("last", "none", "all")
 SKIP_CAUSES: Final = ("running", "waiting", "missed", "superseded")
 """The reasons why a scheduled run can be skipped. Each names a counter in `pb.ScheduleHistory`."""
 CATCH_UP_WITHIN_MS: Final = 7 * 86_400_000
-"""The default age limit for the missed runs that a schedule with catch_up="all" makes up, in milliseconds."""
+"""The default maximum age of a missed run that is still executed, in milliseconds.
+
+It applies to schedules with ``catch_up="all"``.
+"""
 ON_TIME_US: Final = 60_000_000
 """How late a scheduled run can be without counting as missed, in microseconds.
 
@@ -69,7 +72,9 @@ A larger change is treated as the correction of a wrong clock, as in Debian's cr
 MAX_TASKS_PER_COMMAND: Final = 100
 """The maximum number of tasks that one command creates for a schedule."""
 MAX_BACKLOG_COMMAND_BYTES: Final = 512 << 10
-"""The maximum total size of the payloads and metadata in one command that creates a schedule's tasks.
+"""The maximum size of the tasks that one command creates for a schedule, in bytes.
+
+Only payloads and metadata count.
 
 A single task may exceed this limit.
 """
@@ -118,7 +123,7 @@ class Schedule:
     next_us: int | None
     """The time of the schedule's next run, or None if the schedule is paused or has ended."""
     last_us: int | None
-    """The time of the schedule's last run, even if that run was skipped because a task was unfinished."""
+    """The time of the schedule's last run, even if that run was skipped."""
     count: int
     """The number of tasks that the schedule has created."""
     history: pb.ScheduleHistory = field(default_factory=pb.ScheduleHistory)
@@ -225,7 +230,7 @@ class ScheduleTable:
         self._put(key, previous, _STATE.pack(next_us, last_us, count) + command.plan)
 
     def is_next(self, occurrence: pb.Occurrence) -> bool:
-        """Return True if ``occurrence`` is due at its schedule's stored next run time, and so is not
+        """Return True if ``occurrence`` still matches its schedule's next run time. Otherwise, it is
         stale.
         """
         value = self._read(schedule_key(occurrence.namespace, occurrence.name))
@@ -394,8 +399,8 @@ class Calendar:
 class _Cron(CronSim):
     """A cron iterator that skips months without a matching day.
 
-    cronsim tests every day for up to 50 years. The matching days of a month depend only on its length and its
-    first weekday, so this class tests the days of at most 28 such months before it finds a match.
+    The cronsim library tests each day for up to 50 years, which is slow. Months with the same length and
+    first weekday have the same matching days, so this class tests each of those 28 combinations at most once.
     """
 
     def __init__(self, expression: str, start: datetime) -> None:
@@ -545,9 +550,7 @@ def validate_plan(given: pb.Schedule, previous: pb.Schedule | None, now_us: int)
 
 
 class DueOccurrences(NamedTuple):
-    """The due run times for which a schedule must create tasks, and the schedule's next run time after
-    them.
-    """
+    """The runs of a schedule that are now due, and the time of the run that follows them."""
 
     times: Sequence[int]
     next_us: int | None
@@ -559,7 +562,7 @@ def find_due_occurrences(
     """Return up to ``max_tasks`` due run times of a schedule, and the next run time after them.
 
     The schedule's catch_up setting determines which missed runs are included. If the schedule is not due, the
-    result has no due times, and the next run time is corrected if the clock has been set back.
+    result has no due times. The next run time may still change if the clock has been set back.
     """
     due_us, plan = schedule.next_us, schedule.plan
     if due_us is None:

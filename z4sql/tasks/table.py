@@ -54,7 +54,7 @@ from z4sql.tasks.unique_keys import UniqueKeys
 _VALUE: Final = struct.Struct(f"<{len(State)}Q")
 _END: Final = bytes([COUNTER[0] + 1])
 MAX_MEASURED_TASKS: Final = 2_000
-"""The number of existing tasks whose sizes one SetQuota command adds to a new quota's usage.
+"""The maximum number of existing tasks that one SetQuota command scans to compute a new quota's usage.
 
 The value affects the replicated state, so it must be the same on all replicas.
 """
@@ -146,9 +146,9 @@ def index_of(state: int, flags: int) -> bytes:
 class RevokedLeases:
     """The leases of tasks that were canceled, deleted or timed out while they were running.
 
-    A worker may still be running such a task. The lease therefore continues to count against the concurrency
-    limits of the task's group, limit key and namespace until the consumer acks or nacks it, or until it
-    expires. The task's own record no longer refers to the lease.
+    A worker may still be running such a task. The lease therefore still counts against concurrency limits. It
+    ends when the consumer acks or nacks the task, or when it expires. The task's own record no longer refers
+    to the lease.
     """
 
     def __init__(self, lanes: LaneTable) -> None:
@@ -203,7 +203,7 @@ class RevokedLeases:
         self._lanes.ended(lease.task_key, lease.order)
 
     def take_new(self) -> set[int]:
-        """Return the tokens of the leases that were revoked since the last call and have not ended."""
+        """Return the tokens of the leases that were revoked since the last call. Ended leases are omitted."""
         new, self._new = self._new, set()
         return new
 
@@ -549,7 +549,7 @@ def get_id_key(task_key: bytes, record: Record) -> bytes:
 
 
 def _is_indexed_directly(record: Record, state: int) -> bool:
-    """Return True if `TaskTable` maintains the task's index entry while the task is in ``state``.
+    """Return True if `TaskTable`, rather than `LaneTable`, indexes this task while it is in ``state``.
 
     `LaneTable` maintains the entries of scheduled tasks with a priority, group, limit key or awaited batch.
     """
@@ -557,5 +557,5 @@ def _is_indexed_directly(record: Record, state: int) -> bool:
 
 
 def _previous_index_key(task_key: bytes, record: Record) -> bytes:
-    """Return the index key that the task had when its record was decoded."""
+    """Return the index key that the task had before its record was modified."""
     return index_key(index_of(record.was_state, record.was_flags), task_key, record.was_at_us)

@@ -1,4 +1,4 @@
-"""Unique keys, each of which only one task of a namespace can hold at a time.
+"""Manages unique keys, which prevent duplicate tasks. Only one task of a namespace can hold a key at a time.
 
 A task holds its key until it has finished and the requested period has ended. A canceled, expired or removed
 task releases its key immediately, because its work was not done. The holder's state is checked only when
@@ -23,7 +23,8 @@ from z4sql.tasks.requests import WINDOW_US, RequestTable
 _VALUE: Final = struct.Struct(f"<q{SUFFIX_BYTES}s")
 """The binary layout of a unique key's value: a timestamp and the ID of the task that holds the key.
 
-The timestamp is the end of the key's reservation minus `WINDOW_US`, so that it expires like a request ID.
+Unique keys share the cleanup code of request IDs, which deletes an entry `WINDOW_US` after its timestamp. The
+timestamp is therefore set to `WINDOW_US` before the key's reservation ends.
 """
 _UNFINISHED: Final = frozenset({State.SCHEDULED.value, State.LEASED.value})
 _HELD_FOR_PERIOD: Final = frozenset({State.DONE.value, State.DEAD.value})
@@ -66,7 +67,7 @@ class KeyHolder(NamedTuple):
 
 
 def decode_holder(ns_prefix: bytes, value: bytes | None) -> bytes | None:
-    """Decode a unique key's stored value into the storage key that corresponds to its task's ID.
+    """Decode a unique key's stored value, and return the original storage key of the task that holds it.
 
     Return None if ``value`` is None.
     """
@@ -87,8 +88,7 @@ class UniqueKeys:
     def begin(self, batch: Batch, find: Callable[[bytes], bytes | None]) -> None:
         """Use ``batch`` for all further writes.
 
-        ``find`` is a function that returns a task's record, given the storage key that corresponds to the
-        task's ID.
+        The function ``find`` looks up a task's record by the task's original storage key.
         """
         self._batch, self._find = batch, find
 

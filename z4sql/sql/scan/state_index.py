@@ -1,12 +1,12 @@
 """An in-memory index of the tasks that are leased, waiting for a retry or finished.
 
-The views over all namespaces find their rows in this index. It belongs to the SQL process and is notified of
-every change applied there. Tasks that were already in the store are loaded once, in chunks, normally while no
-query is running.
+The SQL views that cover all namespaces find their rows in this index. The SQL process updates the index
+whenever it applies a change. Tasks that were already in the store are loaded once, in chunks, normally while
+no query is running.
 
 Tasks that are waiting for their first attempt are not indexed, because the store already orders them by due
-time. For most namespaces, the index remembers a time range without such tasks, so that a search can skip
-them.
+time. Instead, for most namespaces, the index records one time range in which no such task is due. A search
+can skip that time range.
 """
 
 from __future__ import annotations

@@ -1,41 +1,43 @@
 """Defines the keys of the task store and the format of task IDs.
 
-A key consists of one byte for its kind, a length-prefixed name, and big-endian numbers.
+The first byte of a key identifies its kind. It is followed by a length-prefixed name and big-endian numbers.
+Each row below shows the first byte, the purpose, and the layout as ``key fields -> value``.
 
 =====  ==========================================================================
-``t``  task:       namespace | deliver_at | sequence -> record (`z4sql.tasks.record`)
-``p``  payload:    namespace | the ID's deliver_at | sequence -> payload, unless it is stored in the record
-``d``  due:        namespace | due at | deliver_at | sequence -> lease and expiry (unfinished tasks)
-``a``  at a time:  like ``d``, for tasks scheduled in wall-clock time (`z4sql.tasks.clock_steps`)
-``f``  finish:     namespace | finished_at | deliver_at | sequence -> empty (finished tasks)
-``v``  moved:      namespace | the ID's deliver_at | sequence -> the task's current deliver_at (8 bytes)
-``l``  lane:       namespace | lane -> counters, limits and queue heads (`z4sql.tasks.lanes`)
-``w``  waiting:    namespace | lane | queue | time | deliver_at | sequence -> level and next attempt
-``n``  namespace:  namespace -> settings
-``c``  counter:    namespace -> number of tasks in each state
-``r``  request:    scope | request ID -> original result
-``u``  unique:     namespace | unique key -> the task that holds it (`z4sql.tasks.unique_keys`)
-``s``  schedule:   namespace | name -> next time and plan (`z4sql.tasks.schedules`)
-``o``  occurrence: next time | namespace | name -> empty (schedules)
-``y``  history:    namespace | name -> skip counts and recent outcomes (schedules)
-``h``  archive:    namespace -> progress of its archive (`z4sql.tasks.archives`)
-``q``  quota:      namespace or pattern, without its length -> limits and usage (`z4sql.tasks.quotas`)
-``k``  kept:       like ``f`` -> finished record of a task that was redriven before it was archived
-``j``  kept payload: like ``k`` -> payload of that task, unless it is stored in the record
-``z``  revoked:    lease token -> lease whose handler may still be running (`z4sql.tasks.table.RevokedLeases`)
-``x``  expiry:     stamp | request key or unique key -> empty
-``m``  meta:       name -> applied index, leader clock, members
-0xff   columns:    number -> decoded columns (SQL process only; not part of the state or its hash)
+``t``  Tasks: namespace | deliver_at | sequence -> record (`z4sql.tasks.record`)
+``p``  Large payloads: namespace | original deliver_at | sequence -> payload
+``d``  Unfinished tasks by due time: namespace | due time | deliver_at | sequence -> lease token and expiry
+``a``  Unfinished tasks by wall-clock due time: same layout as ``d``
+``f``  Finished tasks by finish time: namespace | finished_at | deliver_at | sequence -> empty
+``v``  Rescheduled tasks: namespace | original deliver_at | sequence -> current deliver_at (8 bytes)
+``l``  Lanes: namespace | lane -> counters, limits and the first task of each queue
+``w``  Waiting tasks: namespace | lane | queue | time | deliver_at | sequence -> index section and due time
+``n``  Namespaces: namespace -> settings
+``c``  Task counters: namespace -> number of tasks in each state
+``r``  Request IDs: scope | request ID -> original result
+``u``  Unique keys: namespace | unique key -> the task that holds the key (`z4sql.tasks.unique_keys`)
+``s``  Schedules: namespace | name -> next run time and definition (`z4sql.tasks.schedules`)
+``o``  Schedules by next run time: next run time | namespace | name -> empty
+``y``  Schedule histories: namespace | name -> skip counts and recent outcomes
+``h``  Archives: namespace -> archiving progress (`z4sql.tasks.archives`)
+``q``  Quotas: namespace or pattern, without a length byte -> limits and usage (`z4sql.tasks.quotas`)
+``k``  Copies of tasks that were redriven before being archived: same key as ``f`` -> record
+``j``  Large payloads of those copies: same key as ``k`` -> payload
+``z``  Revoked leases: lease token -> lease (`z4sql.tasks.table.RevokedLeases`)
+``x``  Request IDs and unique keys by age: timestamp | ``r`` or ``u`` key -> empty
+``m``  Metadata: name -> applied index, leader clock or member addresses
+0xff   Column cache of the SQL process: number -> decoded columns (not replicated or hashed)
 =====  ==========================================================================
 
-A namespace is encoded as one length byte followed by its UTF-8, so that `h` is not a prefix of `h#x`.
-Arguments named ``ns_prefix`` hold this encoding. Arguments named ``task_key`` hold a task key without the
-kind byte: namespace | deliver_at | sequence.
+A *lane* is a group, a limit key or a batch (`z4sql.tasks.lanes`).
 
-The time in a ``d`` key is the monotonic cluster time of the next attempt, or of the lease deadline if the
-task is leased. Tasks with a priority or a lane are indexed in ``d`` and ``a`` under a *level* of their
-namespace (`level_prefix`). Times are microseconds since the epoch, biased by 2**63 so that they sort
-bytewise.
+A namespace is encoded as one length byte followed by its name in UTF-8. The length byte keeps a scan of
+``mail`` from also matching ``mailbox``. Arguments named ``ns_prefix`` hold this encoding. Arguments named
+``task_key`` hold a ``t`` key without its first byte.
+
+The due time in a ``d`` key is in monotonic cluster time. For a leased task, it is the lease deadline. Tasks
+with a priority or a lane have separate sections in the ``d`` and ``a`` indexes (`level_prefix`). All times
+are microseconds since the epoch, biased by 2**63 so that they sort bytewise.
 
 A task ID is the last 16 bytes of the key under which the task was created (delivery time and sequence),
 written as 26 characters of Crockford's base 32. IDs sort in the same order as these keys.

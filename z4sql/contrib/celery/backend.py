@@ -17,10 +17,11 @@ _QUICK_POLL_S: Final = 0.02
 
 
 class Backend(KeyValueStoreBackend):
-    """The result backend for ``z4://`` URLs.
+    """The Celery result backend for ``z4://`` URLs. It stores task results in z4's key-value store.
 
-    Chords poll for their results. `implements_incr` stays off, because Celery's counter for key-value stores
-    blocks a worker on nested groups.
+    A chord is a group of tasks followed by a callback. With this backend, Celery polls the group's results to
+    decide when to run the callback. The alternative, `implements_incr`, counts finished tasks instead. It is
+    disabled because it blocks a worker when groups are nested.
     """
 
     supports_autoexpire = True

@@ -1,7 +1,8 @@
-"""Delivers messages to transient queues, which carry remote control commands, their replies and events.
+"""Delivers Celery's remote control commands, their replies and monitoring events.
 
-A transient queue exists only in the memory of the connection that declared it. A message for such queues is
-a short-lived key, and each connection watches the keys of the exchanges to which its queues are bound.
+These messages go to transient queues. A transient queue exists only in the memory of one connection. The
+sender writes each message to z4's key-value store as a short-lived key under the name of its exchange. Each
+receiving connection watches those keys.
 """
 
 from __future__ import annotations
@@ -23,13 +24,16 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 _TTL_MS: Final = 10_000
-"""How long a watch may be disconnected without missing a message."""
+"""The lifetime of a broadcast message, in milliseconds.
+
+A receiver may miss messages if it is disconnected for longer.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class Binding(NamedTuple):
-    """A row of an exchange's routing table, in kombu's order."""
+    """A rule that routes an exchange's matching messages to a queue. The field order is kombu's."""
 
     routing_key: str
     pattern: str | None
@@ -37,7 +41,7 @@ class Binding(NamedTuple):
 
 
 def broadcast(cluster: Cluster, exchange: str, messages: Sequence[Envelope]) -> None:
-    """Send `messages` to the transient queues that are bound to `exchange` now."""
+    """Send `messages` to the in-memory queues that are currently bound to `exchange`."""
     request = pb.WriteKeysRequest(request_id=new_request_id())
     # The timestamp and the number order the messages if a watch receives them as a snapshot.
     prefix = f"{cluster.prefix}{_key_prefix(exchange)}{time.time_ns()}-{request.request_id}"
@@ -53,13 +57,15 @@ def _key_prefix(exchange: str) -> str:
 
 
 class Subscription:
-    """A watch of one exchange, which runs until the cluster's connection is closed.
+    """Receives the messages that are broadcast to one exchange, and puts them into in-memory queues.
+
+    A background thread watches the exchange's keys in z4 until the connection is closed.
 
     Args:
         cluster: The cluster to watch.
-        inbox: The destination of the messages.
+        inbox: The holder of the in-memory queues.
         exchange: The name of the exchange.
-        router: kombu's object for the type of the exchange.
+        router: The kombu object that matches routing keys for this type of exchange.
     """
 
     def __init__(self, cluster: Cluster, inbox: Inbox, exchange: str, router: Any) -> None:
@@ -73,7 +79,13 @@ class Subscription:
         self._start_error: Z4Error | None = None
 
     def add(self, binding: Binding) -> None:
-        """Route all messages that are sent after this call returns. Raise `Z4Error` if the watch fails."""
+        """Start delivering the exchange's matching messages to the queue named in `binding`.
+
+        The queue receives every matching message that is sent after this method returns.
+
+        Raises:
+            Z4Error: The subscription to the exchange failed or timed out.
+        """
         self.bindings |= {binding}
         # The thread is also gone after a fork.
         if self._thread is None or not self._thread.is_alive():

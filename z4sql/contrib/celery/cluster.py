@@ -1,4 +1,4 @@
-"""The cluster that a ``z4://`` URL names, and the calls that the transport and the backend share."""
+"""The connection to a z4 cluster, used by both the Celery transport and the result backend."""
 
 from __future__ import annotations
 
@@ -63,16 +63,19 @@ class Cluster:
         )
         name = unquote(parts.path.strip("/"))
         self.prefix = f"{name}." if name else ""
-        """The prefix of all namespaces and keys. The methods for keys add it themselves."""
+        """The prefix of all namespace names and keys. Methods such as `get_key` add it automatically."""
         self.timeout_s = float(options.get("timeout", _DEFAULT_TIMEOUT_S))
         self.connection = HttpConnection(endpoints, access)
 
     def call(self, rpc: Rpc, request: Message, response: type[R]) -> R:
-        """Send a call, and retry it across leader changes until the URL's timeout."""
+        """Call `rpc` and return its response. Retry across leader changes for up to `timeout_s` seconds."""
         return self.connection.call(rpc, request, response, self.timeout_s)
 
     def create_task(self, task: pb.CreateTaskRequest) -> None:
-        """Create a task durably. CreateTasks is cheaper than CreateTask, which returns the whole task."""
+        """Create a task, and wait until it is stored durably.
+
+        This uses the CreateTasks RPC. CreateTask costs more because its response contains the whole task.
+        """
         request = pb.CreateTasksRequest(request_id=new_request_id(), tasks=[task])
         (result,) = self.call(Rpc.CREATE_TASKS, request, pb.CreateTasksResponse).results
         if result.status:

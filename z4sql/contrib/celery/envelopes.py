@@ -20,7 +20,7 @@ Envelope = dict[str, Any]
 
 _BODY_START: Final = b'{"body": '
 _BODY_END: Final = b",\n"
-"""The last line break of a payload. The JSON text after it contains none."""
+"""The separator after the message body in a payload. No other line break follows it."""
 _METADATA_BY_HEADER: Final = {
     "task": "task",
     "id": "task_id",
@@ -41,7 +41,7 @@ def encode(envelope: Envelope) -> bytes:
 
 
 def decode(payload: bytes) -> Envelope:
-    """Return the envelope that `encode` stored.
+    """Parse a task's payload into a kombu message dictionary. This is the inverse of `encode`.
 
     Raises:
         ValueError: The payload is not a message, for example because another program created the task.
@@ -57,7 +57,7 @@ def decode(payload: bytes) -> Envelope:
 
 
 def to_task(envelope: Envelope, namespace: str, priority: int) -> pb.CreateTaskRequest:
-    """Return the task for a message, with its metadata, delivery time and expiration time."""
+    """Build the request that stores the kombu message `envelope` as a z4 task."""
     headers = envelope["headers"]
     task = pb.CreateTaskRequest(namespace=namespace, payload=encode(envelope), priority=priority)
     now = datetime.now(UTC)
@@ -80,6 +80,6 @@ def to_task(envelope: Envelope, namespace: str, priority: int) -> pb.CreateTaskR
         if not headers.get("group"):
             task.unique_key = task.metadata.get("task_id", "")
         if task.unique_key:
-            # A retry takes the key over from the attempt that is still running.
+            # A retry has the same unique key as the running attempt, so it must replace that attempt.
             task.on_existing = "replace" if headers.get("retries") else "refuse"
     return task

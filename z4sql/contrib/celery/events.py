@@ -1,4 +1,4 @@
-"""Sends Celery's monitoring events in the background, so that a worker does not wait for their commits."""
+"""Sends Celery's monitoring events in the background, so that a worker does not wait for z4 to store them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ class Router(Protocol):
 
 
 class EventSender:
-    """A queue of events. Its thread runs only while there are any, and the process waits for it at exit."""
+    """Queues Celery's monitoring events and sends them from a background thread.
+
+    The thread runs only while events are queued. The process waits for the thread before exiting.
+    """
 
     def __init__(self, router: Router) -> None:
         self._router = router

@@ -12,7 +12,7 @@ from z4sql.contrib.celery.envelopes import Envelope
 
 
 class Inbox:
-    """A connection's transient queues, and the signal that one of its channels has received a message."""
+    """Holds a connection's in-memory queues, and wakes the consuming thread when a message arrives."""
 
     def __init__(self) -> None:
         self.queues: defaultdict[str, deque[Envelope]] = defaultdict(deque)
@@ -28,18 +28,20 @@ class Inbox:
                 sockets[1].send(b".")
 
     def wait(self, timeout_s: float | None) -> bool:
-        """Wait for `wake`, and return False after a timeout."""
+        """Block until another thread calls `wake`. Return True if it did, or False on timeout."""
         return self._has_news.wait(timeout_s)
 
     def reset(self) -> None:
-        """Discard the notifications so far. Call this before reading `queues`."""
+        """Clear the notifications from earlier `wake` calls. Call this before reading `queues`."""
         self._has_news.clear()
         if self._sockets is not None:
             with suppress(BlockingIOError):
                 self._sockets[0].recv(4096)
 
     def attach(self, hub: Any) -> socket.socket:
-        """Return a socket that `wake` makes readable, for kombu's event loop `hub` to poll."""
+        """Return a socket for kombu's event loop `hub` to poll. Each `wake` call makes the socket
+        readable.
+        """
         self.detach()
         self._hub, self._sockets = hub, socket.socketpair()
         for end in self._sockets:
@@ -48,7 +50,7 @@ class Inbox:
         return self._sockets[0]
 
     def detach(self) -> None:
-        """Remove the socket of `attach` from its event loop, and close it."""
+        """Close the socket that `attach` created, after removing it from the event loop."""
         sockets, self._sockets = self._sockets, None
         if sockets is not None:
             self._hub.remove(sockets[0])

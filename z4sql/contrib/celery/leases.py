@@ -1,4 +1,4 @@
-"""Holds the leases of a channel: a background thread extends them and settles them in batches."""
+"""Renews the leases of a kombu channel's tasks, and sends their acks and nacks in batches."""
 
 from __future__ import annotations
 
@@ -16,9 +16,12 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 RETRY_DELAY_S: Final = 0.5
-"""The delay after a failed call of a background thread."""
+"""How long a background thread waits before retrying a failed request, in seconds."""
 _LINGER_S: Final = 0.02
-"""How long a settlement waits for others to share its commit. Its prefetch slot is already free."""
+"""How long an ack or nack is delayed so that others can join the same request, in seconds.
+
+The delay does not prevent the channel from fetching its next task.
+"""
 _MAX_BATCH: Final = 1_000
 _EXTENSIONS_PER_LEASE: Final = 3
 _INTERRUPTED: Final = "the worker disconnected while the task was running, so its outcome is unknown"
@@ -28,7 +31,10 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Cancel:
-    """The settlement of a task that a worker discarded because it was revoked."""
+    """A request to cancel a leased task.
+
+    A worker sends it after discarding a task that was revoked in Celery.
+    """
 
     lease_token: int
 
@@ -37,7 +43,10 @@ Settlement = pb.Ack | pb.Nack | pb.Extension | Cancel
 
 
 class Leases:
-    """The leases from their delivery until the cluster has confirmed their settlement. It is thread-safe."""
+    """Tracks the task leases of one kombu channel. This class is thread-safe.
+
+    A background thread renews each lease until the cluster confirms the task's ack, nack or cancellation.
+    """
 
     def __init__(self, cluster: Cluster, duration_s: float) -> None:
         self.duration_ms = int(duration_s * 1000)
@@ -48,7 +57,7 @@ class Leases:
         """The namespace and the task ID by lease token."""
         self._unsent: dict[int, Settlement] = {}
         self._started: set[int] = set()
-        """The tokens of the tasks that have reported progress, which must not be released."""
+        """The lease tokens of tasks that started without ``acks_late``. These tasks must not run again."""
         self._thread: threading.Thread | None = None
         self._is_closed = False
 
@@ -57,7 +66,9 @@ class Leases:
             return list(self._tasks)
 
     def hold(self, delivery: pb.Delivery) -> None:
-        """Extend the lease of `delivery` until it is settled."""
+        """Start renewing the lease of `delivery`. Renewal stops when the task is acked, nacked or
+        canceled.
+        """
         with self._changed:
             self._tasks[delivery.lease_token] = delivery.task.namespace, delivery.task.id
             if self._thread is None:
@@ -65,7 +76,10 @@ class Leases:
                 self._thread.start()
 
     def settle(self, settlement: Settlement) -> None:
-        """Queue `settlement`, unless its lease has ended or already has a final one."""
+        """Queue an ack, nack, cancellation or lease extension for the background thread to send.
+
+        Do nothing if the lease has ended, or if an ack, nack or cancellation is already queued for it.
+        """
         with self._changed:
             token = settlement.lease_token
             if token in self._tasks and isinstance(self._unsent.get(token), pb.Extension | None):
@@ -76,7 +90,11 @@ class Leases:
                     self._started.add(token)
 
     def close(self) -> None:
-        """Release the leases that are not settled, and wait until everything is sent or a call has failed."""
+        """Give up all remaining leases, and wait until the cluster has been notified or a request has failed.
+
+        Tasks that started without ``acks_late`` become dead. Other unfinished tasks are released for
+        redelivery.
+        """
         with self._changed:
             for token in self._started:
                 self.settle(pb.Nack(lease_token=token, error=_INTERRUPTED, dead=True))
@@ -118,7 +136,9 @@ class Leases:
                         del self._unsent[token]
 
     def _send(self, batch: dict[int, Settlement]) -> set[int]:
-        """Send `batch`, and return the tokens of the leases that have ended."""
+        """Send the acks, nacks, cancellations and extensions in `batch`. Return the tokens of ended
+        leases.
+        """
         request = pb.SettleRequest(namespaces={self._tasks[token][0] for token in batch})
         for token, settlement in batch.items():
             if isinstance(settlement, pb.Ack):

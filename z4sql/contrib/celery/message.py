@@ -1,4 +1,4 @@
-"""A delivered message, and how its fate in Celery becomes the state of its task in z4."""
+"""Translates the outcome of a Celery task into the state of the corresponding z4 task."""
 
 from __future__ import annotations
 
@@ -12,22 +12,26 @@ from z4sql.contrib.celery.leases import Cancel, Leases, Settlement
 from z4sql.proto import z4_pb2 as pb
 
 STARTED: Final = "started without acks_late"
-"""The progress of a task that must not run again if its worker is lost."""
+"""The progress text that is stored when a task starts without ``acks_late``.
+
+Such a task must not run again if its worker is lost.
+"""
 LEASE_TOKEN: Final = "z4_lease_token"  # noqa: S105
-"""The entry of an envelope that holds its lease token. Messages of transient queues have none."""
+"""The key for the lease token in a kombu message dictionary. Broadcast messages have no lease token."""
 
 
 class DeliveredMessage(virtual.Message):
-    """A message that settles its lease.
+    """A kombu message that reports its task's outcome to z4.
 
-    Celery acknowledges failed tasks too, and by default it acknowledges a task before running it. The worker
-    therefore reports the outcome through the attributes, and an early ack only frees the prefetch slot.
+    A Celery ack does not imply success. Celery also acks failed tasks, and by default it acks a task before
+    running it. The worker therefore records the outcome in `has_succeeded` and `failure`. An ack before the
+    task runs only allows the channel to fetch another task.
     """
 
     def __init__(self, payload: Envelope, channel: Any, **kwargs: Any) -> None:
         super().__init__(payload, channel=channel, **kwargs)
         self.is_acked_early = False
-        """True if the task starts with an ack, so that only `finish` ends its lease."""
+        """True if Celery acks the task before running it. The lease then lasts until `finish` is called."""
         self.has_succeeded = False
         self.failure = ""
         """The error with which the task failed permanently, if any."""
@@ -52,7 +56,11 @@ class DeliveredMessage(virtual.Message):
             self.finish()
 
     def finish(self) -> None:
-        """End the task as canceled, dead or done."""
+        """Report the task's outcome to z4, which ends the lease.
+
+        The task is canceled if it was revoked in Celery and did not succeed. Otherwise it becomes dead if
+        `failure` is set, and done if not.
+        """
         settlement: Settlement = pb.Ack(lease_token=self._lease_token)
         if not self.has_succeeded and "task" in self.headers and self.headers.get("id") in revoked:
             settlement = Cancel(self._lease_token)

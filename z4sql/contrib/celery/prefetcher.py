@@ -1,4 +1,4 @@
-"""Leases tasks in the background while a channel has free prefetch slots."""
+"""Leases tasks in the background until a kombu channel reaches its prefetch limit."""
 
 from __future__ import annotations
 
@@ -20,18 +20,20 @@ MAX_TASKS: Final = 100
 """The maximum number of tasks in one Lease call."""
 _WAIT_S: Final = 5.0
 _TIMEOUT_S: Final = 3.0
-"""The time beyond `_WAIT_S` after which a peer is considered unresponsive."""
+"""How long to wait for a Lease response in addition to `_WAIT_S`, in seconds."""
 
 _log = logging.getLogger(__name__)
 
 
 class Receiver(Protocol):
-    """The channel that a prefetcher fills."""
+    """The interface of the kombu channel that receives a prefetcher's tasks."""
 
     cluster: Cluster
     leases: Leases
     slots_changed: threading.Condition
-    """Guards the two methods, and is notified when a slot becomes free."""
+    """The lock for `count_free_slots` and `receive`. It is notified when the channel can accept more
+    tasks.
+    """
 
     def count_free_slots(self) -> int: ...
 
@@ -39,10 +41,14 @@ class Receiver(Protocol):
 
 
 class Prefetcher:
-    """One Lease session, which starts immediately.
+    """Leases tasks from `namespaces` in a background thread, and passes them to `receiver`.
 
-    If a response is lost, the session's next call releases its tasks. A session cannot drop a namespace
-    without losing the tasks that are running in it, so another set of queues needs another prefetcher.
+    The thread starts immediately. All its requests belong to one consumer session, and each request lists the
+    leases that the receiver holds. If a response is lost, the server can therefore release the tasks that
+    never arrived.
+
+    The namespaces are fixed, because removing one from a session would lose the leases of its running tasks.
+    Create a new prefetcher to consume different queues.
     """
 
     def __init__(self, receiver: Receiver, namespaces: Sequence[str]) -> None:
@@ -55,12 +61,15 @@ class Prefetcher:
         threading.Thread(target=self._run, name="z4 prefetcher", daemon=True).start()
 
     def stop(self) -> None:
-        """End the call in flight, and release the tasks that it was about to deliver."""
+        """Stop leasing tasks, and interrupt any pending Lease request.
+
+        The server releases any tasks that it leased for that request.
+        """
         with self._receiver.slots_changed:
             self._stopped.set()
             self._receiver.slots_changed.notify_all()
             request = self._build_request(0)
-        # If this fails, those leases expire instead.
+        # If this request fails, the leases of the undelivered tasks expire instead.
         with suppress(Z4Error):
             self._call(request, 0.0)
 

@@ -1,7 +1,8 @@
-"""Makes revocations durable. Celery itself only broadcasts them to the workers that are running.
+"""Stores Celery's task revocations in z4. Celery itself only notifies the workers that are running.
 
-A delayed task is canceled in z4. Every revoked ID is also stored for a day, and workers load the IDs when
-they start. That covers tasks that are due or prefetched, and tasks of a chain that are not yet sent.
+If a revoked task is waiting for its ETA, it is canceled in z4. The ID of every revoked task is also stored
+for a day, and workers load these IDs at startup. Workers can then discard revoked tasks that were already
+due, were prefetched, or are sent later as part of a chain.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _TTL_MS: Final = 86_400_000
 
 
 def read_revoked_ids(exchange: str, envelope: Envelope) -> list[str]:
-    """Return the task IDs of an outgoing message if it is Celery's ``revoke`` command."""
+    """Return the IDs of the tasks that an outgoing message revokes or terminates, or an empty list."""
     if not exchange.endswith(".pidbox") or exchange.startswith("reply."):
         return []
     content_type = envelope["content-type"]

@@ -1,4 +1,8 @@
-"""The kombu transport. A durable queue is a namespace, and its bindings are keys."""
+"""The kombu transport that lets Celery use z4 as its broker.
+
+Each durable queue is a z4 namespace. The bindings between exchanges and queues are stored in z4's key-value
+store.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +38,18 @@ _WORKER_LOST: Final = "the worker was lost while the task was running; set acks_
 
 
 def _binding_key(*names: str) -> str:
-    """Return the key of an exchange, a queue and a routing key, or the key prefix of the first names."""
+    """Return the key under which a binding is stored in the key-value store.
+
+    `names` are the exchange, the queue and the routing key. Passing fewer names returns a key prefix.
+    """
     return _BINDINGS + "".join(f"{quote(name, safe='')}/" for name in names)
 
 
 class Channel(virtual.Channel):
-    """Publishes and consumes messages. The methods with a leading underscore are mostly kombu's hooks."""
+    """A kombu channel that publishes and consumes messages through z4.
+
+    Many of its private methods override methods of kombu's base class.
+    """
 
     Message = DeliveredMessage
     connection: Transport
@@ -48,9 +58,9 @@ class Channel(virtual.Channel):
     do_restore = False  # Unacknowledged messages are released instead of being published again.
 
     lease_seconds = 60.0
-    """The time after which the tasks of a lost worker are delivered again."""
+    """The lease duration, in seconds. A lost worker's tasks are delivered again after this time."""
     zero_is_highest = False
-    """If True, priorities are ordered as with Redis. The default is the order of RabbitMQ and z4."""
+    """If True, 0 is the highest priority, as with Redis. By default it is the lowest, as with RabbitMQ."""
     from_transport_options = ("lease_seconds", "zero_is_highest")
 
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
@@ -163,7 +173,10 @@ class Channel(virtual.Channel):
             self.route(exchange, [message])
 
     def route(self, exchange: str, messages: Sequence[Envelope]) -> None:
-        """Put each message into the durable queues that match it, or else broadcast it."""
+        """Add each message to the durable queues that are bound to `exchange` with a matching routing key.
+
+        If no queue matches, or the exchange type is fanout, broadcast the message to in-memory queues.
+        """
         # The type comes from the bindings, because a publisher need not have declared the exchange.
         bindings, broadcasts = self._list_bindings(exchange), []
         for message in messages:
@@ -250,7 +263,9 @@ class Channel(virtual.Channel):
         return (limit - len(self._unacked) if limit else MAX_TASKS) - waiting
 
     def receive(self, deliveries: Sequence[pb.Delivery]) -> None:
-        """Hold the leases of `deliveries`, and queue their messages for `deliver`."""
+        """Start renewing the leases of newly leased tasks, and buffer their messages until `deliver` is
+        called.
+        """
         for delivery in deliveries:
             task, token = delivery.task, delivery.lease_token
             self.leases.hold(delivery)
@@ -269,7 +284,7 @@ class Channel(virtual.Channel):
             self._inbox.wake()
 
     def deliver(self, max_per_queue: int) -> int:
-        """Pass waiting messages to this channel's consumers, and return their number."""
+        """Pass buffered messages to the consumers' callbacks, and return the number of messages passed."""
         count = 0
         for queue in list(self._consumer_callbacks):
             for _ in range(min(len(self._get_waiting(queue)), max_per_queue)):
@@ -281,11 +296,16 @@ class Channel(virtual.Channel):
         return count
 
     def _get_waiting(self, queue: str) -> deque[Envelope]:
-        """Return the messages that have arrived for `queue`. Leased ones belong to this channel alone."""
+        """Return the buffer of messages that have arrived for `queue` but have not reached a consumer.
+
+        All channels of a connection share the buffer of an in-memory queue. For a durable queue, each channel
+        has a separate buffer.
+        """
         return (self._inbox.queues if queue in self.connection.transient_queues else self._prefetched)[queue]
 
     def _take(self, queue: str, no_ack: bool) -> DeliveredMessage:
-        # The lock prevents the prefetcher from counting the slot as free between the two collections.
+        # Without the lock, the prefetcher could miss the message while it moves to `_unacked`, and lease too
+        # many tasks.
         with self.slots_changed:
             message = DeliveredMessage(self._get_waiting(queue).popleft(), self)
             if no_ack:

@@ -15,11 +15,14 @@ from z4sql.contrib.celery.revocations import list_revoked_ids
 from z4sql.contrib.celery.transport import Transport
 
 _MAX_ERROR_CHARACTERS: Final = 1_000
-"""The length of an error with its traceback. z4 stores 1 KiB."""
+"""The maximum length of a reported error, including its traceback. z4 stores at most 1 KiB."""
 
 
 class LoadRevocations(bootsteps.StartStopStep):
-    """Loads the stored revocations at each connection, after the worker has subscribed to new ones."""
+    """A worker startup step that loads the IDs of revoked tasks from z4.
+
+    It runs each time the worker connects to the broker, after the worker has subscribed to new revocations.
+    """
 
     requires = ("celery.worker.consumer.control:Control",)
 
@@ -41,7 +44,7 @@ def on_task_received(request: Any, **_: Any) -> None:
 
 @lru_cache(maxsize=4096)
 def _add_reporting(base: Any) -> Any:
-    """Return a subclass of the request class `base` that reports the outcome to its `DeliveredMessage`."""
+    """Return a subclass of Celery's request class `base` that reports each task's outcome to z4."""
 
     class ReportingRequest(base):
         def on_accepted(self, *args: Any, **kwargs: Any) -> None:

@@ -24,6 +24,7 @@ from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 from grpc import StatusCode
 
+from z4sql.client.compatibility import UPGRADE_INCOMPLETE, find_new_option, upgrade_incomplete
 from z4sql.client.discovery import Discovery, ProbeResult
 from z4sql.client.errors import (
     Closed,
@@ -194,7 +195,9 @@ class Retries:
         self._attempt_timeout_s *= 2
         self._error = failure.to_error()
         if not failure.is_retryable:
-            raise self.error() if isinstance(self._error, Overloaded) else self._error from None
+            # These errors depend on the peer, so another peer may have executed an earlier attempt.
+            is_local = isinstance(self._error, Overloaded) or failure.reason == UPGRADE_INCOMPLETE
+            raise self.error() if is_local else self._error from None
         if self.is_uncertain and self._is_long_running:
             raise self.error() from None
         if not (failure.reason and failure.code is StatusCode.UNAVAILABLE):
@@ -304,6 +307,8 @@ class ClusterConnection:
 
         A slow request may continue after the search that sent it has finished.
         """
+        self._old_peers: set[str] = set()
+        """The addresses at which release 0.2.0 responded to the most recent probe."""
         self._mismatch = ""
         """The error message to report if the endpoints belong to different clusters. Otherwise it is
         empty.
@@ -416,6 +421,7 @@ class ClusterConnection:
         Raises:
             Unavailable: No peer responded within the timeout.
             OutcomeUnknown: A peer may have executed the write.
+            PreconditionFailed: The peer runs release 0.2.0, and would ignore an option of the request.
             Z4Error: A peer rejected the call. The subclass corresponds to its status code.
         """
         data = request if isinstance(request, bytes) else request.SerializeToString()
@@ -426,6 +432,7 @@ class ClusterConnection:
                 if endpoint is None:
                     retries.on_no_peer()
                 elif attempt_timeout_s := retries.attempt_timeout_s():
+                    self._check_options(endpoint, request, retries)
                     metadata = self._access.metadata(endpoint, self.cluster_id)
                     reply = await self._call_once(
                         endpoint, path, data, response, attempt_timeout_s, metadata=metadata
@@ -446,6 +453,15 @@ class ClusterConnection:
             # Sleep outside the except clause, where the exception would keep its channel alive.
             await asyncio.sleep(0 if self._is_closed else retries.next_backoff_s())
         raise retries.error()
+
+    def _check_options(self, endpoint: str, request: Message | bytes, retries: Retries) -> None:
+        """Raise the call's error if the peer at `endpoint` would ignore an option of `request`."""
+        if (
+            endpoint in self._old_peers
+            and isinstance(request, Message)
+            and (name := find_new_option(request))
+        ):
+            raise retries.error(upgrade_incomplete(name))
 
     async def _call_once(
         self,
@@ -641,11 +657,16 @@ class ClusterConnection:
             grpc.aio.AioRpcError: The peer is unreachable or unavailable.
         """
         try:
-            return await self._call_once(address, path, b"", response, _PROBE_TIMEOUT_S, metadata=metadata)
+            reply = await self._call_once(address, path, b"", response, _PROBE_TIMEOUT_S, metadata=metadata)
         except grpc.aio.AioRpcError as error:
             if error.code() in _RETRYABLE_CODES:
                 raise
+            if path == Rpc.GET_CLUSTER_ID and error.code() is StatusCode.UNIMPLEMENTED:
+                self._old_peers.add(address)
             return response()
+        if path == Rpc.GET_CLUSTER_ID:
+            self._old_peers.discard(address)
+        return reply
 
     async def _reload_credentials(self) -> None:
         """Reload the TLS files if they have changed. If they are unusable, keep the old credentials."""

@@ -25,6 +25,7 @@ from urllib.parse import urlencode
 from google.protobuf.message import DecodeError, Message
 from grpc import StatusCode
 
+from z4sql.client.compatibility import UPGRADE_INCOMPLETE
 from z4sql.client.connection import Access, AttemptFailed, ClusterConnection, Metadata, Retries
 from z4sql.client.discovery import Discovery, ProbeResult
 from z4sql.client.errors import Closed, ClusterMismatch, Z4Error
@@ -52,7 +53,6 @@ _MAX_TIMEOUT_S: Final = 1_000_000.0
 
 Larger values would exceed the range of socket timeouts and of the ``connect-timeout-ms`` header.
 """
-_UNSUPPORTED: Final = "UPGRADE_INCOMPLETE"
 _UNSUPPORTED_STATUSES: Final = (404, 415, 421)
 """The HTTP statuses with which release 0.2.0 rejects an unknown RPC, a binary message and an unknown host
 name.
@@ -276,11 +276,11 @@ class HttpConnection:
             try:
                 results[address] = self._probe(address, min(timeout_s, retries.remaining_s))
             except AttemptFailed as failure:
-                has_old_peer |= address in discovery.endpoints and failure.reason == _UNSUPPORTED
+                has_old_peer |= address in discovery.endpoints and failure.reason == UPGRADE_INCOMPLETE
                 with pool.lock:
                     discovery.on_probe_failed(address, failure.to_probe_error())
         if choice is None and has_old_peer:
-            raise HttpUnsupported(str(discovery.probe_error), reason=_UNSUPPORTED)
+            raise HttpUnsupported(str(discovery.probe_error), reason=UPGRADE_INCOMPLETE)
         return choice
 
     def _probe(self, address: str, timeout_s: float) -> ProbeResult:
@@ -347,7 +347,9 @@ class HttpConnection:
         except (OSError, HTTPException, DecodeError) as error:
             if isinstance(error, BadStatusLine) and str(error)[3:9] == _HTTP2_SETTINGS:
                 message = f"{endpoint} accepts only HTTP/2; configure the proxy to pass HTTP/1.1 too"
-                raise AttemptFailed(StatusCode.UNIMPLEMENTED, message, _UNSUPPORTED, was_sent=False) from None
+                raise AttemptFailed(
+                    StatusCode.UNIMPLEMENTED, message, UPGRADE_INCOMPLETE, was_sent=False
+                ) from None
             raise AttemptFailed(StatusCode.UNAVAILABLE, f"{endpoint}: {error}", was_sent=was_sent) from None
         finally:
             pool.busy.discard(connection)
@@ -448,7 +450,7 @@ def _decode_failure(path: str, reply: HTTPResponse) -> AttemptFailed:
         failure = AttemptFailed(StatusCode.UNAVAILABLE, f"unexpected {status}")
     if reply.status in _UNSUPPORTED_STATUSES and failure.code is not StatusCode.NOT_FOUND:
         message = f"the peer does not support {path} ({status}); upgrade all peers of the cluster"
-        return AttemptFailed(StatusCode.UNIMPLEMENTED, message, _UNSUPPORTED)
+        return AttemptFailed(StatusCode.UNIMPLEMENTED, message, UPGRADE_INCOMPLETE)
     return failure
 
 

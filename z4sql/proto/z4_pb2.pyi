@@ -1240,12 +1240,14 @@ class Revocation(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class ConsumeStarted(_message.Message):
-    __slots__ = ("consumer", "leader_service_address")
+    __slots__ = ("consumer", "leader_service_address", "cluster_version")
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
     LEADER_SERVICE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     consumer: str
     leader_service_address: str
-    def __init__(self, consumer: _Optional[str] = ..., leader_service_address: _Optional[str] = ...) -> None: ...
+    cluster_version: int
+    def __init__(self, consumer: _Optional[str] = ..., leader_service_address: _Optional[str] = ..., cluster_version: _Optional[int] = ...) -> None: ...
 
 class Delivery(_message.Message):
     __slots__ = ("task", "lease_token")

@@ -150,14 +150,14 @@ class TaskChanges:
     async def change_task(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.ChangeTaskRequest, data)
         change = _change(request)
+        if request.unique_key and self._builder.cluster_version() < 4:
+            raise upgrade_incomplete("cannot change a task by its unique key")
         forwarded_response = await self._forwarding.unary(Rpc.CHANGE_TASK, data, context)
         if forwarded_response is not None:
             response_data, address = forwarded_response
             return response_data + pb.ChangeTaskResponse(forwarded_to=address).SerializeToString()
         if change.kind is ChangeKind.UPDATE:
             self._reports.check_disk_space()
-        if request.unique_key and self._builder.cluster_version() < 4:
-            raise upgrade_incomplete("cannot change a task by its unique key")
         try:
             before = lookup_task(self._open_reader(), request)
         except InvalidTask as problem:

@@ -144,7 +144,11 @@ class ConsumeStream:
         )
         broken = True
         try:
-            started = pb.ConsumeStarted(consumer=consumer.name, leader_service_address=self._own_address)
+            started = pb.ConsumeStarted(
+                consumer=consumer.name,
+                leader_service_address=self._own_address,
+                cluster_version=consumer.cluster_version,
+            )
             await self._context.write(pb.ConsumeResponse(started=started).SerializeToString())
             await self._process_message(consumer, request)
             self._end.track_reader(call_task(self._read(consumer)))

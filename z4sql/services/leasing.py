@@ -19,7 +19,7 @@ from z4sql.delivery.consumer import Consumer, Delivery, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
+from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid, upgrade_incomplete
 from z4sql.rpc.forwarding import TIMEOUT_S, broken_stream, time_left_s
 from z4sql.rpc.messages import encode_deliveries, encode_revocations, parse
 from z4sql.rpc.methods import Context, Methods
@@ -38,6 +38,7 @@ class Leasing:
     """The handlers of Lease and Settle."""
 
     def __init__(self, context: ServiceContext, dispatcher: Dispatcher) -> None:
+        self._builder = context.builder
         self._forwarding = context.forwarding
         self._metrics = context.metrics
         self._dispatcher = dispatcher
@@ -128,10 +129,12 @@ class Leasing:
     async def settle(self, data: bytes, context: Context) -> bytes:
         """Apply acks, nacks and extensions by running them as a Consume stream with a single message."""
         request = parse(pb.SettleRequest, data)
+        is_upgraded = self._builder.cluster_version() >= 4
         try:
             forwarded_response = await self._forwarding.unary(Rpc.SETTLE, data, context)
             if forwarded_response is not None:
-                return forwarded_response.data
+                response = forwarded_response.data
+                return response if is_upgraded else _reject_progress(request, response)
             settlement = _OneMessage(
                 pb.ConsumeRequest(
                     start=pb.ConsumeStart(namespaces=request.namespaces),
@@ -148,6 +151,17 @@ class Leasing:
         except CallError as problem:
             raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
         return settlement.answer.SerializeToString()
+
+
+def _reject_progress(request: pb.SettleRequest, data: bytes) -> bytes:
+    """Mark the progress reports in a response as rejected, because a leader of 0.2.0 does not store them."""
+    tokens = {extension.lease_token for extension in request.extensions if extension.HasField("progress")}
+    response = pb.SettleResponse.FromString(data)
+    for settlement in response.settled:
+        if settlement.lease_token in tokens and settlement.HasField("lease_until"):
+            settlement.status = StatusCode.INVALID_ARGUMENT.value[0]
+            settlement.message = upgrade_incomplete("progress: cannot be reported").message
+    return response.SerializeToString()
 
 
 class _OneMessage:

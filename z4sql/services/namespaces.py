@@ -106,15 +106,16 @@ class Namespaces:
         request = parse(pb.UpdateNamespaceRequest, data)
         self._normalize_rate_limits(request, "", "_per_key")
         name, change, data = request.namespace, _change(request), request.SerializeToString()
+        # Check before forwarding, because a leader of the previous release would ignore these settings.
+        if change.dead_retention_seconds is not None and self._builder.cluster_version() < 4:
+            raise upgrade_incomplete("cannot set dead_retention_seconds")
+        if self._builder.cluster_version() < 4 and (names := change.given().keys() & VERSION_4_DEFAULTS):
+            raise upgrade_incomplete(f"{min(names)} cannot be set")
         is_pattern = name.endswith(ANY)
         timeout_s = RANGE_TIMEOUT_S if is_pattern else TIMEOUT_S
         forwarded_response = await self._forwarding.unary(Rpc.UPDATE_NAMESPACE, data, context, timeout_s)
         if forwarded_response is not None:
             return forwarded_response.data
-        if change.dead_retention_seconds is not None and self._builder.cluster_version() < 4:
-            raise upgrade_incomplete("cannot set dead_retention_seconds")
-        if self._builder.cluster_version() < 4 and (names := change.given().keys() & VERSION_4_DEFAULTS):
-            raise upgrade_incomplete(f"{min(names)} cannot be set")
         needs_steps = (
             is_pattern
             and self._builder.cluster_version() >= 4

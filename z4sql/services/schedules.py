@@ -116,12 +116,12 @@ class Schedules:
         """Create or update a schedule. Its name defaults to the name of its namespace."""
         request = parse(pb.SetScheduleRequest, data)
         specified = request.schedule
+        if specified.expire_after_ms and self._builder.cluster_version() < 4:
+            raise upgrade_incomplete("expire_after_ms cannot be set")
         forwarded_response = await self._forwarding.unary(Rpc.SET_SCHEDULE, data, context)
         if forwarded_response is not None:
             return forwarded_response.data
         self._reports.check_disk_space()
-        if specified.expire_after_ms and self._builder.cluster_version() < 4:
-            raise upgrade_incomplete("expire_after_ms cannot be set")
         plan = command_pb2.Schedule(**{name: getattr(specified, name) for name in _PLANNED})
         name = specified.name or specified.namespace
         async with self._lock_for(specified.namespace, name):

@@ -206,6 +206,7 @@ class Delivery:
 
         Raises:
             InvalidArgument: `progress` is too long, or the cluster is not fully upgraded.
+            PreconditionFailed: The leader runs release 0.2.0.
             TypeError: `progress` cannot be encoded as JSON.
             RuntimeError: The task is already settled.
         """

@@ -27,10 +27,22 @@ from raftcore.core.types import Entry, EntryKind, Member, Membership, NodeId, Sh
 from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
 from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.due import Due
+from z4sql.tasks.lifecycle import (
+    ChangeKind,
+    SettleKind,
+    Settlement,
+    SettleOutcome,
+    TaskChange,
+    change_outcome,
+    lease_outcome,
+    settle_outcome,
+)
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import MemberAddresses, NewTask
+from z4sql.tasks.model import MemberAddresses, NewTask, id_key
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.record import Interruptions
 from z4sql.tasks.schedules import ScheduleCommands, validate_plan
 from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
 
@@ -78,6 +90,9 @@ def recorded(directory: Path) -> Iterator[Part]:
             witness.apply([history.log.add(history.log.builder.raise_cluster_version(NEWEST))])
         history.grow(20)
         witness.apply(others(history, number))
+        if history.log.cluster_version >= 4:
+            apply_worker_features(history, witness, number)
+            apply_schedule_skips(history, witness, number)
         entries = history.log.entries[first:]
         text = b85encode(zlib.compress(b"".join(map(encode_entry, entries)), 9)).decode()
         lines = [text[at : at + _WIDTH] for at in range(0, len(text), _WIDTH)]
@@ -154,6 +169,74 @@ def others(history: History, number: int) -> list[Entry]:
         log.add(*creates, creates[0]),
         log.add(kind=EntryKind.CONFIG),
     ]
+
+
+def apply_worker_features(history: History, witness: TaskMachine, number: int) -> None:
+    """Apply the settings, batches, settlements and changes by key that cluster version 4 introduced."""
+    log, life = history.log, history.life
+    namespace = f"workers{number}"
+    settings = SettingsChange(
+        attempt_timeout_ms=number * 1000,
+        max_snoozes=number,
+        dead_retention_seconds=number,
+        rate_limit=100,
+        burst=50 + number,
+        rate_limit_per_key=10,
+        burst_per_key=number,
+    )
+    log.carry_out(witness, log.builder.set_namespace(namespace, settings))
+    log.carry_out(
+        witness, log.builder.set_namespace("workers*", SettingsChange(max_snoozes=99), "", [namespace])
+    )
+    log.carry_out(witness, log.builder.set_limit(namespace, "k", rate_limit=2, burst=number % 3))
+
+    def lease(*tasks: NewTask) -> list[tuple[bytes, int]]:
+        keys = [id_key(namespace, task_id) for task_id in log.create(witness, tasks).ids]
+        due = [Due(key, log.now_us, 0, None) for key in keys]
+        tokens = lease_outcome(log.carry_out(witness, life.lease("worker", log.now_us + 5_000_000, due)))
+        assert all(tokens)
+        return list(zip(keys, tokens, strict=True))
+
+    def settle(*items: Settlement) -> list[SettleOutcome]:
+        return settle_outcome(log.carry_out(witness, life.settle(items)))
+
+    done, dead, canceled, lost, timed_out = lease(
+        *(NewTask(namespace, batch="b", unique_key=f"k{at}") for at in range(3)),
+        NewTask(namespace, limit_key="k"),
+        NewTask(namespace, group="g"),
+    )
+    retry_us = log.now_us + 9_000_000
+    loss = pb.AttemptEnd(interruptions=Interruptions(number, 1).encode(), is_refunded=number % 2 == 0)
+    outcomes = settle(
+        Settlement(*done, SettleKind.EXTEND, retry_us, progress=b"half"),
+        Settlement(*lost, SettleKind.EXTEND, retry_us, progress=b"p" * (number % 3)),
+        Settlement(*done, SettleKind.ACK, result=bytes(number * 5000)),
+        Settlement(*dead, SettleKind.DEAD, error="failed", end=pb.AttemptEnd(traceback=b"line 1")),
+        Settlement(*lost, SettleKind.NACK, retry_us, "lost", end=loss),
+        Settlement(*timed_out, SettleKind.NACK, retry_us, "timed out", end=pb.AttemptEnd(is_revoked=True)),
+    )
+    assert set(outcomes) == {SettleOutcome.DONE}
+    for kind, key in ((ChangeKind.CANCEL, b"k2"), (ChangeKind.CANCEL, b"none"), (ChangeKind.REMOVE, b"k0")):
+        change = TaskChange(done[0], kind, unique_key=key)
+        result = change_outcome(log.carry_out(witness, life.change_task(change, f"by {key!r}")))
+        assert (result.problem is None) == (key != b"none")
+    if number % 2:
+        assert settle(Settlement(*canceled, SettleKind.ACK)) == [SettleOutcome.STALE]
+    lease(NewTask(namespace, after_batch="b"))
+    log.create(witness, [NewTask(namespace, batch="open"), NewTask(namespace, after_batch="open")])
+
+
+def apply_schedule_skips(history: History, witness: TaskMachine, number: int) -> None:
+    """Apply occurrences that create an expiring task, that are skipped, and that follow an outage."""
+    log, namespace = history.log, f"skips{number}"
+    commands, reader = ScheduleCommands(log.builder), TaskReader(witness.store)
+    plan = pb.Schedule(every_ms=1000, overlap="skip", expire_after_ms=30_000)
+    log.carry_out(witness, commands.set(namespace, "s", validate_plan(plan, None, log.now_us)))
+    for step_us in (1_000_000, 2_000_000, 100_000_000):
+        log.now_us += step_us
+        schedule = reader.schedule(namespace, "s")
+        assert schedule is not None and schedule.is_due(log.now_us)
+        log.carry_out(witness, commands.create_due_tasks(schedule))
 
 
 @pytest.mark.parametrize("release", [release.name for release in RELEASES])

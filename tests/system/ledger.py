@@ -7,6 +7,7 @@ up.
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import json
 import time
@@ -23,6 +24,8 @@ OCCURRENCE_US = 1_000_000
 """The interval, in microseconds, of the recurring schedule that creates tasks throughout a test run."""
 KEY_RUNNING_MAX = 2
 """The maximum number of tasks with the same limit key that may run concurrently."""
+RETAINED_STATES = {"retains_dead": "dead", "retains_done": "done"}
+"""The namespaces that test retention. Each retains the tasks in one state, and soon deletes the others."""
 _FINISHED = {"done", "dead", "canceled", "expired"}
 
 
@@ -94,13 +97,15 @@ class Delivered:
     leased_us: int
     lease_until_us: int
     task_due_us: int
+    progress: str = ""
 
 
 @dataclass(slots=True)
 class Said:
     """An ack, nack, dead-letter request or lease extension that a consumer sent, with its outcome.
 
-    `span_us` is the retry delay of a nack, or the duration of an extension.
+    `span_us` is the retry delay of a nack, or the duration of an extension. `progress` is the report of an
+    extension, and `result` is the digest of an ack's result.
     """
 
     consumer: str
@@ -111,14 +116,42 @@ class Said:
     span_us: int = 0
     ended_us: int = NEVER_US
     outcome: Outcome = Outcome.UNKNOWN
+    progress: str = ""
+    result: str = ""
 
 
 @dataclass(slots=True)
 class Canceled:
+    """A cancellation. If it selects its task by `unique_key`, `task_id` is known only after a success."""
+
     task_id: str
     invoked_us: int
     ended_us: int = NEVER_US
     outcome: Outcome = Outcome.UNKNOWN
+    unique_key: str = ""
+
+    def may_have_canceled(self, task: Final) -> bool:
+        """Return True if this request canceled `task`, or could have."""
+        is_selected = self.task_id == task.task_id if self.task_id else self.unique_key == task.unique_key
+        return is_selected and self.outcome is not Outcome.FAIL
+
+
+@dataclass(slots=True)
+class Finished:
+    """A task in a namespace of `RETAINED_STATES` that was confirmed to be done or dead."""
+
+    namespace: str
+    task_id: str
+    state: str
+
+
+@dataclass(slots=True)
+class Skips:
+    """One peer's account of the schedule that skips occurrences, up to its occurrence at `last_us`."""
+
+    last_us: int
+    created: int
+    skipped: int
 
 
 @dataclass(slots=True)
@@ -164,6 +197,9 @@ class Final:
     next_attempt_us: int | None
     steps: list[Step] = field(default_factory=list)
     unique_key: str = ""
+    progress: str = ""
+    result: str = ""
+    """The digest of the result."""
 
     @property
     def is_finished(self) -> bool:
@@ -200,6 +236,8 @@ class Ending:
         hashes: The hash of each peer's state, all taken at the same log index.
         audits: The inconsistencies found in the store of each stopped peer.
         occurrences: The due times of the tasks that the schedule created, for each peer.
+        retained: The IDs of the tasks in the namespaces of `RETAINED_STATES`, for each peer.
+        skips: The counters of the schedule that skips occurrences, for each peer.
     """
 
     ended_us: int
@@ -208,6 +246,8 @@ class Ending:
     hashes: dict[str, str]
     audits: dict[str, list[str]]
     occurrences: dict[str, list[int]]
+    retained: dict[str, list[str]] = field(default_factory=dict)
+    skips: dict[str, Skips] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -219,6 +259,9 @@ class History:
         calm_us: The time when the last fault ended.
         first_occurrence_us: The time of the schedule's first occurrence, or `NEVER_US` if the cluster does
             not support schedules.
+        first_skippable_us: The time of the first occurrence of the schedule that skips occurrences, or
+            `NEVER_US` if the cluster does not count them.
+        timeout_us: The namespace's attempt timeout, or `NEVER_US` if the cluster does not support timeouts.
     """
 
     max_attempts: int
@@ -230,6 +273,9 @@ class History:
     faults: list[Fault] = field(default_factory=list)
     calm_us: int = NEVER_US
     first_occurrence_us: int = NEVER_US
+    first_skippable_us: int = NEVER_US
+    timeout_us: int = NEVER_US
+    finishes: list[Finished] = field(default_factory=list)
 
     def disturbed(self, from_us: int, to_us: int, aftermath_us: int) -> bool:
         """Return True if a fault was active at any time from `from_us` to `to_us`.
@@ -251,9 +297,17 @@ class History:
         return (
             f"{len(self.creates)} creates ({', '.join(made)}), "
             f"{len(self.deliveries)} deliveries ({again} again), {', '.join(said)} ({', '.join(told)}), "
-            f"{len(self.cancels)} cancels, {len(self.leavings)} left, "
+            f"{sum(bool(one.progress) for one in self.deliveries)} deliveries with progress, "
+            f"{sum(bool(one.result) for one in self.sayings)} results, "
+            f"{len(self.cancels)} cancels ({sum(bool(one.unique_key) for one in self.cancels)} by key), "
+            f"{len(self.finishes)} retention checks, {len(self.leavings)} left, "
             f"faults: {', '.join(one.name for one in self.faults)}"
         )
+
+
+def digest_result(result: bytes) -> str:
+    """Return a short string that identifies a result, or an empty string if there is no result."""
+    return f"{len(result)} bytes {hashlib.sha256(result).hexdigest()[:16]}" if result else ""
 
 
 def now_us() -> int:

@@ -10,7 +10,20 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
-from tests.system.ledger import Canceled, Created, Delivered, History, Left, Outcome, Said, Word, now_us
+from tests.system.ledger import (
+    RETAINED_STATES,
+    Canceled,
+    Created,
+    Delivered,
+    Finished,
+    History,
+    Left,
+    Outcome,
+    Said,
+    Word,
+    digest_result,
+    now_us,
+)
 from z4sql.client import AsyncClient, Delivery, NotFound, PreconditionFailed, Task, UniqueKeyHeld, Z4Error
 from z4sql.client import Outcome as Told
 from z4sql.proto import z4_pb2 as pb
@@ -19,6 +32,8 @@ from z4sql.proto.rpcs import Rpc
 LEASE = timedelta(seconds=1.5)
 _CLIENT_TIMEOUT_S = 3.0
 _TRIES_MAX = 8
+_UNIQUE_KEYS = ("key 0", "key 1", "key 2")
+_RESULT_SIZES = (0, 0, 0, 0, 10, 4097, 20_000, 65_536)
 _OUTCOMES = {Told.DONE: Outcome.OK, Told.STALE: Outcome.FAIL, Told.UNKNOWN: Outcome.UNKNOWN}
 
 
@@ -32,8 +47,8 @@ class Actors:
         self.consuming = True
         self.finishing = True
         """The flag that keeps the reliable consumers running, which stay connected and ack every task."""
-        self.uses_batches = False
-        """True if the cluster version supports batches."""
+        self.has_version_4 = False
+        """True if the cluster supports batches, progress, large results and changes by unique key."""
         self._addresses = list(addresses)
         self._seed = seed
         self._later: list[str] = []
@@ -83,7 +98,7 @@ class Actors:
             case _:
                 wish.deliver_at_us = now + generator.randrange(2_500_000)
         if generator.random() < 0.2:
-            wish.unique_key = f"key {generator.randrange(3)}"
+            wish.unique_key = generator.choice(_UNIQUE_KEYS)
             wish.on_existing = generator.choice(("skip", "replace", "refuse"))
         match generator.randrange(10):
             case 0:
@@ -92,7 +107,7 @@ class Actors:
                 wish.limit_key = f"key {generator.randrange(2)}"
             case 3 | 4:
                 wish.priority = generator.choice((4, 9))
-        if self.uses_batches and not wish.unique_key and (chance := generator.random()) < 0.3:
+        if self.has_version_4 and not wish.unique_key and (chance := generator.random()) < 0.3:
             batch = f"batch {now // 2_000_000}"
             if chance < 0.05 and not wish.group and not wish.limit_key and not wish.priority:
                 wish.after_batch = batch
@@ -134,24 +149,43 @@ class Actors:
                 return
 
     async def cancel(self, name: str) -> None:
-        """Cancel random future tasks while `producing` is True. Some cancellations arrive too late."""
+        """Cancel tasks by ID or unique key while `producing` is True. Some cancellations arrive too late."""
         generator = self.generator(name)
         async with self.client(generator) as client:
             while self.producing:
                 await asyncio.sleep(0.15 + generator.random() * 0.3)
-                if not self._later:
+                if self.has_version_4 and generator.random() < 0.4:
+                    canceled = Canceled("", now_us(), unique_key=generator.choice(_UNIQUE_KEYS))
+                elif self._later:
+                    canceled = Canceled(self._later.pop(generator.randrange(len(self._later))), now_us())
+                else:
                     continue
-                canceled = Canceled(self._later.pop(generator.randrange(len(self._later))), now_us())
                 self.history.cancels.append(canceled)
                 try:
-                    await client.cancel(self.namespace, canceled.task_id)
-                    canceled.outcome = Outcome.OK
+                    task = await client.cancel(
+                        self.namespace, canceled.task_id, unique_key=canceled.unique_key
+                    )
+                    canceled.task_id, canceled.outcome = canceled.task_id or task.id, Outcome.OK
                 except (PreconditionFailed, NotFound):
                     canceled.outcome = Outcome.FAIL
                 except Z4Error:
                     pass
                 finally:
                     canceled.ended_us = now_us()
+
+    async def finish(self, namespace: str) -> None:
+        """Create tasks in a namespace of `RETAINED_STATES`, and alternately ack and dead-letter them."""
+        states = itertools.cycle(RETAINED_STATES.values())
+        async with self.client(self.generator(namespace)) as client:
+            while self.producing:
+                with contextlib.suppress(Z4Error, TimeoutError):
+                    await client.create(namespace)
+                    async with client.consume(namespace, limit=1, lease=LEASE) as tasks:
+                        delivery = await asyncio.wait_for(anext(tasks), _CLIENT_TIMEOUT_S)
+                        state = next(states)
+                        if await (delivery.ack() if state == "done" else delivery.dead("no")) is Told.DONE:
+                            self.history.finishes.append(Finished(namespace, delivery.task.id, state))
+                await asyncio.sleep(0.5)
 
     async def consume(self, name: str, *, steady: bool = False) -> None:
         """Run one consumer session after another until the workload is stopped.
@@ -220,6 +254,7 @@ class Actors:
                 leased_us=instant_us(task.last_attempt_at),
                 lease_until_us=instant_us(task.lease_until),
                 task_due_us=instant_us(task.deliver_at),
+                progress=task.progress,
             )
         )
 
@@ -267,6 +302,8 @@ class Actors:
         """
         generator = random.Random(chance)
         await asyncio.sleep(generator.random() * 0.05)
+        for number in range(generator.randrange(3) if self.has_version_4 and chance > 0.4 else 0):
+            await self._say(name, delivery, Word.EXTEND, LEASE, f"report {number} of lease {delivery.token}")
         if chance < 0.5:
             await self._say(name, delivery, Word.ACK)
         elif chance < 0.65:
@@ -275,7 +312,8 @@ class Actors:
         elif chance < 0.7:
             await self._say(name, delivery, Word.DEAD)
         elif chance < 0.8:
-            for _ in range(3):
+            # Six extensions last longer than the attempt timeout.
+            for _ in range(6 if self.has_version_4 and chance > 0.76 else 3):
                 await asyncio.sleep(LEASE.total_seconds() * 0.4)
                 await self._say(name, delivery, Word.EXTEND, LEASE)
             await self._say(name, delivery, Word.ACK)
@@ -283,18 +321,25 @@ class Actors:
             await asyncio.sleep(LEASE.total_seconds() * generator.uniform(0.9, 1.3))
             await self._say(name, delivery, Word.ACK)
 
-    async def _say(self, name: str, delivery: Delivery, word: Word, span: timedelta = timedelta(0)) -> None:
+    async def _say(
+        self, name: str, delivery: Delivery, word: Word, span: timedelta = timedelta(0), progress: str = ""
+    ) -> None:
         span_us = span // timedelta(microseconds=1)
-        said = Said(name, delivery.task.id, delivery.token, word, now_us(), span_us)
+        said = Said(name, delivery.task.id, delivery.token, word, now_us(), span_us, progress=progress)
         self.history.sayings.append(said)
         try:
             match word:
                 case Word.ACK:
-                    told = await delivery.ack()
+                    generator = self.generator(f"result {delivery.token}")
+                    result = generator.randbytes(generator.choice(_RESULT_SIZES) if self.has_version_4 else 0)
+                    said.result = digest_result(result)
+                    told = await delivery.ack(result)
                 case Word.NACK:
                     told = await delivery.nack("no", delay=span)
                 case Word.DEAD:
                     told = await delivery.dead("poison")
+                case Word.EXTEND if progress:
+                    told = await delivery.report_progress(progress)
                 case Word.EXTEND:
                     told = await delivery.extend(span)
             said.outcome = _OUTCOMES[told]
@@ -322,9 +367,14 @@ class _UnaryDelivery(Delivery):
         self.task, self.token, self.received_s = task, token, received_s
 
     async def extend(self, lease: timedelta | None = None) -> Told:
-        lease_ms = (lease or LEASE) // timedelta(milliseconds=1)
-        is_done = await self._send(extensions=[pb.Extension(lease_token=self.token, lease_ms=lease_ms)])
-        return Told.DONE if is_done else Told.STALE
+        return await self._extend((lease or LEASE) // timedelta(milliseconds=1))
+
+    async def report_progress(self, progress: object) -> Told:
+        return await self._extend(LEASE // timedelta(milliseconds=1), str(progress))
+
+    async def _extend(self, lease_ms: int, progress: str | None = None) -> Told:
+        extension = pb.Extension(lease_token=self.token, lease_ms=lease_ms, progress=progress)
+        return Told.DONE if await self._send(extensions=[extension]) else Told.STALE
 
     async def _settle(self, message: pb.Ack | pb.Nack) -> Told:
         is_ack = isinstance(message, pb.Ack)

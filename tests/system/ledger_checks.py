@@ -14,7 +14,8 @@ The invariants are:
   A callback is not leased for the first time while an acknowledged member of its batch is unfinished.
 - I6 *A task has one owner at a time.* It is leased again only if the previous lease expired (counting its
   confirmed extensions), its consumer released it, or the cluster saw the consumer disconnect. Each case has a
-  recorded reason. Tokens never repeat, and the attempt number increases with the token.
+  recorded reason. Tokens never repeat, and the attempt number increases with the token. An attempt timeout
+  also ends a lease. It does so neither early nor, unless there is a fault, much later.
 - I7 *Tasks are delivered in order.* The tasks that one command leases to a consumer are ordered by due time.
   Of two first attempts whose tasks have both existed for a while, the one that is due clearly earlier is
   leased first. This holds within a group, and among tasks of one priority without a group or a limit key.
@@ -23,12 +24,17 @@ The invariants are:
 - I10 *Replicas agree.* They have the same hash and the same tasks, and every store is internally consistent.
 - I11 *A unique key has one task at a time.* No task is created while an unfinished task holds its key, unless
   it replaces a running task. A create returns a task that has the key and had not finished. Replaced content
-  remains until a newer request replaces it.
+  remains until a newer request replaces it. A change by key selects the task that took the key last.
 - I12 *Each occurrence of a schedule creates one task*, from the first occurrence to the end of the run.
+  If the schedule skips occurrences, each one either creates a task or is counted as skipped, exactly once.
 - I13 *Concurrency limits are enforced.* At most one task of a group is leased at a time, and at most
   `KEY_RUNNING_MAX` tasks of a limit key.
 - I14 *The highest priority goes first.* While a task that has long existed and long been due is waiting, only
   one in ten starts goes to a lower priority.
+- I15 *Progress and results are durable.* Each attempt and the stored task have the last confirmed progress
+  report, or an unconfirmed one that could have followed it. A done task has the result of its ack.
+- I16 *Dead tasks have a separate retention.* Each finished task is deleted after the retention for its state,
+  and not after the retention for the other state.
 """
 
 from __future__ import annotations
@@ -43,6 +49,7 @@ from tests.system.ledger import (
     KEY_RUNNING_MAX,
     NEVER_US,
     OCCURRENCE_US,
+    RETAINED_STATES,
     Created,
     Delivered,
     Ending,
@@ -58,6 +65,8 @@ from z4sql.tasks.keys import SEQUENCE_BITS
 
 GIVEN_BACK = "the consumer disconnected before acknowledging the task"
 """The event detail that the cluster records when it releases a disconnected consumer's lease."""
+TIMED_OUT = "the attempt timed out"
+"""The start of the event detail that the cluster records for an attempt timeout."""
 _ENDS = {Word.ACK: "done", Word.DEAD: "dead"}
 
 
@@ -102,6 +111,12 @@ def violations(history: History, ending: Ending, limits: Limits | None = None) -
         *ledger.unscheduled(),
         *ledger.over_limits(),
         *ledger.passed_over(),
+        *ledger.check_changes_by_key(),
+        *ledger.check_timeouts(),
+        *ledger.check_skips(),
+        *ledger.check_progress(),
+        *ledger.check_results(),
+        *ledger.check_retention(),
     ]
 
 
@@ -159,17 +174,17 @@ class _Ledger:
         said = defaultdict(list)
         for one in self._history.sayings:
             said[one.task_id].append(one)
-        canceled = {one.task_id: one.outcome for one in self._history.cancels if one.outcome != Outcome.FAIL}
         for task_id, final in self._one_peer.items():
             words = {one.word for one in said[task_id] if one.outcome is not Outcome.FAIL}
             kept = {
                 _ENDS[one.word] for one in said[task_id] if one.word in _ENDS and one.outcome is Outcome.OK
             }
-            if canceled.get(task_id) is Outcome.OK:
+            cancels = [one.outcome for one in self._history.cancels if one.may_have_canceled(final)]
+            if Outcome.OK in cancels:
                 kept.add("canceled")
             if kept - {final.state}:
                 yield f"I1: {task_id} is {final.state}, and was confirmed as {', '.join(sorted(kept))}"
-            if not self._explained(final, words, task_id in canceled):
+            if not self._explained(final, words, bool(cancels)):
                 yield f"I1: {task_id} is {final.state}, but no recorded client call explains that state"
 
     def _explained(self, final: Final, words: set[Word], canceled: bool) -> bool:
@@ -307,7 +322,8 @@ class _Ledger:
     def _may_follow(self, former: Delivered, later: Delivered) -> bool:
         """Return True if the `former` lease could have ended before the `later` one was granted."""
         at_us = later.leased_us + self._limits.skew_us + self._limits.behind_us
-        if self._held_until_us(former) <= at_us or self._left.get(former.consumer, NEVER_US) <= at_us:
+        until_us = min(self._held_until_us(former), former.leased_us + self._history.timeout_us)
+        if until_us <= at_us or self._left.get(former.consumer, NEVER_US) <= at_us:
             return True
         if any(
             said.word is Word.NACK and said.outcome is not Outcome.FAIL and said.invoked_us <= at_us
@@ -375,6 +391,9 @@ class _Ledger:
         name = f"I6: {delivery.task_id}: lease {delivery.token} of {delivery.consumer}"
         if kind == "lease_expired" and at_us + skew_us < self._held_until_us(delivery):
             yield f"{name} was ended {self._held_until_us(delivery) - at_us} us before its time"
+        elif kind == "nacked" and detail.startswith(TIMED_OUT):
+            if at_us + skew_us < delivery.leased_us + self._history.timeout_us:
+                yield f"{name} timed out after only {at_us - delivery.leased_us} us"
         elif kind == "released":
             yield f"{name} was released as undelivered, although it was delivered"
         elif kind == "acked" and Word.ACK not in said:
@@ -571,6 +590,91 @@ class _Ledger:
             ):
                 yield f"I14: {late.task_id} waited, and {lower} of {len(meanwhile)} starts were of lower ones"
 
+    def check_changes_by_key(self) -> Iterator[str]:
+        slack_us = self._limits.skew_us + self._limits.behind_us
+        for cancel in self._history.cancels:
+            if not cancel.unique_key or cancel.outcome is Outcome.UNKNOWN:
+                continue
+            holders = [one for one in self._one_peer.values() if one.unique_key == cancel.unique_key]
+            holders = sorted((one for one in holders if one.steps), key=lambda one: one.steps[0].at_us)
+            earlier = [one for one in holders if one.steps[0].at_us + slack_us < cancel.invoked_us]
+            # These tasks may have held the key at some time during the call.
+            candidates = earlier[-1:] + [
+                one for one in holders[len(earlier) :] if one.steps[0].at_us <= cancel.ended_us + slack_us
+            ]
+            if cancel.outcome is Outcome.OK:
+                if cancel.task_id not in {one.task_id for one in candidates}:
+                    yield f"I11: {cancel.task_id} was canceled by {cancel.unique_key}, which it did not hold"
+            elif earlier and all(one.over_us > cancel.ended_us + slack_us for one in candidates):
+                yield f"I11: a cancel by {cancel.unique_key} failed while {earlier[-1].task_id} held it"
+
+    def check_timeouts(self) -> Iterator[str]:
+        for delivery in self._history.deliveries:
+            latest_us = delivery.received_us + self._history.timeout_us + self._limits.order_us
+            for said in self._said.get(delivery.token, []):
+                is_late = said.outcome is Outcome.OK and said.invoked_us > latest_us
+                if is_late and not self._history.disturbed(
+                    delivery.leased_us, said.invoked_us, self._limits.aftermath_us
+                ):
+                    yield f"I6: lease {delivery.token} accepted an {said.word} long after its timeout"
+
+    def check_skips(self) -> Iterator[str]:
+        first_us = self._history.first_skippable_us
+        for peer, skips in self._ending.skips.items():
+            until_us = max(skips.last_us, self._ending.ended_us - self._limits.order_us - OCCURRENCE_US)
+            occurrences = len(range(first_us, until_us + 1, OCCURRENCE_US))
+            if skips.created + skips.skipped != occurrences:
+                yield f"I12: {peer} has {skips} for {occurrences} occurrences"
+
+    def check_progress(self) -> Iterator[str]:
+        for delivery in self._history.deliveries:
+            allowed = self._list_possible_progress(delivery, delivery.token)
+            if delivery.progress not in allowed:
+                yield f"I15: lease {delivery.token} has the progress {delivery.progress!r}, not {allowed}"
+        for final in self._one_peer.values():
+            if final.progress not in (allowed := self._list_possible_progress(final, NEVER_US)):
+                yield f"I15: {final.task_id} has the progress {final.progress!r}, not {allowed}"
+
+    def _list_possible_progress(self, task: Delivered | Final, before_token: int) -> list[str]:
+        """Return the values that a task's progress can have after the leases before `before_token`."""
+        possible = [""]
+        for delivery in self._deliveries.get(task.task_id, []):
+            # A replacement has another request ID, and starts without progress.
+            if delivery.token >= before_token or delivery.request_id != task.request_id:
+                continue
+            reports = [one for one in self._said.get(delivery.token, []) if one.progress]
+            if confirmed := [one.progress for one in reports if one.outcome is Outcome.OK]:
+                possible = confirmed[-1:]
+            # A report is resent after a fault. One copy can be applied late, or before another is rejected.
+            possible += [
+                one.progress
+                for one in reports
+                if one.outcome is Outcome.UNKNOWN
+                or self._history.disturbed(one.invoked_us, one.ended_us, self._limits.aftermath_us)
+                and (one.outcome is Outcome.FAIL or one.ended_us - one.invoked_us > self._limits.order_us)
+            ]
+        return possible
+
+    def check_results(self) -> Iterator[str]:
+        for task_id, final in self._one_peer.items():
+            acks = [
+                said
+                for delivery in self._deliveries.get(task_id, [])
+                for said in self._said.get(delivery.token, [])
+                if said.word is Word.ACK and said.outcome is not Outcome.FAIL
+            ]
+            acks = [one for one in acks if one.outcome is Outcome.OK] or acks
+            allowed = [one.result for one in acks] if final.state == "done" else [""]
+            if final.result not in allowed:
+                yield f"I15: {task_id} has the result {final.result!r}, not {allowed}"
+
+    def check_retention(self) -> Iterator[str]:
+        for peer, task_ids in self._ending.retained.items():
+            for task in self._history.finishes:
+                is_stored = task.task_id in task_ids
+                if is_stored != (task.state == RETAINED_STATES[task.namespace]):
+                    yield f"I16: {peer} {'retained' if is_stored else 'deleted'} {task}"
+
     def _made_room(self, former: Delivered, later: Delivered) -> bool:
         """Return True if the lease of `former` could have ended before the delivery `later` started.
 
@@ -578,7 +682,8 @@ class _Ledger:
         """
         at_us = later.leased_us + self._limits.skew_us + self._limits.behind_us
         ends = [said for said in self._said[former.token] if said.word in _ENDS]
-        ends += [one for one in self._history.cancels if one.task_id == former.task_id]
+        if final := self._one_peer.get(former.task_id):
+            ends += [one for one in self._history.cancels if one.may_have_canceled(final)]
         ended = any(one.outcome is not Outcome.FAIL and one.invoked_us <= at_us for one in ends)
         return ended or self._may_follow(former, later)
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partialmethod
 from itertools import count
 
+from z4sql.delivery.attempts import AttemptMonitor
 from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.delivery.due_queue import DueQueue, DueQueues
 from z4sql.delivery.leases import SettleCallback, SettlementBatcher, TaskLease
@@ -24,6 +25,7 @@ from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.due import Due
 from z4sql.tasks.lanes import BatchProgress, Lane, LaneTable, Limits
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
+from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import Order
 from z4sql.tasks.requests import KnownRequest, RequestTable
@@ -210,6 +212,23 @@ def ended_tasks_keep_their_places() -> None:
     LaneTable.ended = ended  # type: ignore[method-assign]
 
 
+def timeouts_are_ignored() -> None:
+    AttemptMonitor._get_timeout_ms = lambda *_: 0  # type: ignore[method-assign]
+
+
+def skips_are_not_counted() -> None:
+    TaskMachine._list_outcomes = lambda *_: iter(())  # type: ignore[method-assign]
+
+
+def progress_is_not_stored() -> None:
+    report = lifecycle._report_progress
+    lifecycle._report_progress = lambda record, _, until_us: report(record, b"", until_us)
+
+
+def dead_retention_is_ignored() -> None:
+    NamespaceSettings.effective_dead_retention_seconds = property(lambda self: self.retention_seconds)
+
+
 PLANTED: dict[Callable[[], None], str] = {
     retention_is_ignored: "I1",
     contents_are_altered: "I2",
@@ -228,6 +247,10 @@ PLANTED: dict[Callable[[], None], str] = {
     limit_keys_have_no_limits: "I13",
     callbacks_do_not_wait: "I5",
     ended_tasks_keep_their_places: "I8",
+    timeouts_are_ignored: "I6",
+    skips_are_not_counted: "I12",
+    progress_is_not_stored: "I15",
+    dead_retention_is_ignored: "I16",
 }
 """A mapping from each bug-injecting function to the invariant that the checker must report as violated."""
 

@@ -22,7 +22,19 @@ import pymysql
 
 from raftcore.host.context import FIRST_SHARD
 from tests.system.idle_process import IdleProcess
-from tests.system.ledger import KEY_RUNNING_MAX, OCCURRENCE_US, Ending, Fault, Final, History, Step, now_us
+from tests.system.ledger import (
+    KEY_RUNNING_MAX,
+    OCCURRENCE_US,
+    RETAINED_STATES,
+    Ending,
+    Fault,
+    Final,
+    History,
+    Skips,
+    Step,
+    digest_result,
+    now_us,
+)
 from tests.system.ledger_actors import Actors, instant_us
 from tests.system.ledger_checks import Limits, violations
 from tests.system.network import NetworkCluster
@@ -32,6 +44,7 @@ from z4sql.cli.cluster.members import DIFFERENT, EQUAL, check
 from z4sql.client import AsyncClient
 from z4sql.client.model import Task
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.tasks.machine import TaskMachine
 
 ATTEMPTS_MAX = 12
@@ -41,6 +54,8 @@ _SETTLED_S = 0.7
 """The minimum duration of a fault, in seconds."""
 _SCHEDULED = "scheduled"
 """The namespace in which the recurring schedule creates its tasks. No consumer reads from it."""
+_SKIPPING = "skipping"
+"""The namespace of a schedule that skips every occurrence after its first, whose task is never consumed."""
 
 _COUNT = """
     SELECT state, COUNT(*) FROM tasks
@@ -165,7 +180,7 @@ async def run(
     actors = Actors(addresses, "ledger", ATTEMPTS_MAX, seed)
     history = actors.history
     info = await asyncio.to_thread(info_of, cluster.members[0])
-    actors.uses_batches = info is not None and info.cluster_version >= 4
+    actors.has_version_4 = info is not None and info.cluster_version >= 4
     async with AsyncClient(addresses, timeout_s=20) as client:
         await client.namespaces.set(
             "ledger",
@@ -179,6 +194,9 @@ async def run(
         schedule = await client.schedule(_SCHEDULED, every=every, overlap="all", catch_up="all")
         history.first_occurrence_us = instant_us(schedule.next_times[0])
         producing = [actors.produce(f"producer{n}") for n in range(3)] + [actors.cancel("canceler")]
+        if actors.has_version_4:
+            await _configure_version_4(client, history)
+            producing += map(actors.finish, RETAINED_STATES)
         consuming = [actors.consume(f"consumer{n}") for n in range(4)] + [actors.call("caller")]
         loose = [asyncio.create_task(one) for one in (*producing, *consuming)]
         try:
@@ -195,7 +213,9 @@ async def run(
             steady = [asyncio.create_task(actors.consume(f"steady{n}", steady=True)) for n in range(2)]
             loose += steady
             actors.consuming = False
-            await _finished(client, "ledger")
+            await _wait_until_none(client, "ledger", ["scheduled", "leased"])
+            for namespace, state in RETAINED_STATES.items() if actors.has_version_4 else ():
+                await _wait_until_none(client, namespace, list({"done", "dead"} - {state}))
             actors.finishing = False
             await asyncio.wait_for(asyncio.gather(*loose), PATIENCE_S)
         finally:
@@ -203,6 +223,17 @@ async def run(
                 task.cancel()
             await asyncio.wait(loose)
     return history
+
+
+async def _configure_version_4(client: AsyncClient, history: History) -> None:
+    """Set the attempt timeout, and create the namespaces that test retention and skipped occurrences."""
+    history.timeout_us = 2_200_000
+    await client.namespaces.set("ledger", attempt_timeout=timedelta(microseconds=history.timeout_us))
+    short, long = timedelta(seconds=1), timedelta(days=1)
+    await client.namespaces.set("retains_dead", retention=short, dead_retention=long)
+    await client.namespaces.set("retains_done", retention=long, dead_retention=short)
+    schedule = await client.schedule(_SKIPPING, every=timedelta(microseconds=OCCURRENCE_US), overlap="skip")
+    history.first_skippable_us = instant_us(schedule.next_times[0])
 
 
 def _hurt(cluster: FaultyCluster, name: str, history: History) -> None:
@@ -215,11 +246,11 @@ def _hurt(cluster: FaultyCluster, name: str, history: History) -> None:
     fault.ended_us = now_us()
 
 
-async def _finished(client: AsyncClient, namespace: str) -> None:
-    """Wait up to `PATIENCE_S` until the namespace has no scheduled or leased tasks."""
+async def _wait_until_none(client: AsyncClient, namespace: str, states: Sequence[str]) -> None:
+    """Wait up to `PATIENCE_S` until the namespace has no tasks in `states`."""
     until_s = time.monotonic() + PATIENCE_S
     while time.monotonic() < until_s:
-        waiting = [task async for task in client.list(namespace, states=["scheduled", "leased"])]
+        waiting = [task async for task in client.list(namespace, states=states)]
         if not waiting:
             return
         await asyncio.sleep(0.1)
@@ -241,6 +272,11 @@ def ending(cluster: FaultyCluster) -> Ending:
         occurrences={
             peer.name: [task.due_us for task in _tasks(peer, _SCHEDULED)] for peer in cluster.members
         },
+        retained={
+            peer.name: [task.task_id for namespace in RETAINED_STATES for task in _tasks(peer, namespace)]
+            for peer in cluster.members
+        },
+        skips={peer.name: _read_skips(peer) for peer in cluster.members},
     )
     for peer in cluster.members:
         peer.send_signal(signal.SIGTERM)
@@ -263,6 +299,16 @@ def _tasks(peer: FaultyPeer, namespace: str) -> Iterator[Final]:
                 return
 
 
+def _read_skips(peer: FaultyPeer) -> Skips:
+    """Return the peer's counters of the schedule that skips occurrences, or zeros if there is none."""
+    request = pb.ListSchedulesRequest(namespace=_SKIPPING).SerializeToString()
+    with grpc.insecure_channel(peer.service_address) as channel:
+        response = channel.unary_unary(Rpc.LIST_SCHEDULES)(request, timeout=60)
+    schedule = next(iter(pb.ListSchedulesResponse.FromString(response).schedules), pb.Schedule())
+    skipped = sum(count for _, count in schedule.skipped.ListFields())
+    return Skips(schedule.last_at.ToMicroseconds(), len(list(_tasks(peer, _SKIPPING))), skipped)
+
+
 def _final(task: Task) -> Final:
     return Final(
         task_id=task.id,
@@ -274,6 +320,8 @@ def _final(task: Task) -> Final:
         next_attempt_us=None if task.next_attempt_at is None else instant_us(task.next_attempt_at),
         steps=[Step(one.kind, instant_us(one.at), one.attempt, one.detail) for one in task.events],
         unique_key=task.unique_key,
+        progress=task.progress,
+        result=digest_result(task.result),
     )
 
 

@@ -16,14 +16,16 @@ from tests.system.ledger import (
     Ending,
     Fault,
     Final,
+    Finished,
     History,
     Left,
     Outcome,
     Said,
+    Skips,
     Step,
     Word,
 )
-from tests.system.ledger_checks import GIVEN_BACK, Limits, violations
+from tests.system.ledger_checks import GIVEN_BACK, TIMED_OUT, Limits, violations
 from z4sql.tasks.events import MAX_EVENTS
 
 S = 1_000_000
@@ -723,6 +725,82 @@ PLANTED: dict[str, list[Callable[[Case], None]]] = {
     ],
     "I14": [lower_priorities_go_first],
 }
+
+
+def build_version_4_case() -> Case:
+    """Extend the valid history with progress, a result, changes by key, retention and skipped occurrences."""
+    case = good()
+    history, ending = case.history, case.ending
+    for number in (1, 2):
+        report = said("again", token(11), Word.EXTEND, 1.1 + number / 50, span_s=2)
+        history.sayings.append(replace(report, progress=f"page {number}"))
+    find_retry(case).progress = "page 2"
+    for one in history.sayings:
+        if one.task_id == "again" and one.word is Word.ACK:
+            one.result = "large"
+    for one in case.finals("again"):
+        one.progress, one.result = "page 2", "large"
+    history.creates.append(replace(created("keyed", 30), unique_key="other"))
+    case.add_everywhere(
+        replace(final("keyed", 30, "canceled", 0, ("canceled", 6, 0, "")), unique_key="other")
+    )
+    history.cancels += [
+        Canceled("", at(7), at(7.1), Outcome.FAIL, "other"),
+        Canceled("keyed", at(5.9), at(6.1), Outcome.OK, "other"),
+    ]
+    history.timeout_us = 10 * S
+    history.finishes = [Finished("retains_dead", state, state) for state in ("dead", "done")]
+    history.first_skippable_us = ending.ended_us - 4 * S
+    for peer in ending.tasks:
+        ending.retained[peer] = ["dead"]
+        ending.skips[peer] = Skips(ending.ended_us, 1, 4)
+    return case
+
+
+def find_retry(case: Case) -> Delivered:
+    return next(one for one in case.history.deliveries if one.token == token(30))
+
+
+def change_finals(case: Case, **fields: str) -> None:
+    for one in case.finals("again"):
+        for name, value in fields.items():
+            setattr(one, name, value)
+
+
+def change_skips(case: Case, **fields: int) -> None:
+    case.ending.skips = {peer: replace(skips, **fields) for peer, skips in case.ending.skips.items()}
+
+
+def time_out_early(case: Case) -> None:
+    for one in case.finals("again"):
+        next(step for step in one.steps if step.kind == "nacked").detail = TIMED_OUT
+
+
+VERSION_4_VIOLATIONS: dict[str, Callable[[Case], None]] = {
+    "I6: early timeout": time_out_early,
+    "I6: no timeout": lambda case: case.history.sayings.append(said("held", token(13), Word.EXTEND, 13)),
+    "I11: wrong key": lambda case: setattr(case.history.cancels[-1], "unique_key", "k"),
+    "I11: holder not found": lambda case: case.history.cancels.append(
+        Canceled("", at(1), at(1.1), Outcome.FAIL, "other")
+    ),
+    "I12: skip not counted": lambda case: change_skips(case, skipped=3),
+    "I12: skip counted twice": lambda case: change_skips(case, skipped=5),
+    "I12: schedule stopped": lambda case: change_skips(case, last_us=at(0), skipped=0),
+    "I15: retry without progress": lambda case: setattr(find_retry(case), "progress", ""),
+    "I15: retry with old progress": lambda case: setattr(find_retry(case), "progress", "page 1"),
+    "I15: stored progress lost": lambda case: change_finals(case, progress=""),
+    "I15: result lost": lambda case: change_finals(case, result=""),
+    "I16: dead task deleted": lambda case: next(iter(case.ending.retained.values())).clear(),
+    "I16: done task retained": lambda case: next(iter(case.ending.retained.values())).append("done"),
+}
+
+
+@pytest.mark.parametrize("name", VERSION_4_VIOLATIONS)
+def test_checker_detects_a_violation_in_the_state_of_version_4(name: str) -> None:
+    case = build_version_4_case()
+    assert case.found == []
+    VERSION_4_VIOLATIONS[name](case)
+    assert {found.split()[0] for found in case.found} == {name.split(maxsplit=1)[0]}
 
 
 @pytest.mark.parametrize(

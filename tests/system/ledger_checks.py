@@ -361,7 +361,10 @@ class _Ledger:
             if not final.whole_life:
                 continue
             # An attempt number is reused after an undelivered lease is released or the task is replaced.
-            delivered = {(one.attempt, one.leased_us): one for one in self._deliveries.get(task_id, [])}
+            delivered = {
+                (one.attempt, self._find_lease_time_us(final, one)): one
+                for one in self._deliveries.get(task_id, [])
+            }
             recorded = {(step.attempt, step.at_us) for step in final.steps if step.kind == "leased"}
             leased: Step | None = None
             """The event that started the current lease, if there is one."""
@@ -384,6 +387,22 @@ class _Ledger:
                     over, leased = step.kind, None
             for lease in delivered.keys() - recorded:
                 yield f"I6: {task_id}: delivery {delivered[lease].token} (attempt {lease[0]}) is not recorded"
+
+    def _find_lease_time_us(self, final: Final, delivery: Delivered) -> int:
+        """Return the time at which the task's events should record the lease of `delivery`.
+
+        A delivery shows that time with the current clock offset, which a new leader may have just changed.
+        """
+        limits, leased_us = self._limits, delivery.leased_us
+        if not self._history.disturbed(leased_us, delivery.received_us, limits.aftermath_us):
+            return leased_us
+        times_us = [
+            step.at_us
+            for step in final.steps
+            if (step.kind, step.detail) == ("leased", delivery.consumer)
+            and abs(step.at_us - leased_us) <= limits.order_us
+        ]
+        return min(times_us, key=lambda at_us: abs(at_us - leased_us), default=leased_us)
 
     def _end_without_reason(self, kind: str, at_us: int, detail: str, delivery: Delivered) -> Iterator[str]:
         skew_us = self._limits.skew_us + self._limits.behind_us

@@ -65,6 +65,8 @@ from z4sql.tasks.keys import SEQUENCE_BITS
 
 GIVEN_BACK = "the consumer disconnected before acknowledging the task"
 """The event detail that the cluster records when it releases a disconnected consumer's lease."""
+_DISCONNECTED = (GIVEN_BACK, "the consumer left without an answer")
+"""That detail in cluster versions 4 and 3."""
 TIMED_OUT = "the attempt timed out"
 """The start of the event detail that the cluster records for an attempt timeout."""
 _ENDS = {Word.ACK: "done", Word.DEAD: "dead"}
@@ -343,7 +345,7 @@ class _Ledger:
             final is None
             or not final.whole_life
             or any(
-                step.kind == "nacked" and step.attempt == former.attempt and step.detail == GIVEN_BACK
+                step.kind == "nacked" and step.attempt == former.attempt and step.detail in _DISCONNECTED
                 for step in final.steps
             )
         )
@@ -417,9 +419,9 @@ class _Ledger:
             yield f"{name} was released as undelivered, although it was delivered"
         elif kind == "acked" and Word.ACK not in said:
             yield f"{name} was recorded as acknowledged, but no consumer sent an ack"
-        elif kind == "nacked" and detail != GIVEN_BACK and Word.NACK not in said:
+        elif kind == "nacked" and detail not in _DISCONNECTED and Word.NACK not in said:
             yield f"{name} was recorded as nacked, but no consumer sent a nack"
-        elif kind == "nacked" and detail == GIVEN_BACK:
+        elif kind == "nacked" and detail in _DISCONNECTED:
             left = self._left.get(delivery.consumer, NEVER_US) <= at_us + skew_us
             if not left and not self._history.disturbed(delivery.leased_us, at_us, self._limits.aftermath_us):
                 yield f"{name} was taken away, and it had not left"

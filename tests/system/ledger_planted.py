@@ -25,7 +25,6 @@ from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.due import Due
 from z4sql.tasks.lanes import BatchProgress, Lane, LaneTable, Limits
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
-from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import Order
 from z4sql.tasks.requests import KnownRequest, RequestTable
@@ -217,7 +216,7 @@ def timeouts_are_ignored() -> None:
 
 
 def skips_are_not_counted() -> None:
-    TaskMachine._list_outcomes = lambda *_: iter(())  # type: ignore[method-assign]
+    ScheduleTable.record = lambda *_: None  # type: ignore[method-assign]
 
 
 def progress_is_not_stored() -> None:

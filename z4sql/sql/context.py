@@ -41,7 +41,10 @@ class ResourceLimits:
 
 
 class CopyPosition(Protocol):
-    """The applied index of the SQL process's copy of the tasks, and how far it lags behind the cluster."""
+    """The replication progress of the SQL process, which holds a copy of the tasks.
+
+    It provides the index of the last applied log entry, and the copy's lag behind the cluster.
+    """
 
     @property
     def applied_index(self) -> int: ...

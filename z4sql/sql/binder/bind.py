@@ -67,9 +67,10 @@ class QueryBlock(_Shared):
     with_tables: Mapping[str, CommonTable]
     """The common table expressions (CTEs) that are in scope, keyed by name."""
     derived: TableReference | None = None
-    """The derived table whose filters may be pushed down to this SELECT's output, or None.
+    """The derived table (a subquery in FROM) that reads this SELECT's rows, or None.
 
-    It is set only if that table is the sole consumer of the SELECT's rows.
+    It is set only if nothing else reads the rows. Filters on that table may then be pushed down to the
+    SELECT's output.
     """
     tables: tuple[TableReference, ...] = ()
     from_: FromItem | None = None
@@ -298,16 +299,17 @@ def block_of(select: exp.Expression) -> QueryBlock:
 
 
 def output_of(query: exp.Expression) -> TableReference:
-    """Return the table that represents the result of a set operation or parenthesized query.
+    """Return a table that describes the result columns of a set operation or parenthesized query.
 
-    The query must have its own ORDER BY, whose names refer to this table's columns.
+    Call this only if the query has its own ORDER BY clause. The names in that clause refer to the returned
+    table.
     """
     found: TableReference = query.meta[_BINDING_KEY]
     return found
 
 
 def cte_binding(node: exp.CTE) -> CommonTable:
-    """Return the binding of a CTE node."""
+    """Return the resolved form of the common table expression (CTE) that ``node`` defines."""
     found: CommonTable = node.meta[_BINDING_KEY]
     return found
 
@@ -395,7 +397,7 @@ class _NameScope:
     items: _ItemVisibility = _ItemVisibility.HIDDEN
     clause: str = "field list"
     window: str | None = None
-    """The name of the window whose specification this scope covers.
+    """The window's name, if names are being resolved inside a window specification.
 
     The value is "" inside the arguments of an aggregate or window function, and None elsewhere.
     """
@@ -476,7 +478,9 @@ class _NameScope:
             yield from self.outer._find_by_name(alias, spelled)
 
     def beside(self, item: FromItem) -> _NameScope:
-        """Return a scope that also includes the tables and columns of ``item``."""
+        """Return a copy of this name scope, extended with the tables and columns of the FROM item
+        ``item``.
+        """
         tables, visible = (*self.tables, *item.tables), (*self.visible, *item.visible)
         return _NameScope(self.block, tables, visible, self.outer)
 
@@ -1136,9 +1140,10 @@ def _joined(item: FromItem | None) -> Iterator[exp.Expression]:
 
 
 def _block_reading(table: TableReference, towards: TableReference) -> QueryBlock | None:
-    """Return the SELECT within the derived table ``table`` that reads the table reference ``towards``.
+    """Return the SELECT inside the derived table ``table`` that reads the table ``towards``.
 
-    If there is no such SELECT, return the derived table's only SELECT, or None unless it has exactly one.
+    If no SELECT reads ``towards`` and the derived table has exactly one SELECT, return that one. Otherwise
+    return None.
     """
     block: QueryBlock | None = towards.block
     while block is not None:

@@ -24,10 +24,10 @@ INNODB_METRICS INNODB_SESSION_TEMP_TABLESPACES INNODB_TABLES INNODB_TABLESPACES 
 INNODB_TEMP_TABLE_INFO INNODB_TRX INNODB_VIRTUAL
 """
 _NAMED_AS_TYPED: Final = frozenset(_WITHOUT_VIEWS.split())
-"""The information_schema tables whose result column names preserve the capitalization used in the query.
+"""The information_schema tables that name a result column exactly as the query capitalized it.
 
-Ordinary tables behave the same way. The other information_schema tables use the column's declared spelling.
-This was observed in MySQL 9.7.
+Ordinary tables do this too. The other information_schema tables use the capitalization from the table
+definition. This was observed in MySQL 9.7.
 """
 
 

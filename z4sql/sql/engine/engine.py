@@ -144,9 +144,10 @@ def _guard(code: PythonCode) -> Callable[..., object]:
 
 
 def _release_free_memory() -> None:
-    """Return freed memory to the kernel, so that repeated large queries do not add up.
+    """Return freed memory to the kernel, so that memory use does not grow with each large query.
 
-    Arrow, the C library and DuckDB each have an allocator, and none can reuse what another one retains.
+    Arrow, the C library and DuckDB have separate allocators. Memory that one allocator retains is unavailable
+    to the others.
     """
     pa.default_memory_pool().release_unused()
     # Both functions exist only on Linux. 4096 is jemalloc's MALLCTL_ARENAS_ALL.

@@ -27,7 +27,10 @@ _PERIODS: Final = TableDefinition(
     tuple(ColumnDefinition(name, _CLOCK, "datetime(6)", nullable=False) for name in (FIRST, LAST)),
 )
 _OF_ROWS: Final = (NoDatabase, UnknownColumn, UnknownDatabase, UnknownTable, Unsupported)
-"""Errors that show that an expression is not a standalone constant. The full query may still be valid."""
+"""The errors that mean an expression cannot be evaluated separately from its query.
+
+The query as a whole may still be valid.
+"""
 _WITHOUT_VALUE: Final = frozenset({Kind.TIME, Kind.JSON})
 """The result types that the planner does not evaluate in advance.
 
@@ -36,7 +39,10 @@ Values of these types have special rules for comparison with a column.
 
 
 class _PeriodCatalog:
-    """A catalog whose only table holds the time periods that the planner tests conditions against."""
+    """A catalog with a single table, which lists time periods.
+
+    The planner tests a condition against these periods to find out which ones the query must scan.
+    """
 
     def databases(self) -> list[str]:
         return [_PERIODS.database]

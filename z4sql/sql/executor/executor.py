@@ -458,10 +458,10 @@ class QueryService:
 
 
 def _dependencies(planned: Plan, lowered: Lowered, view: CopyView) -> Dependencies | None:
-    """Return the task ranges that a query's result depends on, or None if the result cannot be cached.
+    """Return the ranges of tasks that a query reads, so that its cached result can be validated later.
 
-    Call this only if the result is fully determined by the stored tasks, the query's text and the session
-    settings in the statement cache key.
+    Return None if the result cannot be cached. Call this only if the result depends on nothing but the stored
+    tasks, the query's text and the session settings in the statement cache key.
     """
     tables = [use.table for use in lowered.sources.values()]
     if not lowered.steady or not all(table.bounded for table in tables):

@@ -28,7 +28,7 @@ from z4sql.tasks.reader import task_bounds
 
 _CLOSED = re.compile(r'"\w(?:[^"\\]|\\.)*": "(?:[^"\\]|\\.)*"')
 SMALL_RESULT_ROWS: Final = 128
-"""The number of rows that can be read in less than half a millisecond, and thus on the event loop."""
+"""The maximum number of rows to read directly on the event loop, which takes under half a millisecond."""
 _SMALL_RESULT_RANGES: Final = 4
 _CLAUSES = frozenset({"expressions", "from_", "where", "limit", "offset", "kind", "hint"})
 
@@ -67,7 +67,7 @@ class Projection:
 
     @property
     def is_small(self) -> bool:
-        """Whether the first batches are quick to produce, regardless of the total number of rows."""
+        """Whether the query's first result batches are quick to produce, even if many more rows follow."""
         return not self.needles and len(self.request.ranges) <= _SMALL_RESULT_RANGES
 
     @property

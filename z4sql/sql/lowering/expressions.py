@@ -335,10 +335,9 @@ class Lowering:
 
 
 def _may_skip_arguments(node: exp.Expression) -> bool:
-    """Return whether ``node`` may evaluate its operands other than exactly once for the current row.
+    """Return whether ``node`` may skip an operand or evaluate it more than once.
 
-    This is true of conditionals, which may skip operands, and of aggregates and subqueries, which evaluate
-    them over many rows.
+    Conditionals may skip operands. Aggregates and subqueries evaluate their operands for many rows.
     """
     if isinstance(node, exp.Anonymous):
         return node.name.upper() in ("IF", "IFNULL", "COALESCE")

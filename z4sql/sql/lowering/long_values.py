@@ -37,9 +37,9 @@ The threshold is high because the check prevents DuckDB from using the compariso
 """
 _UNKNOWN_BYTES: Final = 1 << 30
 _MAX_UNCHECKED_BYTES: Final = 32 << 10
-"""The estimated total length, in bytes, of the values that one row may compute without memory checks.
+"""The maximum estimated bytes that a query may compute per row without memory checks.
 
-Above this total, function calls get a memory check even if their own values are short.
+Once the total for a row exceeds this limit, even function calls with short values get a memory check.
 """
 _MAX_VARIABLE_BYTES: Final = 16 << 20
 """The maximum total length, in bytes, of the user variables that a statement refers to.

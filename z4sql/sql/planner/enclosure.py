@@ -48,9 +48,10 @@ LAST: Final = "last_at"
 
 
 class Order(Enum):
-    """The way in which an expression's values must be compared for them to sort in chronological order.
+    """The kind of value that an expression derives from a timestamp, such as a date or a number.
 
-    The members are listed from the strongest guarantee to the weakest.
+    The kind determines which comparisons sort the values chronologically. Kinds that are listed earlier give
+    stronger guarantees about sorting.
     """
 
     TIME = auto()
@@ -295,10 +296,10 @@ class Enclosures:
     def can_hold(
         self, operator: str, left: exp.Expression, right: exp.Expression | Enclosure
     ) -> PeriodCondition | None:
-        """Return a condition that a time period must meet to contain a row for which a comparison is TRUE.
+        """Return a condition that rules out time periods for the comparison ``left operator right``.
 
-        The comparison is ``left operator right``, and ``operator`` must not be ``<>``. Return None if no
-        condition can be derived.
+        If the condition is FALSE for a period, no row in that period satisfies the comparison. Return None if
+        no condition can be derived. ``operator`` must not be ``<>``.
         """
         if operator == "=" and isinstance(right, exp.Expression):
             left, right = self._by_date(left, right)
@@ -336,7 +337,10 @@ class Enclosures:
         )
 
     def _is_comparable(self, one: Enclosure, other: Enclosure) -> bool:
-        """Return whether SQL compares the two values under an ordering for which their bounds are valid."""
+        """Return whether the bounds of two values can be used to predict how the values compare.
+
+        This requires that SQL compares the values in the same ordering for which the bounds were computed.
+        """
         if one.is_constant:
             one, other = other, one
         if one.is_constant:

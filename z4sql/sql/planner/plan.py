@@ -51,10 +51,10 @@ _MAX_BRANCH_CHARS: Final = 80
 _MAX_PASSES: Final = 4
 
 _Roles: TypeAlias = dict[BoundColumn, str]
-"""A mapping from each column that can restrict a table's scan to the key column that it stands for.
+"""A mapping from a query's columns to the equivalent key columns of a scanned table.
 
-The key columns are namespace, deliver_at and id. The mapping includes the table's own key columns and any
-other columns that the query requires to equal them.
+The key columns are namespace, deliver_at and id, and each maps to itself. Another column is included if the
+query requires it to equal a key column. A condition on any of these columns can narrow the scan.
 """
 
 
@@ -391,7 +391,10 @@ def _format_branch(node: exp.Expression) -> str:
 
 _FIRST_US: Final = max(MIN_TIMESTAMP_US, -62_135_596_800_000_000)  # 0001-01-01
 _LAST_US: Final = min(MAX_TIMESTAMP_US, 253_402_300_800_000_000)  # 10000-01-01
-"""The end of the displayable time range. Bounds outside `_FIRST_US` to this value are shown as open."""
+"""The latest time that EXPLAIN displays as a range bound, in microseconds.
+
+A bound after this time or before `_FIRST_US` is shown as unbounded.
+"""
 
 
 def explain_plan(planned: Plan, context: StatementContext) -> list[tuple[str, str]]:
@@ -473,10 +476,10 @@ _ORDERED_COLUMNS: Final = frozenset({"attempts", "lateness_ms", *_TIMES})
 
 
 def needle(condition: exp.Expression, table: TableReference) -> bytes | None:
-    """Return a byte string that occurs in the stored metadata of every row that satisfies ``condition``.
+    """Return a byte string to search for in task metadata, as a quick pre-filter for ``condition``.
 
-    The scan searches for this substring to discard rows before it decodes them. Return None unless the
-    condition tests the value of a metadata key for equality with a string literal.
+    If a row's stored metadata lacks this string, the row cannot match, so the scan skips it without decoding
+    it. Return None unless the condition has the form "metadata value equals string literal".
     """
     node = strip_parentheses(condition)
     if isinstance(node, exp.In) and len(node.expressions) == 1 and not node.args.get("query"):
@@ -563,7 +566,10 @@ class _SingleTableQuery:
 
     @cached_property
     def first_by_time(self) -> TopN | None:
-        """The top rows that ``ORDER BY deliver_at [, id] ... LIMIT n`` needs, or None for other queries."""
+        """The sort order and row count for a query with ``ORDER BY deliver_at [, id] ... LIMIT n``.
+
+        The value is None for other queries.
+        """
         if self.key_order is None:
             return None
         return TopN(DELIVER_AT, self.key_order[0], (self._limit or 0) + (self._offset or 0))

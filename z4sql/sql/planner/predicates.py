@@ -1,8 +1,8 @@
-"""Derives from a predicate the deliver_at intervals, per namespace, that can contain matching rows.
+"""Analyzes a query's conditions to find the `deliver_at` intervals to scan in each namespace.
 
-For each node, the analysis computes where a row can be if the node is TRUE (neither FALSE nor NULL) for that
-row. The result may be too wide but never too narrow. De Morgan's laws also hold in three-valued logic, so NOT
-is pushed down to the operands.
+For each part of a condition, the analysis computes intervals that contain every row for which that part is
+TRUE (neither FALSE nor NULL). The intervals may be too wide but never too narrow. De Morgan's laws also hold
+in three-valued logic, so NOT is pushed down to the operands.
 """
 
 from __future__ import annotations

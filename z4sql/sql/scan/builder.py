@@ -36,7 +36,7 @@ _POLL_INTERVAL_S: Final = 0.01
 _MAX_RANGES: Final = 16
 _MAX_NAMESPACES: Final = 1_000
 _MIN_FREE_DISK_DIVISOR: Final = 10
-"""The divisor N such that the column cache is saved to disk only while 1/N of the disk is free."""
+"""The free disk space needed to save the column cache, as a divisor: 1/N of the disk must be free."""
 _MAX_INDEX_CHUNKS: Final = 16
 """The maximum number of chunks of tasks that one `SegmentBuilder.visit` loads into the state index."""
 _REREAD_GROWTH_FACTOR: Final = 2

@@ -70,7 +70,10 @@ from z4sql.tasks.table import decoded_counts
 
 _GROWTH_FACTOR: Final = 4
 _SELECTIVITY_DIVISOR: Final = 32
-"""The divisor N such that matching rows are fetched by key if they make up at most 1/N of a range."""
+"""The threshold for fetching matching rows by key instead of scanning their whole key range.
+
+Rows are fetched by key if at most 1/N of the range matches, where N is this value.
+"""
 _READ_CHUNK_ROWS: Final = 512
 _KEY_CHUNK_ROWS: Final = 2_048
 """The number of keys that a keys-only scan reads between two checks of the query limits."""
@@ -378,8 +381,9 @@ def pieces(scan_state: ScanState, segments: list[Segment], lo: bytes, hi: bytes)
 def find_uncached_pieces(scan_state: ScanState, segments: list[Segment], lo: bytes, hi: bytes) -> list[Piece]:
     """Return the parts of the key range ``[lo, hi)`` that a background prefetch must read from the store.
 
-    `segments` lists the cache entries that overlap the range. An entry that extends beyond the range is
-    skipped and removed from the list, because reading only some of its rows cannot add a column to it.
+    `segments` lists the cache entries that overlap the range. If an entry extends beyond the range, its rows
+    are skipped and it is removed from `segments`. A column can be added to an entry only by reading all of
+    the entry's rows.
     """
     if segments and segments[0].lo < lo:
         lo = segments.pop(0).hi

@@ -86,14 +86,20 @@ class AccessStatistics:
 
 
 _SCAN_SHARE: Final = 2
-"""The divisor N such that one scan may fill about 1/N of the cache.
+"""The limit on how much of the cache one scan may fill: about 1/N, where N is this value.
 
 The limit prevents a large scan from evicting the data that it has just cached.
 """
 _SPARE_SHARE: Final = 4
-"""The divisor N such that unrequested columns are cached only while less than 1/N of the cache is used."""
+"""The threshold for caching columns that no query has requested yet.
+
+Such columns are cached only while less than 1/N of the cache is used, where N is this value.
+"""
 _PREFETCH_SHARE: Final = 2
-"""The divisor N such that rows are prefetched only while less than 1/N of the cache is used."""
+"""The threshold for loading rows into the cache in the background.
+
+Rows are loaded only while less than 1/N of the cache is used, where N is this value.
+"""
 _SEGMENT_BYTES: Final = 1_000
 """The approximate memory overhead of a segment, in bytes, excluding its rows."""
 _MAX_TALLIES: Final = 4
@@ -256,7 +262,10 @@ class SegmentCache:
         self._changed: dict[bytes, _Change] = {}
         """The latest write to each 71-minute `deliver_at` interval of each namespace, most recent last."""
         self._history_start = 0
-        """The write count (`changes`) after which the write history in `_changed` is complete."""
+        """The value of the write counter `changes` at which the history in `_changed` starts.
+
+        All later writes are recorded in that history. Earlier writes may be missing.
+        """
 
     def __len__(self) -> int:
         return len(self._used)

@@ -81,7 +81,10 @@ class TopNSelector:
         self._best: list[Any] = []
         """The top non-NULL values in sort order, at most as many as the requested number of rows."""
         self._ties = self._nulls = 0
-        """How many more rows `select` may return that tie for last place, and how many NULL rows."""
+        """The remaining number of rows that `select` may return in two special cases.
+
+        `_ties` counts rows that equal the last of the top N values. `_nulls` counts rows whose value is NULL.
+        """
 
     def search(self, parts: Sequence[Part]) -> None:
         """Find the N values that sort first across all column slices in `parts`.

@@ -194,10 +194,10 @@ def literal(value: Parameter) -> str:
 
 
 def prepared_names(source: Statement) -> dict[int, str]:
-    """Return the names of the result columns that contain a placeholder, by column index.
+    """Return the names of the result columns that contain a ``?`` placeholder, keyed by column index.
 
-    These columns keep their names from prepare time regardless of the bound values. A column that follows a
-    ``*`` has a negative index, which counts from the end.
+    These names are fixed when the statement is prepared, and do not change when values are bound. A column
+    that follows a ``*`` has a negative index, which counts from the end.
     """
     try:
         query = parse_query(source)

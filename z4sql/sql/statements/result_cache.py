@@ -31,7 +31,10 @@ _MAX_SEEN_QUERIES: Final = 4_096
 A result is cached only if its query is seen again while the text is still remembered.
 """
 _SETTINGS: Final = ("character_set_results", "group_concat_max_len")
-"""The system variables that are added to the result cache key because they affect rows but not the plan."""
+"""The system variables that the result cache adds to its key.
+
+These variables can change a query's result without changing its plan.
+"""
 
 
 IsCurrent = Callable[[Dependencies, StatementContext], Awaitable[bool]]

@@ -154,10 +154,10 @@ class NamedStatements:
         return statement
 
     def meant(self, source: Statement) -> Statement:
-        """Return the statement that will actually run for `source`.
+        """Return the statement that will actually run when the client sends `source`.
 
-        For an EXECUTE of a known prepared statement, this is the prepared statement. Otherwise it is
-        `source`.
+        If `source` is an EXECUTE of a known prepared statement, return that prepared statement. Otherwise
+        return `source`.
         """
         name = source.name(1).lower() if source.word(0) == "EXECUTE" else ""
         statement = self._statements.get(name)

@@ -147,7 +147,10 @@ class PacketStream:
 
     @property
     def reply(self) -> bytes | None:
-        """The framed bytes written since the last read, or None if some of them have already been sent."""
+        """The encoded packets of the response to the client's latest request.
+
+        The value is None if part of the response has already been sent to the client.
+        """
         return None if self._sent else bytes(self._buffer)
 
     def put(self, payload: bytes) -> None:

@@ -86,7 +86,10 @@ def _value(arguments: Arguments) -> tuple[str, exp.Expression]:
 
 
 def _type_of_sum(types: Types, arguments: Arguments, digits: int = 0) -> SqlType:
-    """Return the result type of SUM or AVG. ``digits`` is added to the scale of an exact argument."""
+    """Return the result type of SUM or AVG.
+
+    For an integer or DECIMAL argument, the result has ``digits`` more decimal places than the argument.
+    """
     _, node = _value(arguments)
     type_ = types.number(node)
     if type_.kind is Kind.DOUBLE or types.of(node).kind is Kind.NULL:

@@ -147,7 +147,10 @@ def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node:
 
 
 def _null_if_any_null(values: Sequence[Typed], found: Callable[[Sequence[Typed]], Node]) -> Node:
-    """Build ``found(values)``, guarded so that the result is NULL if any of ``values`` is NULL."""
+    """Return the SQL expression that ``found(values)`` builds, with an added check for NULL.
+
+    The expression evaluates to NULL if any of ``values`` is NULL.
+    """
 
     def whole(parts: Sequence[Typed]) -> Node:
         missing = join_operands(" or ", [sql("{} is null", part) for part in parts])

@@ -51,7 +51,10 @@ def _register_parsers(kind: str, on_warning: Callable[[int, str], None]) -> None
 
     @in_python(f"my_{kind}_day", warns=True)
     def any_day(text: str) -> datetime | None:
-        """Parse a datetime for a caller that needs only the date, with the warning for invalid dates."""
+        """Parse a datetime string for an SQL function that uses only the date part.
+
+        Invalid input produces MySQL's warning for an invalid date.
+        """
         found = read_temporal(text)
         if found is None or found.has_trailing_text:
             on_warning(1292, f"Truncated incorrect date value: '{truncate_for_message(text)}'")
@@ -117,7 +120,10 @@ def date_of(text: str) -> TemporalFields | None:
 
 @in_python("my_day_if_dated")
 def day_if_dated(text: str) -> int | None:
-    """Return the day of the month in ``text``: 0 if the string is a time, or None for an invalid date."""
+    """Return the day of the month from the date string ``text``.
+
+    Return 0 if the string holds only a time of day, and None if it holds an invalid date.
+    """
     found = date_of(text)
     return 0 if not _DATED.match(text) else None if found is None else found.fields[2]
 

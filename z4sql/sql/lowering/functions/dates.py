@@ -195,7 +195,11 @@ _DATE_PARTS: Final = {
     "WEEK": ("my_week_sunday({})::bigint", "my_zero_date({}, '%U')::bigint"),
     "YEAR_MONTH": ("(year({0})*100+month({0}))::bigint", "my_zero_date({}, '%Y%m')::bigint"),
 }
-"""Two SQL patterns for each date unit of EXTRACT: for valid dates, and for dates with zero fields."""
+"""The SQL templates that implement EXTRACT, keyed by date unit.
+
+Each unit has two templates. The first handles valid dates, and the second handles dates with a zero field,
+such as ``2024-00-00``.
+"""
 
 for _unit in ("YEAR", "MONTH", "DAY", "QUARTER"):
     _register_date_function(_unit, _DATE_PARTS[_unit][0], zeros=_DATE_PARTS[_unit][1])
@@ -584,9 +588,10 @@ def _to_timestamps(us: _Integers, alike: pa.Array) -> pa.Array:
 
 @lru_cache(maxsize=64)
 def _steps(zone: str) -> tuple[_Integers, _Integers]:
-    """Return the UTC times at which a zone's offset changes, and the offsets, in microseconds.
+    """Return two arrays: the UTC times at which a time zone's offset changes, and the offsets.
 
-    The offsets include the one before the first change, so that array has one more item.
+    Both are in microseconds. The second array is one item longer, because it starts with the offset before
+    the first change.
     """
     steps = transitions(ZoneInfo(zone))
     starts = np.array([start for start, _ in steps[1:]], np.int64)

@@ -588,7 +588,10 @@ def json_string(value: Typed) -> Node | None:
 
 
 _MATCH_OVERHEAD_BYTES: Final = 200
-"""Bytes of memory for one match of a path, in addition to the characters of its location."""
+"""The bytes of memory needed for each value that a JSON path matches.
+
+This excludes the string that records where the value is in the document.
+"""
 
 
 def find_matches(value: JsonValue, legs: JsonPath) -> dict[str, JsonValue]:
@@ -739,9 +742,10 @@ def json_edit(mode: str, document: str, edits: str) -> str | None:
 
 
 def _without_wrapping(value: JsonValue, legs: JsonPath) -> JsonPath:
-    """Return the JSON path ``legs`` without the array indexes that are applied to non-array values.
+    """Return the JSON path ``legs``, omitting each array index that is applied to a non-array value.
 
-    MySQL treats a non-array as an array with one element, so such an index does not descend into the value.
+    MySQL treats a non-array value as an array with one element, so such an index does not descend into the
+    value.
     """
     real: list[Leg] = []
     for leg in legs:

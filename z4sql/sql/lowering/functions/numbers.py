@@ -264,7 +264,10 @@ _MARKS: Final = {
     "',": "it_CH rm_CH",
     "\0,": "bg_BG",
 }
-"""The locales that use each set of separators: an optional thousands separator, then the decimal mark."""
+"""The locales that FORMAT supports, grouped by the separators that they use in numbers.
+
+Each key is an optional thousands separator followed by the decimal mark.
+"""
 _MARKS_OF: Final = {name.lower(): marks for marks, names in _MARKS.items() for name in names.split()}
 _INDIAN: Final = frozenset({"en_in", "ta_in", "te_in"})
 """Locales that group digits in pairs before the last three, as in 12,34,567."""

@@ -159,7 +159,10 @@ def _sum(lowering: Lowering, node: exp.Expression) -> Node:
 
 
 def _of_numbers(rule: Callable[[SqlType, SqlType], SqlType]) -> Rule:
-    """Return a type rule for a binary operator that applies ``rule`` to its operands' numeric types."""
+    """Return a function that infers the result type of a binary operator.
+
+    The function converts both operand types to numeric types and passes them to ``rule``.
+    """
     return lambda types, node: rule(types.number(node.this), types.number(node.expression))
 
 

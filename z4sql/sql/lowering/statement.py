@@ -280,7 +280,7 @@ def _trivial_subquery_value(query: exp.Expression) -> exp.Expression | None:
 _CLAUSES = ("order", "limit", "offset", "with_")
 _ITEMS = frozenset({"expressions", "kind"})
 _OF_ONE_ROW = frozenset({"expressions", "kind", "limit"})
-"""The clauses allowed in a SELECT whose single row does not depend on any table."""
+"""The clauses that a SELECT may have and still be treated as a single row that reads no table."""
 _MAX_DIGITS = 38
 
 
@@ -394,9 +394,10 @@ class _Select:
 
     @property
     def _has_collation_key(self) -> bool:
-        """Whether any selected value is compared by a normalized key, as a case-insensitive string is.
+        """Whether the select list has a value that is normalized before comparison.
 
-        If so, DISTINCT must treat some rows with different values as duplicates.
+        A case-insensitive string is an example. DISTINCT must then treat values such as 'a' and 'A' as
+        duplicates.
         """
         return any(group_key(cell) != cell.node for cell in self._cells)
 

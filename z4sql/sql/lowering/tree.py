@@ -114,11 +114,17 @@ class Node:
         return rule(self._with_each(lambda operand: operand.rewritten(rule)))
 
     def replaced(self, others: Mapping[int, Node]) -> Node:
-        """Return this tree with each node whose ``id()`` is a key of ``others`` replaced by that value."""
+        """Return this tree with some of its nodes replaced.
+
+        ``others`` maps the ``id()`` of each node to replace to its replacement.
+        """
         return others.get(id(self)) or self._with_each(lambda operand: operand.replaced(others))
 
     def _with_each(self, changed: Callable[[Node], Node]) -> Node:
-        """Return this node with ``changed`` applied to each child, or the node itself if none changes."""
+        """Return a copy of this node with the function ``changed`` applied to each child.
+
+        If the function alters no child, return the node itself.
+        """
         operands = tuple([changed(each) if isinstance(each, Node) else each for each in self.operands])
         if all(map(is_, operands, self.operands)):
             return self

@@ -51,7 +51,10 @@ class Typed:
     exact: Node | None = None
     """The numeric value to use in arithmetic, if it differs from the displayed value."""
     stored: Node | None = field(default=None, kw_only=True)
-    """The UTC value of a TIMESTAMP column, if the session's time zone can make its local time ambiguous."""
+    """The UTC value of a TIMESTAMP column.
+
+    It is set only if local times can be ambiguous in the session's time zone, as when clocks are set back.
+    """
     whole: Node | None = field(default=None, kw_only=True)
     """The expression for converting this decimal to an integer, if MySQL truncates it instead of rounding."""
     text: Node | None = field(default=None, kw_only=True)
@@ -124,7 +127,7 @@ def _with_names(node: Node, arguments: Iterable[Node]) -> Node:
 
 
 def _uses(node: Node, heavy: Mapping[int, Node], size_min: int) -> Iterator[int]:
-    """Yield the id of a node in ``heavy`` for each time that it occurs in ``node``."""
+    """Search the tree ``node`` for the expensive nodes in ``heavy``, and yield the id of each occurrence."""
     for operand in node.operands:
         if id(operand) in heavy:
             yield id(operand)

@@ -133,7 +133,10 @@ _PRECISE: Final = _words(
     CURRENT_TIME CURRENT_TIMESTAMP CURTIME LOCALTIME LOCALTIMESTAMP NOW SYSDATE UTC_TIME UTC_TIMESTAMP
     """
 )
-"""Functions whose argument is a fractional seconds precision, which cannot be an arbitrary expression."""
+"""The functions that take a fractional seconds precision as their argument, as in NOW(3).
+
+The grammar does not allow an arbitrary expression for this argument.
+"""
 _COMMENTED: Final = re.compile(r"/\*!(?:\d{5,6})?|\*/")
 
 
@@ -547,7 +550,10 @@ class MySQL(mysql.MySQL):
         # --- tables
 
         def _joins(self) -> list[exp.Join]:
-            """Parse all following joins. ON or USING belongs to the latest join that has no condition yet."""
+            """Parse the JOIN clauses that come next in the statement.
+
+            An ON or USING clause is attached to the most recent join that has no condition yet.
+            """
             joins: list[exp.Join] = []
             waiting: list[int] = []
             while True:

@@ -128,9 +128,9 @@ def _pattern(ansi_quotes: bool, backslashes: bool) -> re.Pattern[str]:
 
 _BLANKS: Final = re.compile(f"(?>(?:{_BLANK})*)", re.VERBOSE)
 _CLAUSES: Final = {"d": "DATE", "t": "TIME", "ts": "TIMESTAMP"}
-"""The literal keyword for each ODBC escape, such as ``{d '..'}``. Braces of other escapes are ignored.
+"""The SQL keyword that replaces each ODBC date or time escape, such as DATE for ``{d '..'}``.
 
-MySQL manual: Date and Time Literals (ODBC syntax).
+For other ODBC escapes, the braces are ignored. MySQL manual: Date and Time Literals (ODBC syntax).
 """
 
 _ESCAPES: Final = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a", "%": "\\%", "_": "\\_"}
@@ -379,7 +379,10 @@ class _Markup:
         self._clauses = 0
         self.hints: list[str] = []
         self.opened = -1
-        """The offset of an ODBC escape's opening brace if it precedes the next token, otherwise -1."""
+        """The offset of the opening brace of an ODBC escape, such as ``{d '..'}``.
+
+        The value is -1 unless the brace comes directly before the next token.
+        """
 
     def read(self, value: str, start: int, tokens: list[Token]) -> tuple[T | None, str, int]:
         """Process an optimizer hint, version comment delimiter or ODBC brace, ``value``, at offset ``start``.

@@ -97,7 +97,10 @@ class _Generation:
     """
     ready_by_s: float = math.inf
     is_handover_written: bool = False
-    """Whether this copy is recorded in the file that tells the next SQL process which copy to reuse."""
+    """Whether this copy's location has been written to the handover file.
+
+    The next SQL process reads that file to find a copy to reuse.
+    """
     keep_files: bool = False
     """Whether to leave the copy's files on disk for the next SQL process."""
 
@@ -173,7 +176,10 @@ class FollowerCopy:
         self._disposals: set[asyncio.Future[None]] = set()
         self._writer: asyncio.StreamWriter | None = None
         self._pending_requests: dict[int, asyncio.Future[bytes]] = {}
-        """Pending requests to the peer, by request number. A disconnect resolves them with empty bytes."""
+        """The requests that are waiting for a response from the peer, keyed by request number.
+
+        If the connection is lost, each request completes with an empty response.
+        """
         self._accesses = AccessStatistics()
         self._behind_since_s: float | None = None
         self._contact_report = _ContactReport()
@@ -187,9 +193,10 @@ class FollowerCopy:
 
     @property
     def applied_index(self) -> int:
-        """The index of the last log entry applied to the copy, or 0 if there is no copy.
+        """The index of the last log entry applied to the local copy of the tasks, or 0 if there is no copy.
 
-        An idle follower returns the peer's last reported index, which its next copy will include.
+        While replication is paused for lack of queries, this is the last index that the peer reported. The
+        copy will include that entry once replication resumes.
         """
         generation = self._generation
         if generation is not None:

@@ -116,7 +116,7 @@ class TableDefinition:
     columns: tuple[ColumnDefinition, ...]
     bounded: bool = False
     one_row_per_key: bool = True
-    """Whether each key in the scanned ranges is exactly one row, so that rows can be counted by key."""
+    """Whether the table has exactly one row per store key, so that counting keys gives the row count."""
     live: bool = False
     """Whether the rows are requested from the peer at query time."""
     view: bool = False

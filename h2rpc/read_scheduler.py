@@ -54,8 +54,9 @@ class Share:
 
     Args:
         is_authenticated: Whether the client is authenticated.
-        is_new_connection: Whether the record tracks the work of opening connections. That work has a separate
-            queue, so that it does not wait for other clients' requests.
+        is_new_connection: If True, the record measures time spent opening connections instead of time spent
+            on a client's requests. New connections have a separate queue, so that they do not wait for other
+            clients' requests.
     """
 
     __slots__ = ("_since_s", "is_authenticated", "is_new_connection", "step_s", "used_s")

@@ -470,8 +470,9 @@ class Leader:
     def _extend_beyond_all_ids(self) -> None:
         """Append no-op entries until the next log index is greater than every replica id.
 
-        A new replica's id is the index of the entry that adds it, but ids assigned at bootstrap may exceed
-        the first indexes. Padding the log prevents duplicate ids. Thesis §4.1.
+        A new replica's id is the index of the entry that adds it. The initial replicas get their ids at
+        bootstrap instead, so a later entry's index could equal one of those ids. Padding the log prevents
+        this. Thesis §4.1.
 
         Raises:
             MembershipError: If more than `_MAX_ID_GAP` entries would be needed.

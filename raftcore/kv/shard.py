@@ -74,8 +74,10 @@ class LeaderClock:
         """
 
     def begin(self) -> None:
-        """Reset the clock and pause it for `GRACE_US`. Call this when the term or this host's role
-        changes.
+        """Reset the clock that expires keys and leases, and pause it for `GRACE_US`.
+
+        The pause gives clients time to renew their leases with a new leader. Call this when the term or this
+        host's role changes.
         """
         self._led_us, self._counted_us = 0, self._clock_us() + self.GRACE_US
 

@@ -106,8 +106,9 @@ class _Inbox:
     def take(self, index: int) -> pb.Changes:
         """Dequeue all changes, and return them as one message.
 
-        ``index`` is the log index up to which changes have been distributed to the watchers. If the message
-        is built here, it reports that index as the watcher's new position.
+        ``index`` is the log index up to which changes have been distributed to the watchers. A single queued
+        message is returned unchanged. Otherwise, the queued messages are merged, and the result reports
+        ``index`` as the watcher's new position.
         """
         batches, self.batches, self.count, self.size_bytes = self.batches, [], 0, 0
         if len(batches) == 1:

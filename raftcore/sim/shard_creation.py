@@ -76,7 +76,7 @@ class ParentHost(SimHost):
         return installed
 
     def check_created_shards(self) -> None:
-        """Create this host's log for each newly created shard of which it should have a replica."""
+        """Create a local log for each new shard that is assigned to this host."""
         identity = self.store.identity()
         if self.replica is None or identity is None:
             return

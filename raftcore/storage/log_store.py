@@ -195,7 +195,7 @@ class RocksLogStore:
         return Seed(fields["index"], fields["term"], tuple(fields["former_cluster_ids"]))
 
     def set_seed(self, seed: Seed) -> None:
-        """Durably record that this host has restored state from which it will form a cluster."""
+        """Durably record that this host will form a new cluster from data that was restored."""
         batch = Batch()
         batch.put(_SEED_KEY, _with_checksum(json.dumps(asdict(seed)).encode()))
         self._commit(batch)

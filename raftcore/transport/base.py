@@ -121,7 +121,7 @@ class Invitation:
 
 @dataclass(slots=True, frozen=True)
 class MembershipClaim:
-    """A record that a host of another cluster has addressed this host as one of that cluster's members."""
+    """A record that a different cluster contacted this host and treated it as a member."""
 
     cluster_id: str
     name: str

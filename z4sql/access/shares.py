@@ -13,8 +13,8 @@ _HELD_PER_FREE: Final = 3
 def is_within_share(user: User | None, held: int, free: int) -> bool:
     """Return True if `user` may take one more slot of a limited resource, such as a connection.
 
-    A user may hold at most three quarters of the slots that other users do not hold. This leaves slots free
-    for a new user even if several users take as many as they can. The rule does not apply to other peers, or
+    A user's limit is three quarters of ``held + free``. This leaves slots free for a new user even if several
+    users take as many as they can. Requests from the cluster's own peers are exempt. There is also no limit
     if the cluster has only one user.
 
     Args:

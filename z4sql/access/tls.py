@@ -252,8 +252,8 @@ class _Connection(ssl.SSLObject):
     def _run_per_record(self, step: Callable[[], Any], on_idle: Callable[[], None] = lambda: None) -> Any:
         """Call the TLS operation `step` until it succeeds, and return its result.
 
-        Before each call, at most one more received TLS record is passed to OpenSSL. `on_idle` is called
-        whenever a complete record was not enough for `step` to succeed.
+        Received data is passed to OpenSSL one TLS record at a time, between attempts. `on_idle` is called
+        whenever `step` consumes a whole record and still needs more data.
         """
         while True:
             is_complete = not self.pending() and self._feed_record()

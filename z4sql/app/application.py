@@ -205,7 +205,8 @@ class App:
         Args:
             concurrency: The maximum number of tasks that run concurrently (default: 10). Synchronous
                 functions, async functions and functions that run in processes each have this many slots. If
-                one of these kinds has more than 100 functions, it has this many slots for every 100.
+                there are more than 100 functions of one kind, each group of up to 100 functions gets
+                `concurrency` slots.
             only: The names of the functions to run (default: all).
             apply_policies: Whether to apply the policies and schedules, which requires the ``operate`` role
                 (default: True).

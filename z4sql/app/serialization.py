@@ -63,11 +63,11 @@ class Serializer:
             self._converters = dict.fromkeys((*self._signature.parameters, "return"), _PlainConverter())
 
     def encode_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-        """Return the payload of a call. Omitted arguments take the defaults of the worker's code.
+        """Return the task payload for a function call. The worker fills in any omitted arguments.
 
         Raises:
-            TypeError: The arguments do not match the signature, or one of them is invalid or would reach the
-                worker with a different value.
+            TypeError: The arguments do not match the signature, or an argument is invalid or cannot be
+                serialized without changing its value.
         """
         encoded = {}
         for name, value in self._signature.bind(*args, **kwargs).arguments.items():

@@ -334,8 +334,8 @@ class Archiver:
         """Find out where to resume archiving, so that tasks that are already in files are not written again.
 
         The cluster's progress record, `archive`, can lag behind the files, for example after a restore from a
-        backup. Return the position of the last task that is already in a file, in the order in which tasks
-        finished. Return b"" if the namespace has no files or no tasks left to archive.
+        backup. Tasks are archived in the order in which they finished. Return the position of the last task
+        that is already in a file. Return b"" if the namespace has no files or no tasks left to archive.
         """
         page = await self._read(archive.namespace, archive.after)
         if not page.tasks:

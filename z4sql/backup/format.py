@@ -50,7 +50,8 @@ class BackupInfo:
         peer: The peer from which it was taken.
         applied_index: The index of the last log entry that the state includes.
         taken_at: The time of the backup, in ISO 8601 format and UTC.
-        cluster_version: The cluster version of the state.
+        cluster_version: The cluster's feature version when the backup was taken. It determines which data
+            formats the backup may contain.
         former_cluster_ids: The earlier clusters from which this cluster inherited its state.
     """
 

@@ -215,7 +215,7 @@ class MemberReports:
 
     @property
     def _is_dispensable(self) -> bool:
-        """True if the leader recently confirmed that the other peers form a majority with enough space."""
+        """True if the leader recently confirmed that a majority has enough disk space without this peer."""
         return time.monotonic() - self._dispensable_at_s < _VALID_S
 
     def _poll(self) -> DiskSpace:

@@ -14,7 +14,7 @@ from z4sql.tasks.keys import SUFFIX_BYTES
 
 _PAUSE_S: Final = 0.25
 _IDLE_RATIO: Final = 50
-"""The pause after a check, as a multiple of the check's duration. This limits the monitor's CPU use."""
+"""The pause between scans for timed-out tasks, as a multiple of a scan's duration. It limits CPU use."""
 _LEASES_PER_STEP: Final = 5_000
 _GRACE_US: Final = 250_000
 """The extra time after a timeout, in microseconds, in which a worker can report the failure itself.
@@ -47,7 +47,9 @@ class AttemptMonitor:
             self._checking.cancel()
 
     def notify(self, consumers: Iterable[Consumer]) -> None:
-        """Notify each of ``consumers`` that holds a lease that was revoked since the last call."""
+        """Notify the consumers whose leases were revoked since the last call. Only ``consumers`` are
+        checked.
+        """
         if tokens := self._context.state.revoked().take_new():
             for consumer in consumers:
                 # A consumer may hold a lease of an earlier leader, which only its claim lists.

@@ -36,10 +36,10 @@ _LONG_US: Final = 900_000_000
 A task is reported earlier if it has run for `_LONG_LEASES` times its lease duration.
 """
 _ISOLATION_S: Final = 60.0
-"""How long a task that is suspected of crashing workers must run, in seconds, before the same worker process
-receives another such task.
+"""How long a worker process must run one suspected task before it receives another, in seconds.
 
-The time doubles with each further worker that is lost while it runs the task.
+A task is suspected if workers have repeatedly been lost while running it. The time doubles with each further
+loss.
 """
 _ISOLATION_POLL_S: Final = 0.1
 _UNREAD_S: Final = 1.0
@@ -137,9 +137,7 @@ class Subscription:
         return is_new
 
     def add_all(self, known: Subscription) -> None:
-        """Add every namespace of the subscription ``known``, which must have the same patterns as this
-        one.
-        """
+        """Copy the matched namespaces from ``known``. Both subscriptions must have the same patterns."""
         self._names |= known._names
 
 
@@ -242,7 +240,7 @@ class Consumer:
         self._revoked: dict[int, None] = {}
         """The tokens of the revoked leases that `take_revocations` returns next."""
         self.has_new_revocation = False
-        """True if `take_revocations` returns a lease that may not have been reported before."""
+        """True if a revocation has been queued that the client may not know about yet."""
         self._has_unary_leases = False
         """True if the consumer's unary call has returned but the consumer still holds leases."""
 
@@ -407,9 +405,7 @@ class Consumer:
         return Delivery(lease.task_id, task_key, record, payload, lease.token, self._context.state.clock())
 
     def _is_running_suspect(self) -> bool:
-        """Return True if the client process recently started, and still runs, a task that may crash
-        workers.
-        """
+        """Return True if the client process is running a recently started task that may crash it."""
         now_s = self._loop.time()
         return any(
             lease.is_suspect
@@ -424,10 +420,10 @@ class Consumer:
             self._isolation_timer = self._loop.call_later(_ISOLATION_POLL_S, self._retry_withheld)
 
     def _retry_withheld(self) -> None:
-        """Retry the delayed tasks that are suspected of crashing workers.
+        """Try again to send the tasks that were delayed because they are suspected of crashing workers.
 
-        The tasks are queued for `take` again if the client process can now accept one, or if the lease of one
-        has ended. Otherwise, another retry is scheduled.
+        The tasks are queued for `take` if the client process can now accept such a task, or if any of their
+        leases has ended. Otherwise, another retry is scheduled.
         """
         self._isolation_timer = None
         if self.closed:
@@ -570,8 +566,9 @@ class Consumer:
             self._owner.on_left(self, ())
 
     def missed(self, lease: TaskLease) -> None:
-        """Mark the consumer as stalled and notify the client, because ``lease`` ended without an ack or
-        nack.
+        """Handle a lease that ended without an ack or a nack.
+
+        Notify the client, and mark the consumer as stalled so that other consumers are preferred.
         """
         self.is_stalled = True
         if lease.sent and not self.closed:

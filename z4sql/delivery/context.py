@@ -54,8 +54,8 @@ class ReplicatedState(Protocol):
     def take_insertions(self) -> Mapping[bytes, bytes]:
         """Report where tasks were inserted into the due-time index since the last call.
 
-        The result maps the key prefix of each affected index section to a scan position before its new
-        entries.
+        The index is divided into sections by priority. The result maps the key prefix of each changed section
+        to a position. A scan from that position finds all of the section's new entries.
         """
 
 

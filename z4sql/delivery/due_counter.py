@@ -31,7 +31,7 @@ class _Backlog:
     """The cached number of due tasks in a namespace that has too many of them to count on each request."""
 
     due_tasks: int = 0
-    """The number of due tasks that the last scan found, or that the current scan has found if it is more."""
+    """The number of due tasks found by the last scan, or by the running scan if that number is larger."""
     scan: asyncio.Task[None] | None = None
     reuse_until_s: float = 0.0
 
@@ -52,7 +52,8 @@ class DueCounter:
         Args:
             namespace: The namespace.
             now_us: The current time.
-            after: A cursor before all due tasks, if one is known. It skips the entries of delivered tasks.
+            after: A position in the due-time index that precedes all due tasks, if one is known. Starting
+                there avoids scanning the index entries of tasks that were already delivered.
         """
         store = self._state.store()
         if store is None or not (scheduled := TaskReader(store).counts(namespace)[State.SCHEDULED]):

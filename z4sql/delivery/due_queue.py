@@ -53,7 +53,7 @@ MAX_MARKS: Final = 4096
 _MAX_PATTERNS: Final = 8
 """The maximum number of wildcard subscriptions for which the matching namespaces are cached."""
 JOINS_PER_ITERATION: Final = 1_000
-"""The maximum number of additions of a consumer to a namespace's queue per event loop iteration."""
+"""How many consumer registrations with namespace queues are processed per event loop iteration."""
 _LEAVES_PER_JOIN: Final = 8
 """How many times cheaper it is to remove a consumer from a queue than to add one."""
 _MAX_COMPARED_QUEUES: Final = 128
@@ -291,8 +291,9 @@ class DueQueues:
             self._queues[namespace].reload_levels()
 
     def recover_missed(self, namespace: str, dues: Sequence[Due]) -> int:
-        """Rewind a namespace's queue if it has skipped any task in ``dues``, and return how many it
-        skipped.
+        """Return how many of the due tasks ``dues`` a namespace's queue has missed.
+
+        If the queue missed any, move its scan position back so that it finds them.
         """
         queue = self._queues.get(namespace)
         if queue is None:
@@ -382,7 +383,7 @@ class DueQueue:
         Unlike the stored value, this one includes the leases that have been proposed but not yet applied.
         """
         self._asleep_before: bytes | None = None
-        """The index position that corresponds to the time at which the sleeping queue will wake up.
+        """The time at which the sleeping queue will wake up, as a position in the due-time index.
 
         Only a task inserted before this position wakes the queue early. The value is None if the queue is
         awake or if no consumer can accept tasks.
@@ -794,7 +795,9 @@ class IndexInsertions:
     settings: dict[bytes, None] = field(default_factory=dict)
     """The namespaces and patterns whose settings were changed or deleted."""
     times: dict[bytes, bytes] = field(default_factory=dict)
-    """For each namespace, an index position before all new tasks that are due at a wall-clock time."""
+    """For each namespace, where to start scanning the due-time index for new tasks with wall-clock due
+    times.
+    """
 
     def note(self, namespace: bytes, cursor: bytes, times: set[bytes], *, by_clock: bool = False) -> None:
         """Record that tasks were added to a namespace's due-time index.

@@ -59,9 +59,9 @@ _ENDING_TIMEOUT_S: Final = 30.0
 """How long to wait, in seconds, before a command that ends a lease or expires a task is presumed lost."""
 
 SUSPECT_LOSSES: Final = 2
-"""The number of workers that must be lost while running a task before it is suspected of crashing them.
+"""How many workers must be lost while running a task before the task is suspected of crashing them.
 
-A worker process receives only one suspected task at a time, so that a further crash can be attributed.
+A worker process receives only one suspected task at a time. If the process crashes, the cause is then clear.
 """
 MAX_FREE_LOSSES: Final = 10
 """How many times a task can lose its worker without using up an attempt.
@@ -173,11 +173,10 @@ class TaskLease:
 
     @property
     def is_blameless(self) -> bool:
-        """True if the loss of the worker should not be blamed on this task.
+        """True if the attempt should not count, because this task may not have caused its worker's loss.
 
-        That is the case if the leader changed, or if the worker process was also running another task that
-        could have crashed it. If this task is already suspected of crashing workers, the other task must be
-        suspected too.
+        That is the case if the leader changed, or if the worker process was also running another task. If
+        this task is already suspected of crashing workers, the other task must be suspected too.
         """
         return not self.sent_s or any(
             other is not self and not other.settling and (other.is_suspect or not self.is_suspect)
@@ -236,7 +235,7 @@ class LeaseTable:
         self._leases.clear()
 
     def leasable(self, dues: Sequence[Due], settings: NamespaceSettings, now: ClusterMoment) -> list[Due]:
-        """Return the entries of ``dues`` that can be leased.
+        """Return the due tasks in ``dues`` that can be leased.
 
         As a side effect, propose the expiry of timed-out leases and of tasks that are past their expire_at.
         """
@@ -376,10 +375,10 @@ class LeaseTable:
         return Interruptions() if record is None else Interruptions.from_record(record)
 
     def _count_loss(self, lease: TaskLease) -> pb.AttemptEnd | None:
-        """Return the changes to record in a task whose worker was lost.
+        """Return the update to a task's counters after the task's worker was lost.
 
-        The changes increment the task's count of lost workers, and refund the attempt if the task is not to
-        blame. Return None if the cluster version is below 4, which does not support them.
+        The update increments the task's count of lost workers. Unless the task is suspected of causing the
+        loss, the attempt does not count toward its limit. Return None if the cluster version is below 4.
         """
         if self._context.builder.cluster_version() < 4:
             return None
@@ -767,9 +766,9 @@ _SESSION_TAG: Final = pb.Lease(session=b"s").SerializeToString()[:-2]
 
 
 def read_session_leases(entry: Entry, reader: TaskReader) -> Iterator[tuple[pb.Lease, list[TaskLease]]]:
-    """Yield each lease command in a log entry that belongs to a consumer session.
+    """Yield each lease command in a log entry, together with its leases that are still active.
 
-    Each command is paired with the leases that it granted and that are still active.
+    Commands without a consumer session are skipped.
     """
     if entry.kind is not EntryKind.COMMANDS or _SESSION_TAG not in entry.data:
         return
@@ -784,7 +783,7 @@ def read_session_leases(entry: Entry, reader: TaskReader) -> Iterator[tuple[pb.L
 
 
 def _tasks_leased_by(command: pb.Lease, index: Index, reader: TaskReader) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the key and record of each task that ``command`` leased and that was not leased again since.
+    """Yield the key and record of each task whose most recent lease was granted by ``command``.
 
     ``index`` is the index of the log entry that contains the command.
     """

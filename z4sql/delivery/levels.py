@@ -1,9 +1,10 @@
 """Selects the next tasks to deliver in a namespace that uses priorities, groups or limit keys.
 
-The due-time index stores such tasks in separate sections, called levels, according to their priority. The
-tasks of one group or limit key form a lane, and only the first waiting tasks of a lane, its heads, are in the
-index (see `z4sql.tasks.lanes`). The leader keeps one cursor per level and no state per lane. It reads further
-into a lane only if consumers can accept more tasks than the levels contain.
+The due-time index is divided by priority into sections, called levels. The leader keeps one cursor per level.
+
+Tasks with the same group or limit key wait in a queue, called a lane (see `z4sql.tasks.lanes`). Only the
+tasks at the front of a lane appear in the index. These are called heads. The leader keeps no state per lane.
+It reads a lane's later tasks only if consumers can accept more tasks than the index contains.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ _Candidate = tuple[int, Due]
 
 
 class Level:
-    """A buffered reader for one level of the due-time index, which is a section with its own key prefix.
+    """A buffered reader for one section of the due-time index. Each section holds tasks of one priority.
 
-    The scan position advances as entries are read, and moves back when an entry is inserted before it.
+    The scan position advances as entries are read. It moves back when an entry is inserted before it.
     """
 
     def __init__(self, due: DueReader, ns_prefix: bytes) -> None:
@@ -80,9 +81,7 @@ class Level:
 
     @property
     def wake_us(self) -> int:
-        """The earliest time at which an entry may be due. A time in the past means that one may be due
-        now.
-        """
+        """The earliest time at which a task in this index section may be due. It can be in the past."""
         return 0 if self._ahead else self._wake_us
 
 
@@ -103,9 +102,10 @@ class Levels:
         """The earliest time at which a task with a priority, a group or a limit key may be due."""
         self._start_count = 0
         self._last_level: dict[int, int] = {}
-        """For each priority, which of its two index sections supplied the previous task.
+        """For each priority, the index section from which the last task was taken.
 
-        One section is for tasks with a group or limit key, and the other is for tasks with neither.
+        Each priority has two sections, which are served alternately. One holds tasks with a group or limit
+        key, and the other holds the remaining tasks.
         """
 
     def on_insert(self, cursor: bytes) -> None:
@@ -215,14 +215,14 @@ class Levels:
     def _select_by_limit_key(
         self, heads: Iterable[tuple[Due, bytes]], count: int, now: ClusterMoment, settings: NamespaceSettings
     ) -> Iterator[list[Due]]:
-        """Yield lists of additional tasks to start, one list for each limit key that occurs in ``heads``.
+        """Yield more tasks to start, as one list per limit key.
 
-        The due-time index contains only the first waiting tasks of each limit key, and ``heads`` holds those
-        that were selected. This method adds up to ``count`` of the tasks that wait behind them, divided
-        equally among the keys as far as their limits allow.
+        The due-time index contains only the first few waiting tasks of each limit key. ``heads`` holds the
+        tasks that were already selected from that index. This method finds up to ``count`` further tasks with
+        the same limit keys. It divides that number equally among the keys, as far as their limits allow.
 
-        If ``heads`` has several tasks of one key, the key's list includes them too. Each list is in the order
-        in which the tasks should start, because the state machine may lease only the first few.
+        If ``heads`` has several tasks of one key, the key's list includes them too. Each list is in starting
+        order, because the state machine may lease only the first few tasks.
         """
         lanes: defaultdict[bytes, dict[bytes, _Candidate]] = defaultdict(dict)
         for due, record in heads:

@@ -44,9 +44,7 @@ A jump occurs if the machine was suspended or the cluster time was adjusted.
 """
 _CHECK_S: Final = 60.0
 _ARCHIVE_LATE_S: Final = 60
-"""How long, in seconds, a task may wait for archiving past its retention period before a warning is
-logged.
-"""
+"""How long archiving may delay a task's deletion before a warning is logged, in seconds."""
 _SURVEY_S: Final = 2.0
 _MISSED_AFTER_US: Final = 2_000_000
 _RECENT_US: Final = 600_000_000
@@ -79,9 +77,10 @@ class Retention:
         self._positions: dict[str, bytes | None] = {}
         """For each namespace, the cursor at which the scan of its due tasks resumes."""
         self._floors: dict[bytes, bytes] = {}
-        """For each namespace's key prefix, a position in the due-time index before all of its due tasks.
+        """Where to start scanning the due-time index for each namespace, by the namespace's key prefix.
 
-        Scans start here if the namespace has no delivery queue, to skip the tombstones of delivered tasks.
+        No due task precedes this position, so a scan can skip the deleted entries of delivered tasks. The
+        position is used only if the namespace has no delivery queue.
         """
         self._expiring: dict[bytes, Level] = {}
         """For each namespace's key prefix, a reader for the index that orders tasks by expiry time.
@@ -192,10 +191,9 @@ class Retention:
         self._leases.drop_lost(self._context.builder.stamp_us() - _LEASE_GRACE_US)
 
     async def _measure_quotas(self) -> None:
-        """Continue counting the existing tasks that each newly set quota covers.
+        """Continue computing the initial usage of new quotas by counting existing tasks.
 
-        The SetQuota call normally does this counting, but the call can return or fail before the count is
-        complete.
+        The SetQuota call normally does this, but it can return or fail before the count is complete.
         """
         context, started_s = self._context, self._loop.time()
         names = [quota.name.decode() for quota in context.reader.quotas() if quota.cursor]

@@ -84,16 +84,14 @@ class Scheduler:
         self._due_counts: Counter[str] = Counter()
         self._in_flight_bytes = 0
         self._cursor: tuple[int, bytes] | None = None
-        """The due time and key of the last schedule that was read from the index, where the next scan
-        resumes.
-        """
+        """The due time and key of the last schedule read from the index. The next scan resumes there."""
         self._rewind_at_s = 0.0
         self._steps: ClockSteps | None = None
         self._reads_whole_index = False
         """True if the next scan must also check schedules that are not due yet.
 
-        This is needed after the clock was set back, because their next run times may be based on the wrong
-        clock.
+        This is needed after the cluster's clock is set back. The stored run times may then be too far in the
+        future.
         """
         self._wake = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
@@ -121,9 +119,7 @@ class Scheduler:
                     await self._wake.wait()
 
     def _run_once(self) -> float:
-        """Find due schedules and propose their tasks. Return how many seconds to wait before the next
-        call.
-        """
+        """Propose tasks for the schedules that are due. Return the seconds to wait before the next call."""
         context = self._context
         now_us = context.clock_us(context.builder.stamp_us())
         if (steps := context.state.clock()) is not self._steps:

@@ -1,9 +1,9 @@
 """Consumer sessions, which preserve a consumer's leases when its stream breaks or the leader changes.
 
-A consumer that reconnects lists the leases that it holds. It keeps those, and the other leases of its session
-are released immediately, because they never reached it. If it does not reconnect in time, all its leases are
-released, except those of `Lease` calls, which last until they expire. A new leader reads the sessions of
-recent leases from the log.
+A consumer that reconnects lists the leases that it holds. The listed leases stay valid. The session's other
+leases never reached the consumer, so the leader releases them immediately. If a streaming consumer does not
+reconnect in time, the leader releases all its leases. Leases obtained through the `Lease` RPC last until they
+expire instead. A new leader rebuilds recent sessions from the log.
 
 Clients choose session IDs, so an ID proves nothing. A session is identified by its ID and its *scope*, the
 set of namespaces and patterns that its consumer subscribed to. A consumer can take over a session only if its

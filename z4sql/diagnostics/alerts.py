@@ -64,7 +64,7 @@ class OverdueNamespace:
         oldest: The due time of the oldest one.
         consumers: The number of connected consumers, or None if it is unknown.
         credit: The number of additional tasks that the consumers would accept.
-        is_counted: False if counting stopped early, so that there are more than `tasks`.
+        is_counted: False if counting stopped early. In that case, `tasks` is only a lower bound.
     """
 
     namespace: str

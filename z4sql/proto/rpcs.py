@@ -50,14 +50,14 @@ class Declaration:
         defaults_to_all: True if a request that names no namespace applies to all namespaces.
         first_message_only: True if only the first message of a stream determines which namespaces or keys the
             call accesses.
-        audit: The action name to write to the audit log, or None if the call is not logged this way.
+        audit: The action name to write to the audit log, or None if the call is not audited automatically.
             `z4sql.rpc.audit_events` can refine the name and add details. The RPCs that create tasks write
             their own audit events.
         audit_aggregated: True if the calls made within one second are combined into one audit event. This is
             for RPCs that programs call frequently.
         redacted: True if `z4sql.rpc.redaction` removes sensitive fields from the response for some callers.
-            Normally, these are the callers that lack the ``read`` role. If the RPC itself requires ``read``,
-            they are the callers that cannot read all namespaces.
+            Normally, the fields are removed if the caller lacks the ``read`` role. If the RPC itself requires
+            ``read``, the fields are removed unless the caller can read all namespaces.
     """
 
     path: str

@@ -260,7 +260,7 @@ class Forwarding:
     def own_address(self) -> str:
         """This peer's service address while it is the leader.
 
-        The value is an empty string on a follower, and until the leader has published its address.
+        The value is an empty string if this peer is not the leader or has not yet published its address.
         """
         leader = self._leadership.current()
         return leader.service_address if leader is not None and leader.local else ""

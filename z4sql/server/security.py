@@ -55,8 +55,8 @@ class Security:
         """Log a warning if the settings would allow a client to impersonate a peer.
 
         Raises:
-            AccessFileError: Users are required to present certificates with which they could impersonate a
-                peer, and so bypass their permissions.
+            AccessFileError: If the settings require client certificates that would also be accepted as peer
+                certificates. Users could then bypass their permissions.
             OSError: A CA file cannot be read.
         """
         settings, tls = self._settings, self._service_files()

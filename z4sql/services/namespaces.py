@@ -374,7 +374,8 @@ def _convert_rate_text(request: _LimitRequest, field: str) -> None:
 def _change(request: pb.UpdateNamespaceRequest) -> SettingsChange:
     """Return the settings that `request` specifies.
 
-    A ``paused_until`` at or before the epoch means that a pause lasts until it is lifted explicitly.
+    The ``paused_until`` timestamp is converted to microseconds. A value at or before the Unix epoch means
+    that the pause has no end time.
     """
     specified = {name: getattr(request, name) for name in _SETTINGS if request.HasField(name)}
     if request.HasField("paused_until"):

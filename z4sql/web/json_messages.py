@@ -68,7 +68,7 @@ _LEGACY_KEYS: Final = {
 
 
 class _FieldRef(NamedTuple):
-    """The protobuf field for a JSON key. `as_text` is True if the key is the UTF-8 form of a bytes field."""
+    """The protobuf field for a JSON key. `as_text` is True if a bytes field is given as UTF-8 text."""
 
     field: FieldDescriptor
     as_text: bool

@@ -440,11 +440,11 @@ class Overview:
         before: str = "",
         after: str = "",
     ) -> list[Row]:
-        """Run the SQL `query` as `user`, on the tasks in the namespaces `names` that are due in ``[begin,
-        end)``.
+        """Run the SQL `query` as `user`, with a filter on namespace and due time.
 
-        The filter replaces ``{where}`` in `query`. If the query has a ``?`` placeholder before or after the
-        filter, pass its value as `before` or `after`.
+        The filter replaces ``{where}`` in `query`. It selects tasks in the namespaces `names` with a due time
+        in ``[begin, end)``. `before` is the value for an optional ``?`` placeholder that precedes the filter.
+        `after` is the value for one that follows the filter.
         """
         if not names:
             return []

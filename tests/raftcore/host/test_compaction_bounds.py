@@ -1,6 +1,7 @@
 """Property test for the limits of log compaction.
 
-A host must retain the entries that are not durable in its state, and the entries that a reachable peer needs.
+A host must retain a log entry until the state machine has persisted its effects. It must also retain the
+entries that a reachable peer needs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tests for the nodes of the engine's SQL: rendering and equality."""
+"""Tests for rendering and comparing the syntax trees of generated DuckDB queries."""
 
 from __future__ import annotations
 

@@ -158,7 +158,8 @@ def add_command(
         run: The function that executes the command, or None if the command only has subcommands.
         explanation: The help text, in lowercase and without a final period.
         example: A command line to show at the end of the help.
-        about: Keyword arguments of `add_argument` for the command's first argument.
+        about: The definition of the command's first argument, if any. It is passed to `add_argument` as
+            keyword arguments.
     """
     parser: argparse.ArgumentParser = commands.add_parser(
         name,

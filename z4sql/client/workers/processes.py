@@ -75,7 +75,7 @@ class ProcessStartFailed(Snooze):
 
 
 class _Process(NamedTuple):
-    """The identifying number of a handler process, and a connection between it and the worker."""
+    """A handler process's number and its connection to the worker."""
 
     number: int
     connection: Connection

@@ -108,9 +108,10 @@ class PlacementRecords(Protocol):
         """Return the hosts and shards that the cluster should have."""
 
     def placements(self) -> Mapping[ShardId, ShardPlacement]:
-        """Return the stored leader, voters and learners of each shard.
+        """Return the leader, voters and learners of each shard, as last recorded in the replicated state.
 
-        An earlier leader may have stored them.
+        The records may be out of date, because they may have been written while another host was managing the
+        cluster.
         """
 
 

@@ -106,8 +106,9 @@ def syncs_while_applying(machine: StateMachine) -> bool:
 class DirectoryMachine(Protocol):
     """A `StateMachine` that stores its state in a `raftcore.host.states.state_directory`.
 
-    The host uses the directory to find and delete data left by former replicas. It also detects a wrong disk,
-    on which this directory is missing and another host's data is present.
+    The host uses the directory's path to find and delete data left by former replicas. The host also uses the
+    path to detect that the wrong disk is mounted: in that case, the directory is missing and another host's
+    data is present.
     """
 
     @property

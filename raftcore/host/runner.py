@@ -369,14 +369,16 @@ class ReplicaRunner:
         return await self._link_state(path)
 
     async def verify(self, path: Path, *, is_scrub: bool = False) -> None:
-        """Verify the checksums of a checkpoint that `link_state` created.
+        """Verify the checksums of the checkpoint at ``path``, which `link_state` created.
 
-        The replica continues to apply entries during the check.
+        The checkpoint shares its files with the replica's live state, so a damaged checkpoint means that the
+        live state is damaged too. The replica continues to apply entries during the check.
 
         Raises:
-            StateDamaged: If the copy, and therefore the state, is damaged.
-            Stalled: If the copy is damaged, but the state has been replaced since.
-            OSError: If the copy cannot be checked.
+            StateDamaged: If the checkpoint is damaged.
+            Stalled: If the checkpoint is damaged, but the live state was replaced during the check and may
+                therefore be intact.
+            OSError: If the checkpoint cannot be checked.
         """
         if not isinstance(self.machine, StoreMachine):
             return

@@ -14,12 +14,13 @@ from z4sql.tasks.keys import SUFFIX_BYTES
 
 _PAUSE_S: Final = 0.25
 _IDLE_RATIO: Final = 50
-"""The pause between scans for timed-out tasks, as a multiple of a scan's duration. It limits CPU use."""
+"""How many times longer the monitor sleeps than its last scan for timeouts took, to limit CPU use."""
 _LEASES_PER_STEP: Final = 5_000
 _GRACE_US: Final = 250_000
-"""The extra time after a timeout, in microseconds, in which a worker can report the failure itself.
+"""How long the leader waits after a task's timeout before it fails the task, in microseconds.
 
-The worker's report is more useful than the leader's, because it includes a traceback.
+The delay lets the worker report the timeout first. The worker's report is more useful than the leader's,
+because it includes a traceback.
 """
 
 
@@ -31,9 +32,9 @@ class AttemptMonitor:
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
         self.longest_s: dict[bytes, float] = {}
-        """How long each namespace's oldest running task had been running at the last check, in seconds.
+        """The run time of the longest-running task in each namespace, in seconds, as of the last check.
 
-        The keys are namespace names with a length prefix.
+        The keys are namespace names, each preceded by a length byte.
         """
         self._context = context
         self._leases = leases
@@ -47,9 +48,7 @@ class AttemptMonitor:
             self._checking.cancel()
 
     def notify(self, consumers: Iterable[Consumer]) -> None:
-        """Notify the consumers whose leases were revoked since the last call. Only ``consumers`` are
-        checked.
-        """
+        """Notify each of ``consumers`` of any of its leases that were revoked since the last call."""
         if tokens := self._context.state.revoked().take_new():
             for consumer in consumers:
                 # A consumer may hold a lease of an earlier leader, which only its claim lists.
@@ -88,7 +87,11 @@ class AttemptMonitor:
         return lease.is_running and lease.token not in self._context.state.revoked().leases
 
     def _get_timeout_ms(self, ns_prefix: bytes, consumer_ms: int) -> int:
-        """Return the shorter of a namespace's timeout and a consumer's, or 0 if neither applies."""
+        """Return the timeout for one attempt at a task, in milliseconds, or 0 if there is no timeout.
+
+        Both the namespace and the consumer (``consumer_ms``) can set a timeout. If both do, the shorter one
+        applies.
+        """
         if self._context.builder.cluster_version() < 4:
             return 0
         namespace_ms = self._context.settings(ns_prefix[1:].decode()).attempt_timeout_ms

@@ -1,4 +1,8 @@
-"""The leader's record of one consumer: its leases, its unsent tasks and how many more it accepts."""
+"""The leader's state for each consumer, which is a client connection that receives tasks.
+
+The state includes the consumer's leases, the tasks that are waiting to be sent to it, and the number of
+additional tasks that it has requested.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +22,23 @@ from z4sql.tasks.record import FLAG_EXTRAS, Interruptions, State, inline_payload
 MIN_LEASE_MS: Final = 100
 MAX_LEASE_MS: Final = 7 * 86_400_000
 MAX_CREDIT: Final = 10_000
-"""The maximum number of tasks that one consumer may hold. Credit beyond this number is ignored."""
+"""The maximum number of tasks that one consumer may hold at a time, even if it requests more."""
 MAX_NAMESPACES: Final = 100
-"""The maximum number of names and patterns in one subscription. A pattern may match more namespaces."""
-MAX_AUTO_RENEWAL_S: Final = 600.0
-"""How long the leader renews a lease for a connected consumer that does not renew it, in seconds."""
-_CHECKS_PER_LEASE: Final = 10
-"""How many times per lease duration the leader checks whether it must renew a lease itself.
+"""The maximum number of namespace names and wildcard patterns to which a consumer may subscribe.
 
-The checks start when half of the lease has passed, because a responsive consumer renews it before then.
+A pattern counts as one, regardless of how many namespaces it matches.
+"""
+MAX_AUTO_RENEWAL_S: Final = 600.0
+"""The time limit for automatic lease renewal, in seconds.
+
+If a consumer stays connected but stops renewing a lease, the leader renews the lease on its behalf for at
+most this long.
+"""
+_CHECKS_PER_LEASE: Final = 10
+"""The number of checks for automatic renewal per lease duration.
+
+A value of 10 means that a 30-second lease is checked every 3 seconds. The checks start halfway through the
+lease, because a responsive consumer renews its lease before then.
 """
 _MIN_RENEWAL_DELAY_S: Final = 0.02
 _LONG_LEASES: Final = 10
@@ -36,14 +48,18 @@ _LONG_US: Final = 900_000_000
 A task is reported earlier if it has run for `_LONG_LEASES` times its lease duration.
 """
 _ISOLATION_S: Final = 60.0
-"""How long a worker process must run one suspected task before it receives another, in seconds.
+"""How long a task that is suspected of crashing workers is isolated, in seconds.
 
-A task is suspected if workers have repeatedly been lost while running it. The time doubles with each further
-loss.
+A task becomes suspected when several workers have been lost while running it. During the isolation, the
+worker process that runs the task receives no other suspected task. The time doubles whenever the task loses
+another worker.
 """
 _ISOLATION_POLL_S: Final = 0.1
 _UNREAD_S: Final = 1.0
-"""The time after which a consumer counts as stalled if it has not responded to a task, in seconds."""
+"""How long a consumer may stay silent after a task is sent to it, in seconds.
+
+After this time, the consumer is considered stalled, and other consumers are preferred for new tasks.
+"""
 
 
 class CloseReason(IntEnum):
@@ -60,15 +76,18 @@ class SessionClaim(NamedTuple):
     """The data that a consumer sends when it connects, which lets it keep its leases after a reconnect."""
 
     session: bytes = b""
-    """The ID that identifies the consumer across streams. If it is empty, leases end with the stream."""
+    """The session ID, which stays the same when the consumer reconnects.
+
+    If the ID is empty, the consumer has no session, and its leases are released when its stream closes.
+    """
     stream: int = 0
     """The sequence number of this stream within the session."""
     held: frozenset[int] = frozenset()
     """The tokens of the leases that the client still holds."""
     is_unary: bool = False
-    """True if the consumer polls with unary calls instead of using a stream.
+    """True if the consumer polls for tasks with unary RPCs instead of using a stream.
 
-    The leases of such a consumer last until they expire, even if it has no session.
+    Such a consumer keeps its leases after the RPC returns, until they expire. It needs no session for that.
     """
     report_start: bool = False
     """True if the consumer reports when it starts working on each task."""
@@ -121,9 +140,10 @@ class Subscription:
         )
 
     def select(self, wanted: str) -> Sequence[str]:
-        """Return the subscribed namespaces and patterns, optionally filtered to the one named ``wanted``.
+        """Return the namespace names and patterns in this subscription.
 
-        An empty ``wanted`` selects all of them.
+        If ``wanted`` is not empty, return only that name or pattern, or nothing if it is not in the
+        subscription.
         """
         if not wanted:
             return (*self._names, *self.patterns)
@@ -137,12 +157,15 @@ class Subscription:
         return is_new
 
     def add_all(self, known: Subscription) -> None:
-        """Copy the matched namespaces from ``known``. Both subscriptions must have the same patterns."""
+        """Add all namespaces that the subscription ``known`` has matched so far to this subscription.
+
+        Both subscriptions must have the same wildcard patterns.
+        """
         self._names |= known._names
 
 
 class ConsumerListener(Protocol):
-    """The stream or call that sends a consumer's tasks to the client."""
+    """The callbacks through which a `Consumer` notifies the RPC handler that serves its client."""
 
     def on_ready(self) -> None:
         """Called when tasks are ready to be sent. The listener fetches them with `Consumer.take`."""
@@ -155,18 +178,23 @@ class ConsumerListener(Protocol):
 
 
 class ConsumerOwner(Protocol):
-    """The component that assigns tasks to consumers."""
+    """The callbacks through which a `Consumer` reaches the component that assigns tasks to consumers."""
 
     def on_credit(self, consumer: Consumer, /) -> None:
         """Called when ``consumer`` has become able to accept more tasks."""
 
     def find_leases_of_process(self, consumer: Consumer) -> list[TaskLease]:
-        """Return the leases of the tasks that were sent to any consumer in ``consumer``'s client process."""
+        """Return the leases of all tasks that were sent to the client process in which ``consumer`` runs.
+
+        One process can run several consumers, and the result covers all of them.
+        """
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
-        """Called when a consumer disconnects. The client may reconnect and reclaim ``leases``.
+        """Called when ``consumer`` disconnects.
 
-        For a consumer that uses unary calls, this method is called again when its last lease ends.
+        ``leases`` are the leases that its client can reclaim by reconnecting. A consumer that polls with
+        unary RPCs keeps its leases after the RPC returns, so this method is called a second time when the
+        last of those leases ends.
         """
 
 
@@ -212,9 +240,10 @@ class Consumer:
         self.draining = False
         self.closed = False
         self.is_stalled = False
-        """True if the consumer missed a deadline and has not responded since.
+        """True if the consumer appears unresponsive, for example because it let a lease expire.
 
-        A stalled consumer receives tasks only if no other consumer can accept them.
+        A stalled consumer receives tasks only if no other consumer can accept them. The flag is cleared when
+        the consumer responds again.
         """
         self._last_contact_s = asyncio.get_running_loop().time()
         """The event loop time of the last message from the consumer."""
@@ -232,20 +261,24 @@ class Consumer:
         self._loop = asyncio.get_running_loop()
         self._ready: deque[TaskLease] = deque()
         self._withheld: deque[TaskLease] = deque()
-        """The leases of unsent tasks that are suspected of crashing workers.
+        """The leases of tasks that are being held back because they are suspected of crashing workers.
 
-        These tasks wait until the consumer's process is no longer running another suspected task.
+        A client process runs only one suspected task at a time, so these tasks are not sent while it is
+        running another.
         """
         self._isolation_timer: asyncio.TimerHandle | None = None
         self._revoked: dict[int, None] = {}
-        """The tokens of the revoked leases that `take_revocations` returns next."""
+        """The tokens of revoked leases that are waiting to be reported to the client."""
         self.has_new_revocation = False
         """True if a revocation has been queued that the client may not know about yet."""
         self._has_unary_leases = False
-        """True if the consumer's unary call has returned but the consumer still holds leases."""
+        """True if this consumer still holds leases although the unary RPC that obtained them has returned."""
 
     def add_credit(self, count: int) -> None:
-        """Allow ``count`` more tasks to be leased to this consumer, subject to `MAX_CREDIT`."""
+        """Record that the client has requested ``count`` more tasks.
+
+        The number of held and requested tasks together is capped at `MAX_CREDIT`.
+        """
         self.credit = min(self.credit + count, MAX_CREDIT - min(len(self.held), MAX_CREDIT))
         self.peak_credit = max(self.peak_credit, self.credit)
         if self.wants:
@@ -269,9 +302,10 @@ class Consumer:
         self._listener.on_ready()
 
     def find_long_attempts(self) -> dict[str, float]:
-        """Return, by namespace, how many seconds this consumer's oldest running task has been running.
+        """Return the namespaces in which this consumer is running an unusually slow task.
 
-        Only unusually slow tasks are considered. `_LONG_US` defines the threshold.
+        Each namespace is mapped to the run time of its slowest task, in seconds. `_LONG_US` defines when a
+        task counts as slow.
         """
         now_us, ages_s = self._context.builder.stamp_us(), dict[str, float]()
         for lease in self.held.values():
@@ -311,14 +345,14 @@ class Consumer:
         return bool(self._ready)
 
     def take(self, max_count: int, max_bytes: int) -> list[Delivery]:
-        """Remove and return the next deliveries to send, with their current records.
+        """Remove and return the next tasks to send to the client, with their current records.
 
-        Leases that have ended in the meantime are skipped, and their credit is restored.
+        A task is skipped if its lease ended while it was waiting. The consumer may then receive another task
+        in its place.
 
         Args:
-            max_count: The maximum number of deliveries.
-            max_bytes: The limit for the total size of records and payloads. The task that reaches it is the
-                last one returned.
+            max_count: The maximum number of tasks to return.
+            max_bytes: A soft limit on the total size of records and payloads. The last task may exceed it.
 
         Returns:
             The deliveries, or an empty list if there is nothing to send.
@@ -346,9 +380,10 @@ class Consumer:
         return taken
 
     def _read(self, leases: Sequence[TaskLease], max_bytes: int) -> list[Delivery | None]:
-        """Return a delivery for each lease, or None for a lease that has ended.
+        """Read the task of each lease from the store, and return one `Delivery` per lease.
 
-        The list ends with the task at which the total size reaches ``max_bytes``.
+        The list contains None in place of a lease that has ended. Reading stops once the tasks total
+        ``max_bytes``, so the list may be shorter than ``leases``.
         """
         context = self._context
         now_us = context.builder.stamp_us()
@@ -378,10 +413,12 @@ class Consumer:
         return found
 
     def _delivery(self, lease: TaskLease, record: bytes, now_us: int) -> Delivery | None:
-        """Build the delivery for a leased task, or return None if ``record`` shows that the lease has ended.
+        """Build the `Delivery` for a leased task, and mark the lease as sent.
 
-        This also marks the lease as sent. The exception is a task that is suspected of crashing workers,
-        which is delayed while the consumer's process runs another such task.
+        Return None if the task's stored ``record`` shows that the lease has ended.
+
+        If the task is suspected of crashing workers and the client process is already running such a task,
+        the task is held back. The result is then a placeholder, and the lease is not marked as sent.
         """
         header, task_key = read_header(record), lease.task_key
         if header.state != State.LEASED or header.lease_token != lease.token:
@@ -405,7 +442,10 @@ class Consumer:
         return Delivery(lease.task_id, task_key, record, payload, lease.token, self._context.state.clock())
 
     def _is_running_suspect(self) -> bool:
-        """Return True if the client process is running a recently started task that may crash it."""
+        """Return True if the client process is running a task that is suspected of crashing workers.
+
+        A task is ignored once it has run for longer than its isolation period (see `_ISOLATION_S`).
+        """
         now_s = self._loop.time()
         return any(
             lease.is_suspect
@@ -420,10 +460,11 @@ class Consumer:
             self._isolation_timer = self._loop.call_later(_ISOLATION_POLL_S, self._retry_withheld)
 
     def _retry_withheld(self) -> None:
-        """Try again to send the tasks that were delayed because they are suspected of crashing workers.
+        """Retry sending the tasks that were held back because they are suspected of crashing workers.
 
-        The tasks are queued for `take` if the client process can now accept such a task, or if any of their
-        leases has ended. Otherwise, another retry is scheduled.
+        A client process runs only one suspected task at a time. If it is still running one, this method
+        schedules another retry. If it is not, or if the lease of a held-back task has ended, the tasks return
+        to the send queue.
         """
         self._isolation_timer = None
         if self.closed:
@@ -493,9 +534,9 @@ class Consumer:
     def begin(self, tokens: Sequence[int]) -> None:
         """Record that the consumer has started working on the tasks with these lease tokens.
 
-        While the consumer is connected, the leader extends these leases for up to `MAX_AUTO_RENEWAL_S` if the
-        consumer does not. It may be unable to, because code that holds Python's GIL blocks the rest of its
-        process. gRPC's own threads still respond to pings, so the connection stays open.
+        If the consumer then stays connected but fails to extend the leases, the leader extends them for up to
+        `MAX_AUTO_RENEWAL_S`. This protects a worker whose task holds Python's GIL. Such a worker cannot send
+        extensions, but its connection stays open because gRPC's native threads still respond to pings.
         """
         self._record_contact()
         for token in tokens:
@@ -516,7 +557,10 @@ class Consumer:
         self.is_stalled, self._last_contact_s = False, self._loop.time()
 
     def _schedule_renewal(self, at_us: int) -> None:
-        """Schedule `_renew_leases` for the cluster time ``at_us``, unless an earlier run is scheduled."""
+        """Schedule a check for leases that need automatic renewal at the cluster time ``at_us``.
+
+        Do nothing if an earlier check is already scheduled.
+        """
         wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _MIN_RENEWAL_DELAY_S)
         if self._renewal_timer is not None:
             if self._renewal_timer.when() <= self._loop.time() + wait_s:
@@ -558,7 +602,7 @@ class Consumer:
             self._renewal_timer.cancel()
 
     def forget(self, lease: TaskLease) -> None:
-        """Remove a lease that has ended from this consumer."""
+        """Remove ``lease`` from the leases that this consumer holds."""
         self.held.pop(lease.token, None)
         lease.consumer = None
         if self._has_unary_leases and not self.held:
@@ -575,19 +619,20 @@ class Consumer:
             self._listener.on_lost(lease)
 
     def adopt(self, lease: TaskLease) -> None:
-        """Assign to this consumer a lease that the same client obtained before it reconnected."""
+        """Transfer a lease from the client's previous connection to this consumer after a reconnect."""
         lease.consumer, lease.sent_s = self, self._loop.time()
         lease.timeout_ms, lease.companions = self.claim.timeout_ms, ()
         self.held[lease.token] = lease
 
     def leave(self, *, broken: bool = False) -> None:
-        """Close the consumer, and immediately release its unsettled leases.
+        """Close the consumer after its client has disconnected, and release or retain its leases.
 
-        A task that was not sent does not use up an attempt. A task that was sent is lost (see
-        `LeaseTable.release`), unless the consumer left cleanly and is known not to have started it.
+        If the client may still be working on the tasks that it received, their leases are retained. This
+        applies after a unary RPC returns, and when a stream that has a session breaks.
 
-        Leases of sent tasks are retained if the client may still be working on them. That is the case after a
-        unary call, and after a broken stream with a session.
+        All other leases are released immediately. Releasing a task that was never sent does not use up an
+        attempt. Neither does releasing a task that was not started, if the client reports starts and
+        disconnected cleanly. For any other task, the worker is treated as lost (see `LeaseTable.release`).
 
         Args:
             broken: True if the stream ended without a clean shutdown by the client.
@@ -639,4 +684,7 @@ class Consumer:
 
 
 def _ignore_result(_: SettleResult) -> None:
-    """Ignore the result of an automatic extension. If it fails, `LeaseTable` drops the ended lease."""
+    """Discard the result of an automatic lease extension.
+
+    A failure needs no handling here, because `LeaseTable` removes a lease that could not be extended.
+    """

@@ -16,14 +16,18 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.table import RevokedLeases
 
 Applied = Callable[[bytes | RaftError], None]
-"""A callback that receives the result of a command, or the error that prevented a result."""
+"""A callback for a proposed Raft command. It receives the command's result, or an error."""
 
 
 class ReplicatedLog(Protocol):
     """The Raft log of the task shard. `Host` implements it."""
 
     def propose(self, command: bytes, done: Applied) -> None:
-        """Replicate ``command`` and call ``done`` once, or raise `NotAccepted` and never call it."""
+        """Propose ``command`` to the Raft log, and call ``done`` once with its result or an error.
+
+        Raises:
+            NotAccepted: If the log rejects the command immediately. ``done`` is then never called.
+        """
 
     def entries(self, lo: Index, max_bytes: int) -> list[Entry] | None:
         """Return applied log entries, starting at index ``lo`` and limited to ``max_bytes`` bytes.
@@ -49,13 +53,16 @@ class ReplicatedState(Protocol):
         """
 
     def revoked(self) -> RevokedLeases:
-        """Return the leases that were revoked while their tasks ran. Call this only if a replica exists."""
+        """Return the leases that were revoked while their tasks were running.
+
+        This method may be called only if this peer has a replica of the task state.
+        """
 
     def take_insertions(self) -> Mapping[bytes, bytes]:
-        """Report where tasks were inserted into the due-time index since the last call.
+        """Return the sections of the due-time index that have gained entries since the last call.
 
-        The index is divided into sections by priority. The result maps the key prefix of each changed section
-        to a position. A scan from that position finds all of the section's new entries.
+        The index has separate sections for each namespace and priority. The result maps the key prefix of
+        each changed section to an index position that precedes all of its new entries.
         """
 
 

@@ -90,11 +90,14 @@ class Dispatcher:
         self._restart: asyncio.TimerHandle | None = None
         self._closed = False
         self.time_slice = TimeSlice()
-        """The time budget per loop iteration that all streams share for sending tasks."""
+        """The limit on the total time that all streams spend sending tasks in one event loop iteration."""
 
     @property
     def consumers(self) -> list[Consumer]:
-        """The consumers that are connected or hold leases between unary calls. It is empty on a follower."""
+        """The consumers that this leader serves, or an empty list if this peer is a follower.
+
+        The list includes polling consumers that hold leases but have no RPC in progress.
+        """
         leadership = self._leadership
         return [] if leadership is None else [*leadership.queues.consumers, *leadership.between_calls]
 
@@ -134,11 +137,13 @@ class Dispatcher:
         credit: int = 0,
         claim: SessionClaim = NO_SESSION,
     ) -> Consumer:
-        """Register a consumer that accepts ``credit`` tasks. See `Consumer` for the other arguments.
+        """Create and register a consumer, which is initially ready to receive ``credit`` tasks.
+
+        See `Consumer` for the other arguments.
 
         Raises:
             DeliveryNotRunning: If delivery is not running on this peer.
-            SessionTakenOver: If a newer stream of the same session is known.
+            SessionTakenOver: If the client has already opened a newer stream for the same session.
         """
         leadership = self._leadership
         if leadership is None:
@@ -225,10 +230,10 @@ class Dispatcher:
 
 
 class _Leadership:
-    """The delivery components that a peer creates when it becomes the leader and discards afterward.
+    """The delivery components that exist for as long as this peer remains the leader.
 
-    The components can be rebuilt at any time, because leases, attempts and due times are in the replicated
-    state.
+    They can be discarded and rebuilt at any time, because leases, attempts and due times are stored in the
+    replicated state.
     """
 
     def __init__(self, context: DeliveryContext) -> None:
@@ -245,7 +250,7 @@ class _Leadership:
         )
         self._clock_steps = context.state.clock()
         self.between_calls: set[Consumer] = set()
-        """The consumers that poll with unary calls and hold leases, but have no call in progress."""
+        """The consumers that poll with unary RPCs and are between two polls, but still hold leases."""
         self._retention.start()
         self._scheduler = Scheduler(context)
         self._scheduler.start()
@@ -264,7 +269,10 @@ class _Leadership:
             self._retention.on_level_insert(levels)
 
     def find_leases_of_process(self, consumer: Consumer) -> list[TaskLease]:
-        """Return the leases of the tasks that were sent to any consumer in ``consumer``'s client process."""
+        """Return the leases of all tasks that were sent to the client process in which ``consumer`` runs.
+
+        One process can run several consumers, and the result covers all of them.
+        """
         consumers = {consumer: None}
         if process_id := consumer.claim.process_id:
             known = (*self.queues.consumers, *self.between_calls)

@@ -1,8 +1,11 @@
 """Counts the due tasks of each namespace without stalling the event loop.
 
-Tasks become due as time passes, so no stored counter can track them and the due-time index must be scanned. A
-small backlog is counted on every request. A large backlog is counted in the background, and the result is
-cached for `_REUSE_RATIO` times as long as the scan took in CPU time.
+Tasks become due as time passes, so a stored counter cannot track them. They must be counted by scanning the
+due-time index.
+
+A small backlog is counted on every request. A large backlog is counted in the background, and the result is
+cached. To limit CPU use, expensive results are cached for longer: the cache lifetime is the scan's CPU time
+multiplied by `_REUSE_RATIO`.
 """
 
 from __future__ import annotations
@@ -28,10 +31,13 @@ MAX_WAIT_S: Final = 1.0
 
 @dataclass(slots=True)
 class _Backlog:
-    """The cached number of due tasks in a namespace that has too many of them to count on each request."""
+    """The cached count of a namespace's due tasks, used if counting on every request would be too slow."""
 
     due_tasks: int = 0
-    """The number of due tasks found by the last scan, or by the running scan if that number is larger."""
+    """The number of due tasks that the last complete scan found.
+
+    A scan in progress raises this value as soon as it has counted more tasks.
+    """
     scan: asyncio.Task[None] | None = None
     reuse_until_s: float = 0.0
 
@@ -47,7 +53,10 @@ class DueCounter:
         self._backlogs: dict[str, _Backlog] = {}
 
     def estimate(self, namespace: str, now_us: int, after: bytes | None = None) -> int:
-        """Return the number of due tasks without waiting, and start a scan if that number is outdated.
+        """Return an estimate of the number of due tasks in a namespace, without waiting for a long scan.
+
+        A small backlog is counted exactly. For a large backlog, the cached count is returned, and a
+        background scan is started if that count is out of date.
 
         Args:
             namespace: The namespace.

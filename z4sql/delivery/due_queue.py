@@ -39,10 +39,11 @@ from z4sql.tasks.record import FLAG_BY_CLOCK, State, read_header
 MAX_TASKS_PER_ROUND: Final = 256
 MAX_ROUNDS_IN_FLIGHT: Final = 3
 ROUND_SPACING_S: Final = 0.005
-"""How long a queue waits before it leases more tasks while a partly filled batch is in flight.
+"""The minimum interval between a partly filled batch of leases and the next batch, in seconds.
 
-The unit is seconds. Waiting lets the next batch collect more due tasks, which is cheaper because the Raft log
-costs about the same for a small command as for a large one.
+It applies only while earlier batches are still being replicated. The delay lets more tasks become due, which
+produces fewer and larger batches. That saves work, because a small Raft command costs about as much as a
+large one.
 """
 MAX_SLEEP_S: Final = 60.0
 _MIN_SLEEP_S: Final = 0.0005
@@ -53,17 +54,26 @@ MAX_MARKS: Final = 4096
 _MAX_PATTERNS: Final = 8
 """The maximum number of wildcard subscriptions for which the matching namespaces are cached."""
 JOINS_PER_ITERATION: Final = 1_000
-"""How many consumer registrations with namespace queues are processed per event loop iteration."""
+"""The maximum number of times that a consumer is added to a queue in one event loop iteration.
+
+The limit keeps a wildcard subscription that matches many namespaces from blocking the event loop.
+"""
 _LEAVES_PER_JOIN: Final = 8
-"""How many times cheaper it is to remove a consumer from a queue than to add one."""
+"""The number of consumer removals from a queue that cost as much time as one addition.
+
+Removals and additions share one work budget per event loop iteration.
+"""
 _MAX_COMPARED_QUEUES: Final = 128
-"""The maximum number of other queues considered when dividing a consumer's capacity among namespaces."""
+"""The maximum number of queues that are compared to share a consumer fairly among its namespaces."""
 _REQUEUING_KINDS = frozenset(SettleKind) - {SettleKind.ACK, SettleKind.DEAD, SettleKind.LEASE_EXPIRED_DEAD}
 _COMMANDS = int(EntryKind.COMMANDS)
 
 
 class DueQueues:
-    """The leader's delivery queues, one for each namespace that has had a consumer since the election."""
+    """The leader's collection of delivery queues, each of which leases the tasks of one namespace.
+
+    A queue is created when a consumer first requests tasks from its namespace.
+    """
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
         self.context = context
@@ -83,15 +93,15 @@ class DueQueues:
         Some consumers connect only to ack or nack tasks.
         """
         self._offered: set[bytes] = set()
-        """The namespaces that have already been matched against all wildcard subscriptions.
+        """The namespaces that have already been checked against every wildcard subscription.
 
-        Each name has a length prefix.
+        They need not be checked again when they receive more tasks. Each name is preceded by a length byte.
         """
         self._joins = Pacer(JOINS_PER_ITERATION)
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, DueQueue] = {}
         self._by_prefix: dict[bytes, DueQueue] = {}
-        """The same queues as in ``_queues``, keyed by the namespace's storage key prefix."""
+        """The queue of each namespace, keyed by the namespace's storage key prefix instead of its name."""
         self._scheduled: deque[DueQueue] = deque()
         self._running = False
         self._round_finished = asyncio.Event()
@@ -101,7 +111,10 @@ class DueQueues:
         """The queues that are blocked by their namespace's concurrency limit."""
 
     def register(self, consumer: Consumer) -> None:
-        """Register a consumer, which is added to its namespaces' queues when it first requests tasks."""
+        """Register a new consumer.
+
+        The consumer is not added to the queues of its namespaces until it first requests tasks.
+        """
         self.consumers[consumer] = None
         if patterns := consumer.namespaces.patterns:
             self._by_pattern[consumer] = None
@@ -133,7 +146,10 @@ class DueQueues:
             self._joins.submit(partial(self._join, consumer, batch), len(batch))
 
     def _join(self, consumer: Consumer, namespaces: Sequence[str]) -> None:
-        """Add a consumer to the queue of each namespace in ``namespaces`` that its subscription matches."""
+        """Add ``consumer`` to the delivery queues of ``namespaces``, creating the queues if necessary.
+
+        Namespaces to which the consumer does not subscribe are skipped.
+        """
         if self.context.ended or consumer not in self.consumers:
             return
         for namespace in namespaces:
@@ -200,11 +216,13 @@ class DueQueues:
                 queue.wake()
 
     def share(self, queue: DueQueue, consumer: Consumer) -> int:
-        """Return how many tasks ``queue`` may lease to a consumer without starving its other namespaces.
+        """Return the maximum number of tasks that ``queue`` may lease to ``consumer`` now.
 
-        The goal is that the consumer receives the same number of tasks from each namespace that has tasks
-        waiting. A namespace that was empty for a while may catch up, but by no more than
-        `Consumer.peak_credit` tasks.
+        A consumer that subscribes to several namespaces should receive equally many tasks from each namespace
+        that has tasks waiting. Part of its capacity is therefore reserved for the other queues.
+
+        A namespace that has supplied fewer tasks than the others gets a larger share until it catches up. Its
+        deficit is capped at `Consumer.peak_credit` tasks.
         """
         wants, served = consumer.wants, consumer.served
         waiting = islice(self._scheduled, _MAX_COMPARED_QUEUES)
@@ -233,8 +251,8 @@ class DueQueues:
         """Wake the queues whose tasks or settings were changed by newly applied log entries.
 
         Returns:
-            The positions at which the entries added tasks to the due-time index. The result is None if there
-            are no queues and no wildcard subscriptions, because the entries are then not examined.
+            A summary of the tasks that the log entries added to the due-time index. If there are no queues
+            and no wildcard subscriptions, the log entries are not examined, and the result is None.
         """
         if not self._queues and not self._by_pattern:
             self._known.clear()
@@ -260,9 +278,9 @@ class DueQueues:
         return found
 
     def _offer(self, parts: Sequence[bytes]) -> None:
-        """Add possibly new namespaces to the wildcard subscriptions that match them.
+        """Add namespaces that may have just been created to the wildcard subscriptions that match them.
 
-        ``parts`` holds the namespace names, each with a length prefix.
+        ``parts`` holds the namespace names, each preceded by a length byte.
         """
         if not parts:
             return
@@ -275,10 +293,10 @@ class DueQueues:
             self._join_soon(consumer, namespaces)
 
     def on_level_insert(self, levels: Mapping[bytes, bytes]) -> None:
-        """Notify the queues of newly indexed tasks that have a priority, a group or a limit key.
+        """Notify the queues of new tasks that have a priority, a group or a limit key.
 
-        ``levels`` maps the key prefix of each affected index section to a scan position before its new
-        entries.
+        Such tasks are stored in separate sections of the due-time index. ``levels`` maps the key prefix of
+        each changed section to an index position that precedes its new entries.
         """
         for level, cursor in levels.items():
             queue = self._by_prefix.get(namespace_of_level(level))
@@ -291,9 +309,10 @@ class DueQueues:
             self._queues[namespace].reload_levels()
 
     def recover_missed(self, namespace: str, dues: Sequence[Due]) -> int:
-        """Return how many of the due tasks ``dues`` a namespace's queue has missed.
+        """Check whether a namespace's queue has skipped any of the due tasks in ``dues``.
 
-        If the queue missed any, move its scan position back so that it finds them.
+        If it has, rewind the queue's index scan so that the tasks are delivered. Return the number of skipped
+        tasks.
         """
         queue = self._queues.get(namespace)
         if queue is None:
@@ -312,13 +331,13 @@ class DueQueues:
         return None if queue is None else queue.cursor
 
     async def idle(self) -> None:
-        """Wait until no lease command is in flight."""
+        """Wait until every Raft command that the queues proposed to lease tasks has completed."""
         while not self.context.ended and any(queue.leasing for queue in self._queues.values()):
             self._round_finished.clear()
             await self._round_finished.wait()
 
     def on_round_finished(self) -> None:
-        """Wake the callers of `idle`, because a command that leases tasks has been applied or has failed."""
+        """Wake the coroutines that are waiting in `idle`. Called whenever a lease command completes."""
         self._round_finished.set()
 
     def schedule(self, queue: DueQueue) -> None:
@@ -332,7 +351,7 @@ class DueQueues:
             self._loop.call_soon(self._run)
 
     def _run(self) -> None:
-        """Run the scheduled queues in order, for at most `_SLICE_S` in this loop iteration."""
+        """Run the waiting queues in order, yielding to the event loop after `_SLICE_S` seconds."""
         self._running = False
         until_s = self._loop.time() + _SLICE_S
         try:
@@ -376,17 +395,18 @@ class DueQueue:
         self._loop = asyncio.get_running_loop()
         self._settings: NamespaceSettings | None = None
         self._leasing: dict[bytes, int] = {}
-        """The due time of each task whose lease has been proposed but not yet applied, by task key."""
+        """The tasks whose leases are still being replicated, as a mapping from task key to due time."""
         self._next_start_us = 0
         """The earliest time at which the namespace's rate limit allows another task to start.
 
-        Unlike the stored value, this one includes the leases that have been proposed but not yet applied.
+        The store holds this time too, but its copy does not account for leases that are still being
+        replicated.
         """
         self._asleep_before: bytes | None = None
-        """The time at which the sleeping queue will wake up, as a position in the due-time index.
+        """The position in the due-time index that corresponds to the queue's next wake-up time.
 
-        Only a task inserted before this position wakes the queue early. The value is None if the queue is
-        awake or if no consumer can accept tasks.
+        A new task before this position is due sooner, so it wakes the queue early. The value is None unless
+        the queue is sleeping until its next task is due.
         """
         self._rounds = 0
         self._next_round_s = 0.0
@@ -394,9 +414,10 @@ class DueQueue:
         self._round_number = 0
         self._next_due = NextDue(queues.context.due, self._name)
         self._levels: Levels | None = None
-        """The reader for tasks that have a priority, a group or a limit key.
+        """The index reader for tasks that have a priority, a group or a limit key.
 
-        It is created on first use, because one wildcard subscription may create thousands of queues.
+        The reader is created on first use to keep unused queues cheap, because one wildcard subscription can
+        create thousands of queues.
         """
 
     def settings(self) -> NamespaceSettings:
@@ -449,12 +470,12 @@ class DueQueue:
 
     @property
     def asleep(self) -> bool:
-        """True if the queue has no due task and is waiting for the next one. It wakes up automatically."""
+        """True if the queue has no due tasks and is sleeping. It wakes automatically when a task is due."""
         return self._asleep_before is not None
 
     @property
     def leasing(self) -> bool:
-        """True if lease commands are in flight."""
+        """True if this queue has proposed leases that the Raft log has not applied yet."""
         return self._rounds > 0
 
     def wake(self) -> None:
@@ -469,9 +490,7 @@ class DueQueue:
         self._asleep_before = None
 
     def run(self) -> None:
-        """Lease one batch of due tasks to consumers. If none can be leased now, arrange to run again
-        later.
-        """
+        """Lease one batch of due tasks to consumers, or retry later if none can be leased now."""
         self.stop()
         context = self._context
         if context.draining:
@@ -603,10 +622,10 @@ class DueQueue:
         self._timer = self._loop.call_later(min(max(delay_s, _MIN_SLEEP_S), MAX_SLEEP_S), self.wake)
 
     def _propose(self, eligible: Mapping[Consumer, int], selected: list[Due]) -> bool:
-        """Divide ``selected`` among the consumers, and propose one lease command for each consumer.
+        """Divide the tasks in ``selected`` among consumers, and propose a lease command for each consumer.
 
-        ``eligible`` holds the maximum number of tasks for each consumer. Return False if the log accepted no
-        command.
+        ``eligible`` maps each consumer to the maximum number of tasks that it may receive. Return True if the
+        Raft log accepted at least one of the commands.
         """
         at = 0
         for consumer, count in self._shares(eligible, len(selected)):
@@ -620,9 +639,10 @@ class DueQueue:
         return True
 
     def _shares(self, eligible: Mapping[Consumer, int], count: int) -> list[tuple[Consumer, int]]:
-        """Divide ``count`` tasks evenly among consumers, without exceeding any consumer's maximum.
+        """Divide ``count`` tasks evenly among consumers, and return pairs of consumer and task count.
 
-        If there are fewer tasks than consumers, the consumers with the fewest leases receive one each.
+        ``eligible`` maps each consumer to the maximum number of tasks that it may receive. If there are fewer
+        tasks than consumers, the consumers with the fewest leases receive one task each.
         """
         self._round_number += 1
         if count < len(eligible):
@@ -725,10 +745,12 @@ class DueQueue:
 class NextDue:
     """Finds the time at which a namespace's next task is due, without rescanning deleted index entries.
 
-    Each acknowledged task leaves a tombstone in the due-time index at its lease deadline, which is usually
-    minutes in the future. A busy namespace has many such tombstones, and skipping each one takes a
-    microsecond. This class remembers the range that it has scanned, so it skips each tombstone only once. The
-    caller must report new entries in that range with `note`.
+    A leased task is indexed under its lease deadline, which is usually minutes in the future. Acknowledging
+    the task deletes that entry and leaves a tombstone. A busy namespace has many tombstones, and a scan takes
+    a microsecond to skip each one.
+
+    This class remembers which part of the index it has scanned, and does not scan that part again. The caller
+    must therefore report new index entries by calling `note`.
 
     ``namespace`` is the name in UTF-8, without a length prefix.
     """
@@ -738,9 +760,10 @@ class NextDue:
         self._namespace = namespace
         self._ns_prefix = namespace_prefix(namespace)
         self._beyond = b""
-        """The index position up to which the index has been scanned.
+        """The position in the due-time index at which the last scan stopped.
 
-        ``_marks`` holds every future due time before this position.
+        Upcoming due times before this position are tracked in ``_marks``, so that part of the index is not
+        scanned again.
         """
         self._marks: list[bytes] = []
         """A min-heap of upcoming due times, encoded as in storage keys. Some may belong to deleted tasks."""
@@ -755,10 +778,10 @@ class NextDue:
             self._marks.clear()
 
     def next_us(self, now_us: int, cursor: bytes) -> int | None:
-        """Return a lower bound for the due time of the next task after ``cursor``, or None if there is none.
+        """Return the time at which the next task is due, or None if no task follows ``cursor`` in the index.
 
-        The bound is usually exact. The caller must already have advanced ``cursor`` past all tasks that are
-        due at ``now_us``.
+        The result is occasionally too early, but never too late. ``cursor`` is a position in the due-time
+        index, and must be past all tasks that are already due at ``now_us``.
         """
         marks, now = self._marks, time_bytes(now_us)
         while marks and marks[0] <= now:
@@ -795,8 +818,9 @@ class IndexInsertions:
     settings: dict[bytes, None] = field(default_factory=dict)
     """The namespaces and patterns whose settings were changed or deleted."""
     times: dict[bytes, bytes] = field(default_factory=dict)
-    """For each namespace, where to start scanning the due-time index for new tasks with wall-clock due
-    times.
+    """The namespaces that gained tasks scheduled for a wall-clock time.
+
+    Each namespace is mapped to a position in the due-time index that precedes all of those tasks.
     """
 
     def note(self, namespace: bytes, cursor: bytes, times: set[bytes], *, by_clock: bool = False) -> None:
@@ -821,14 +845,15 @@ class IndexInsertions:
 def find_insertions(
     entries: Iterable[Entry], reader: TaskReader, clock: ClockSteps = NEVER_SET
 ) -> IndexInsertions:
-    """Return the positions at which the log entries ``entries`` added tasks to the due-time index.
+    """Find out where the Raft log entries in ``entries`` added tasks to the due-time index.
 
-    A delivery queue scans the index forward, so it must be told about tasks that are inserted behind its scan
-    position, such as a task created with a due time in the past. To find them, the leader decodes every
-    applied command a second time here, which costs about 0.1 microseconds per created task.
+    A delivery queue scans the index in one direction. It would miss a task that is inserted into the part
+    that it has already scanned, such as a task created with a due time in the past. The result tells the
+    queue how far to rewind. Computing it requires decoding every command again, which costs about 0.1
+    microseconds per created task.
 
-    The positions are in monotonic cluster time. ``reader`` and ``clock`` must reflect the current state, and
-    callers must reset their scan positions when the clock changes.
+    The returned index positions are based on monotonic cluster time, so callers must discard them if the
+    cluster's wall clock is changed. ``reader`` and ``clock`` must reflect the current state.
     """
     found = IndexInsertions()
     for entry in entries:
@@ -866,12 +891,14 @@ def _note_command(
 
 
 def _note_created(create: pb.CreateTasks, index: int, found: IndexInsertions, clock: ClockSteps) -> None:
-    """Record in ``found`` where a CreateTasks command added tasks to the due-time index.
+    """Record in ``found`` where a scan of the due-time index must start to find newly created tasks.
 
-    A new task's index key consists of its due time, its deliver_at and its sequence number. The recorded
-    position includes the log entry's first sequence number, so that a scan skips older tasks with the same
-    time. If the command uses unique keys, sequence number 0 is used instead, because a task that replaces
-    another inherits the older task's number.
+    Tasks that are due at the same time are ordered by sequence number. New tasks take their sequence numbers
+    from ``index``, the Raft log index of the command ``create``, so they sort after older tasks. The recorded
+    position uses this fact to skip the older tasks.
+
+    The older tasks are not skipped if the command uses unique keys. A new task may then replace an older task
+    and inherit its sequence number.
     """
     task_keys = create.task_keys
     if not task_keys:

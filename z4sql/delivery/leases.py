@@ -56,28 +56,33 @@ _V3_DISCONNECTED_ERROR: Final = "the consumer left without an answer"
 _REVOKED_END: Final = pb.AttemptEnd(is_revoked=True)
 _BUSY_PAUSE_S: Final = 0.1
 _ENDING_TIMEOUT_S: Final = 30.0
-"""How long to wait, in seconds, before a command that ends a lease or expires a task is presumed lost."""
+"""How long to wait for a command that ends a lease or expires a task, in seconds.
+
+If the command has not completed by then, it is presumed lost and may be proposed again.
+"""
 
 SUSPECT_LOSSES: Final = 2
 """How many workers must be lost while running a task before the task is suspected of crashing them.
 
-A worker process receives only one suspected task at a time. If the process crashes, the cause is then clear.
+A worker process receives only one suspected task at a time, so that another crash can be attributed to that
+task.
 """
 MAX_FREE_LOSSES: Final = 10
-"""How many times a task can lose its worker without using up an attempt.
+"""How many times a task can be retried without using up an attempt after its worker is lost.
 
-After that, every loss counts as an attempt, even if another task may have caused it.
+Every further loss of a worker counts as a failed attempt, even if a different task may have crashed the
+worker.
 """
 
 MAX_ITEMS_PER_COMMAND: Final = 500
 _RESULT_BYTES_PER_COMMAND: Final = 1 << 20
-"""The total size of task results, in bytes, at which no more acks are added to one log command."""
+"""A soft limit on the total size of the task results in one batch of acks, in bytes."""
 MAX_COMMANDS_IN_FLIGHT: Final = 4
 SPACING_S: Final = 0.005
-"""How long to wait before sending more acks and nacks while a partly filled batch is in flight.
+"""The minimum interval between a partly filled batch of acks and nacks and the next, in seconds.
 
-The unit is seconds. Waiting lets the next batch collect more items, which is cheaper because the Raft log
-costs about the same for a small command as for a large one.
+It applies only while earlier batches are still being replicated. The delay produces fewer and larger batches.
+That saves work, because a small Raft command costs about as much as a large one.
 """
 _RETRY_S: Final = 0.02
 RELEASES_PER_ITERATION: Final = 1_000
@@ -118,7 +123,10 @@ class LeaseHolder(Protocol):
 
 @dataclass(slots=True)
 class TaskLease:
-    """The leader's in-memory record of one lease. Times ending in ``_us`` are monotonic unless noted."""
+    """The leader's in-memory record of one lease.
+
+    Unless noted otherwise, timestamps whose names end in ``_us`` are microseconds of monotonic cluster time.
+    """
 
     task_key: bytes
     token: int
@@ -126,11 +134,12 @@ class TaskLease:
     until_us: int
     length_us: int
     consumer: LeaseHolder | None
-    """The consumer that holds the lease, or None if it disconnected or an earlier leader granted the
-    lease.
+    """The consumer that holds the lease.
+
+    The value is None if the consumer has disconnected, or if the lease was granted by a previous leader.
     """
     at_time_us: int | None = None
-    """The task's due time in wall-clock time if it was scheduled that way, otherwise None."""
+    """The wall-clock time for which the task was scheduled, or None if it is due in monotonic time."""
     attempts: int = 0
     """The task's attempt count, which is set when the task is sent."""
     task_id: str = ""
@@ -139,16 +148,17 @@ class TaskLease:
     sent: bool = False
     settling: bool = False
     started: bool | None = None
-    """True if the consumer has started the task, or None if it does not report starts.
+    """Whether the consumer has started the task, or None if the consumer does not report task starts.
 
-    The leader extends the lease of a started task while the consumer is connected.
+    The leader automatically extends the lease of a started task while the consumer is connected.
     """
     last_contact_s: float = 0.0
     """The event loop time at which the consumer last reported that it is working on the task."""
     acknowledged: bool = False
-    """True if the task had already been acked when this leader looked up the lease in the Raft log.
+    """True if the lease has already ended with an ack.
 
-    Such a lease accepts only a repeated ack.
+    The leader reconstructs such a lease from the Raft log, so that a client that retries its ack receives a
+    successful response. Any other operation on the lease is rejected.
     """
     started_us: int = 0
     """The time at which the attempt started, from which its timeout is measured."""
@@ -164,7 +174,10 @@ class TaskLease:
 
     @property
     def is_running(self) -> bool:
-        """True if the consumer has started the task, or must be assumed to have, and has not settled it."""
+        """True if the task has been sent to a consumer and has not been acked or nacked yet.
+
+        If the consumer reports task starts, it must also have reported the start of this task.
+        """
         return self.sent and self.started is not False and not self.settling
 
     @property
@@ -173,10 +186,11 @@ class TaskLease:
 
     @property
     def is_blameless(self) -> bool:
-        """True if the attempt should not count, because this task may not have caused its worker's loss.
+        """True if the loss of the worker should not be counted as a failed attempt of this task.
 
-        That is the case if the leader changed, or if the worker process was also running another task. If
-        this task is already suspected of crashing workers, the other task must be suspected too.
+        A task is not blamed if the loss may have another cause: either the leader changed, or the worker
+        process was also running another task. However, a task that is already suspected of crashing workers
+        is excused by another task only if that task is suspected too.
         """
         return not self.sent_s or any(
             other is not self and not other.settling and (other.is_suspect or not self.is_suspect)
@@ -209,11 +223,12 @@ class LeaseTable:
         """The tokens of the revoked leases that were reported to a consumer."""
         self._acked_s: list[float] = []
         self._expiring: dict[bytes, int] = {}
-        """The due time of each expired task whose expiry has not been proposed yet, by task key."""
+        """The tasks that are waiting to be marked as expired, as a mapping from task key to due time."""
         self._ending: dict[tuple[bytes, int], float] = {}
-        """The event loop time at which each pending release or expiry was requested.
+        """The releases and expirations that are in flight, tracked so that none is proposed twice.
 
-        The keys are pairs of task key and due time. This prevents the same change from being proposed twice.
+        Each key is a pair of task key and due time. The value is the event loop time at which the change was
+        requested.
         """
 
     def __len__(self) -> int:
@@ -237,7 +252,8 @@ class LeaseTable:
     def leasable(self, dues: Sequence[Due], settings: NamespaceSettings, now: ClusterMoment) -> list[Due]:
         """Return the due tasks in ``dues`` that can be leased.
 
-        As a side effect, propose the expiry of timed-out leases and of tasks that are past their expire_at.
+        Two kinds of task are omitted: tasks whose current lease has expired, and tasks whose ``expire_at``
+        time has passed. This method also proposes the Raft commands that record those expirations.
         """
         selected = []
         for due in dues:
@@ -263,7 +279,7 @@ class LeaseTable:
     def acknowledge(
         self, consumer: LeaseHolder, tokens: Sequence[int], done: Callable[[int, SettleOutcome], None]
     ) -> None:
-        """Acknowledge several leases. See `z4sql.delivery.consumer.Consumer.acknowledge`."""
+        """Acknowledge the leases in ``tokens``, and call ``done`` with the token and outcome of each."""
 
         def ended(item: Settlement, outcome: SettleOutcome) -> None:
             lease = self._leases.pop(item.token, None)
@@ -301,9 +317,11 @@ class LeaseTable:
         result: bytes = b"",
         progress: bytes | None = None,
     ) -> None:
-        """Settle or extend a lease. See `z4sql.delivery.consumer.Consumer.settle` for the arguments.
+        """Ack, nack or extend the lease ``token``, or end it in another way, depending on ``kind``.
 
-        Tokens are easy to guess, so a lease outside ``namespaces`` is reported as stale.
+        ``namespaces`` are the namespaces that the caller may access. A lease in any other namespace is
+        reported as stale, because tokens are easy to guess. See `z4sql.delivery.consumer.Consumer.settle` for
+        the other arguments.
         """
         lease = self._leases.get(token) or self._find_revoked(token) or self._log.find(token)
         is_finished = lease is not None and lease.acknowledged and kind is not SettleKind.ACK
@@ -375,10 +393,12 @@ class LeaseTable:
         return Interruptions() if record is None else Interruptions.from_record(record)
 
     def _count_loss(self, lease: TaskLease) -> pb.AttemptEnd | None:
-        """Return the update to a task's counters after the task's worker was lost.
+        """Build the record of an attempt that ended because the task's worker was lost.
 
-        The update increments the task's count of lost workers. Unless the task is suspected of causing the
-        loss, the attempt does not count toward its limit. Return None if the cluster version is below 4.
+        The record increments the task's count of lost workers. It also states whether the attempt is exempt
+        from ``max_attempts``, which is possible if something else may have caused the loss.
+
+        Return None if the cluster version is below 4, because older versions do not support such records.
         """
         if self._context.builder.cluster_version() < 4:
             return None
@@ -422,7 +442,8 @@ class LeaseTable:
     def release(self, lease: TaskLease) -> None:
         """End a lease that its consumer will never ack or nack, so that the task can be delivered again.
 
-        If the task was sent to the consumer, this uses up an attempt unless `TaskLease.is_blameless` is true.
+        If the task was already sent to the consumer, the release normally counts as a failed attempt.
+        `TaskLease.is_blameless` describes the exceptions.
         """
         self._remove(lease)
         self._releases.submit(partial(self._release_task, lease))
@@ -464,17 +485,17 @@ class LeaseTable:
         await self._settlements.drained()
 
     def drop_lost(self, ended_before_us: int) -> None:
-        """Remove from the table the leases whose deadline is before ``ended_before_us``.
+        """Remove the leases that expired before ``ended_before_us`` from the in-memory table.
 
-        This cleans up after leased tasks that were canceled or deleted. Such tasks are no longer in the
-        due-time index, so the normal check for expired leases does not find them.
+        This cleans up the leases of tasks that were canceled or deleted. Expired leases are normally found
+        through the due-time index, but these tasks are no longer in that index.
         """
         for lease in [lease for lease in self._leases.values() if lease.until_us < ended_before_us]:
             if not lease.settling:
                 self._drop_unsettled(lease)
 
     def survey(self) -> None:
-        """Send the metrics observer the delivery-to-ack latencies that were collected since the last call."""
+        """Report how long consumers took to ack their tasks, for the acks since the last call, as metrics."""
         if self._acked_s:
             latencies_s, self._acked_s = self._acked_s, []
             self._context.observer.record_ack_latency(latencies_s)
@@ -544,7 +565,7 @@ class LeaseTable:
         self._settlements.add(item, ended)
 
     def _expire(self, due: Due) -> None:
-        """Queue a task whose expire_at has passed, so that the next `Retire` command marks it as expired."""
+        """Add a task whose ``expire_at`` time has passed to the next batch of tasks to mark as expired."""
         if not self._expiring:
             self._loop.call_soon(self._retire_expiring)
         self._expiring[due.task_key] = due.next_attempt_at_us
@@ -560,7 +581,10 @@ class LeaseTable:
                 return
 
     def _retire(self, batch: list[tuple[bytes, int]]) -> None:
-        """Propose the expiry of tasks in one namespace, given as pairs of task key and attempt time.
+        """Propose a Raft command that marks a batch of tasks as expired.
+
+        ``batch`` holds a pair of task key and due time for each task. All tasks must be in the same
+        namespace.
 
         Raises:
             NotAccepted: If the log rejects the command.
@@ -582,9 +606,10 @@ class LeaseTable:
 
 
 class SettlementBatcher:
-    """Combines the acks, nacks and lease extensions of all consumers into batched log commands.
+    """Combines the acks, nacks and lease extensions of all consumers into batched Raft commands.
 
-    Each item's callback is called once. No callbacks are called after this peer stops being the leader.
+    Each operation is submitted with a callback, which is called once with the outcome. Pending callbacks are
+    dropped if this peer stops being the leader.
     """
 
     def __init__(
@@ -699,11 +724,12 @@ class _LoggedLease(NamedTuple):
 
 
 class LeaseLog:
-    """Looks up unknown lease tokens in the Raft log, so that a completed task is not run twice.
+    """Reconstructs leases from the Raft log when a client presents a token that the leader does not know.
 
-    A token contains the index of the entry that granted the lease, and that entry has the task keys.
-    Consumers can therefore settle their leases with a new leader after a failover. A consumer that repeats an
-    acknowledgment because the response was lost also learns that it succeeded.
+    This lets a consumer ack its task after a failover, so that the task is not run twice. It also lets a
+    consumer safely retry an ack whose response was lost.
+
+    The lookup is possible because a token contains the index of the log entry that granted the lease.
     """
 
     def __init__(self, log: ReplicatedLog, state: ReplicatedState, reader: TaskReader) -> None:
@@ -714,12 +740,13 @@ class LeaseLog:
         self._reads_left = float(_MAX_READS)
         self._read_s = self._loop.time()
         self._known: OrderedDict[int, dict[int, _LoggedLease]] = OrderedDict()
-        """A cache of the active and acknowledged leases in recently read log entries, by index and token."""
+        """A cache of the leases found in recently read log entries, keyed by log index and then by token."""
 
     def find(self, token: int) -> TaskLease | None:
-        """Return the active or acknowledged lease with this token, or None.
+        """Look up the lease ``token`` in the Raft log, and return it if it is active or ended with an ack.
 
-        The result is also None if the entry has been compacted or if the rate limit for log reads is reached.
+        Otherwise, return None. None is also returned if the log entry that granted the lease has been
+        compacted, or if the rate limit for log reads has been reached.
         """
         index = token >> SEQUENCE_BITS
         if not 0 < index <= self._state.applied_index():

@@ -1,10 +1,12 @@
 """Selects the next tasks to deliver in a namespace that uses priorities, groups or limit keys.
 
-The due-time index is divided by priority into sections, called levels. The leader keeps one cursor per level.
+The due-time index is divided by priority into sections, called levels. The leader keeps one scan position per
+level.
 
-Tasks with the same group or limit key wait in a queue, called a lane (see `z4sql.tasks.lanes`). Only the
-tasks at the front of a lane appear in the index. These are called heads. The leader keeps no state per lane.
-It reads a lane's later tasks only if consumers can accept more tasks than the index contains.
+Tasks that share a group or a limit key wait in a separate queue, called a lane (see `z4sql.tasks.lanes`).
+Only the first tasks of a lane, called its heads, appear in the due-time index. The leader reads further tasks
+from a lane only if the index has too few tasks to satisfy the consumers. It keeps no state per lane in
+memory.
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ from z4sql.tasks.record import NONE, STATE_AT, State, order_of, read_wait_times
 
 NEVER_US: Final = (1 << 63) - 2
 LOW_PRIORITY_INTERVAL: Final = 10
-"""One in every N delivered tasks is taken from a lower priority, so that no priority starves."""
+"""How often a lower-priority task is delivered ahead of its turn, to prevent starvation.
+
+A value of 10 means every tenth delivery.
+"""
 _READ_BATCH_SIZE: Final = 64
 _SCHEDULED: Final = int(State.SCHEDULED)
 _Candidate = tuple[int, Due]
@@ -48,9 +53,10 @@ class Level:
         """A lower bound for the due time of the index entries that have not been read yet."""
 
     def first(self, now_us: int) -> bytes | None:
-        """Return the position of the next due-time index entry without consuming it, or None if none is due.
+        """Return the key of the next due entry in this index section, or None if no entry is due.
 
-        Entries are buffered, so the entry may already have been deleted from the store.
+        The entry is not consumed. It comes from a read-ahead buffer, so it may already have been deleted from
+        the store.
         """
         if not self._ahead and self._wake_us <= now_us:
             found = self._due.read_level(
@@ -102,10 +108,10 @@ class Levels:
         """The earliest time at which a task with a priority, a group or a limit key may be due."""
         self._start_count = 0
         self._last_level: dict[int, int] = {}
-        """For each priority, the index section from which the last task was taken.
+        """The index section that most recently supplied a task, for each priority.
 
-        Each priority has two sections, which are served alternately. One holds tasks with a group or limit
-        key, and the other holds the remaining tasks.
+        Each priority has two sections: one for tasks that have a group or a limit key, and one for all other
+        tasks. This mapping is used to alternate between the two.
         """
 
     def on_insert(self, cursor: bytes) -> None:
@@ -200,9 +206,10 @@ class Levels:
     def _read(
         self, cursors: Sequence[bytes], now: ClusterMoment, leasing: Container[bytes]
     ) -> dict[bytes, tuple[Due, bytes]]:
-        """Look up the task at each index position in ``cursors``, and return its `Due` and its record.
+        """Read the tasks to which the due-time index entries in ``cursors`` refer.
 
-        Tasks that are no longer scheduled, or that are already being leased, are omitted.
+        Return a mapping from each index entry to the task's `Due` and its stored record. A task is omitted if
+        it is no longer in the scheduled state, or if its key is in ``leasing``.
         """
         task_keys = [self._ns_prefix + cursor[-SUFFIX_BYTES:] for cursor in cursors]
         records = zip(cursors, task_keys, self._reader.records_at(task_keys), strict=True)
@@ -215,14 +222,17 @@ class Levels:
     def _select_by_limit_key(
         self, heads: Iterable[tuple[Due, bytes]], count: int, now: ClusterMoment, settings: NamespaceSettings
     ) -> Iterator[list[Due]]:
-        """Yield more tasks to start, as one list per limit key.
+        """Find up to ``count`` more due tasks that share a limit key with the tasks in ``heads``.
 
-        The due-time index contains only the first few waiting tasks of each limit key. ``heads`` holds the
-        tasks that were already selected from that index. This method finds up to ``count`` further tasks with
-        the same limit keys. It divides that number equally among the keys, as far as their limits allow.
+        A limit key is a label that subjects tasks to a common concurrency or rate limit. The due-time index
+        contains only the first few tasks for each limit key, and ``heads`` holds the tasks that were selected
+        from the index. This method reads the tasks that wait behind them. It divides ``count`` evenly among
+        the limit keys, as far as their limits allow.
 
-        If ``heads`` has several tasks of one key, the key's list includes them too. Each list is in starting
-        order, because the state machine may lease only the first few tasks.
+        Yields:
+            One list of tasks per limit key. If the list needs sorting, it also includes the matching tasks
+            from ``heads``. Tasks are listed in the order in which they should start, because the limit may
+            admit only the first few.
         """
         lanes: defaultdict[bytes, dict[bytes, _Candidate]] = defaultdict(dict)
         for due, record in heads:
@@ -252,9 +262,10 @@ class Levels:
             ]
 
     def _waiting(self, lane: Lane, now: ClusterMoment, known: Container[bytes], count: int) -> list[bytes]:
-        """Return the first ``count`` due tasks of a group or limit key, skipping the task keys in ``known``.
+        """Return up to ``count`` due tasks from ``lane``, a queue of tasks that share a limit key.
 
-        Each task is identified by the last 16 bytes of its storage key.
+        Tasks whose storage keys are in ``known`` are skipped. Each returned value is the 16-byte suffix of a
+        task's storage key.
         """
         found: list[bytes] = []
         for queue, head in sorted(lane.heads.items()):
@@ -274,11 +285,13 @@ class Levels:
 
 
 def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
-    """Sort the tasks of a limit key by priority, but sometimes move a lower-priority task forward.
+    """Sort tasks by descending priority, but occasionally move one lower-priority task forward.
 
-    About one position in ten goes to a lower priority, to prevent starvation. The position comes from a hash
-    of the last task's index key. A counter would not work, because it could fall into step with the
-    round-robin among limit keys and always favor the same key.
+    All of the tasks share one limit key. To prevent starvation, about one task in ten should come from a
+    lower priority.
+
+    The new position of the moved task is derived from a hash instead of a counter. Limit keys are served in
+    rotation, so a shared counter could select the same limit key every time.
     """
     ordered = sorted(candidates, key=lambda candidate: candidate[0], reverse=True)
     lower = [candidate for candidate in ordered if candidate[0] < ordered[0][0]]
@@ -290,9 +303,10 @@ def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
 
 
 def _due(task_key: bytes, record: bytes, index_entry: bytes, now: ClusterMoment) -> Due:
-    """Build the `Due` for a task with a priority, a group or a limit key.
+    """Build the `Due` object that describes a due task, from the task's stored ``record``.
 
-    ``index_entry`` is the position in the due-time index at which the task was found.
+    This function is for tasks that have a priority, a group or a limit key. ``index_entry`` is the entry in
+    the due-time index through which the task was found.
     """
     at_us, by_clock, expire_at_us = read_wait_times(record)
     ahead_us = now.clock_us - now.monotonic_us if by_clock else None

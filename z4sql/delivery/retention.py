@@ -1,7 +1,7 @@
 """Expires leases and tasks, and deletes finished tasks when their retention period ends.
 
-A background loop does a limited amount of work in each namespace. After visiting all namespaces, the loop
-sleeps for at least `_IDLE_RATIO` times as long as it worked.
+A background loop visits every namespace and does a limited amount of work in each. To limit CPU use, the loop
+then sleeps for at least its working time multiplied by `_IDLE_RATIO`.
 """
 
 from __future__ import annotations
@@ -49,10 +49,11 @@ _SURVEY_S: Final = 2.0
 _MISSED_AFTER_US: Final = 2_000_000
 _RECENT_US: Final = 600_000_000
 _CHECK_SPAN_US: Final = 4_000_000
-"""The range of due times that `Retention._check_missed` scans without yielding, in microseconds.
+"""The span of due times that one step of the search for missed tasks covers, in microseconds.
 
-Scans are slow only where recent deliveries have left tombstones, so all due times older than `_RECENT_US` are
-scanned as one range.
+The search yields to the event loop between steps. Only the most recent `_RECENT_US` of the index is divided
+into steps, because recent deliveries leave tombstones that slow a scan down. The older part is scanned in a
+single step.
 """
 
 _log = structlog.get_logger()
@@ -77,10 +78,10 @@ class Retention:
         self._positions: dict[str, bytes | None] = {}
         """For each namespace, the cursor at which the scan of its due tasks resumes."""
         self._floors: dict[bytes, bytes] = {}
-        """Where to start scanning the due-time index for each namespace, by the namespace's key prefix.
+        """A position in the due-time index that precedes all due tasks, for each namespace's key prefix.
 
-        No due task precedes this position, so a scan can skip the deleted entries of delivered tasks. The
-        position is used only if the namespace has no delivery queue.
+        Scans start there to skip the tombstones of tasks that were already delivered. If the namespace has a
+        delivery queue, the queue's position is used instead.
         """
         self._expiring: dict[bytes, Level] = {}
         """For each namespace's key prefix, a reader for the index that orders tasks by expiry time.
@@ -88,7 +89,10 @@ class Retention:
         That index contains only tasks that have a priority, a group or a limit key.
         """
         self._key_limits: dict[bytes, tuple[float | None, ...]] = {}
-        """The default per-key concurrency and rate limits last seen for each namespace, to detect changes."""
+        """The per-key concurrency and rate limits of each namespace, as last read from its settings.
+
+        They are saved so that a change of the settings can be detected.
+        """
         self._loop = asyncio.get_running_loop()
         self._checked_s = self._loop.time()
         self._surveyed_s = self._checked_s
@@ -109,10 +113,10 @@ class Retention:
         self._expiring.clear()
 
     def on_insert(self, found: IndexInsertions | None) -> None:
-        """Move the saved scan positions back so that scans find newly indexed tasks.
+        """Rewind the saved positions in the due-time index so that scans find the new tasks in ``found``.
 
-        If ``found`` is None, the positions of the new tasks are unknown, and scans restart from the
-        beginning.
+        If ``found`` is None, it is unknown where tasks were added, so scans restart from the beginning of the
+        index.
         """
         if found is None:
             self._floors.clear()
@@ -191,9 +195,9 @@ class Retention:
         self._leases.drop_lost(self._context.builder.stamp_us() - _LEASE_GRACE_US)
 
     async def _measure_quotas(self) -> None:
-        """Continue computing the initial usage of new quotas by counting existing tasks.
+        """Continue counting the existing tasks toward any new quota whose initial usage is not known yet.
 
-        The SetQuota call normally does this, but it can return or fail before the count is complete.
+        The SetQuota RPC starts this count, but the RPC can return or fail before the count is complete.
         """
         context, started_s = self._context, self._loop.time()
         names = [quota.name.decode() for quota in context.reader.quotas() if quota.cursor]
@@ -204,7 +208,10 @@ class Retention:
                     break
 
     async def _sweep_namespace(self, name: str, settings: NamespaceSettings) -> None:
-        """Expire leases and tasks and delete old tasks in one namespace, up to a fixed number of batches."""
+        """Process one namespace: expire its overdue leases and tasks, and delete its old finished tasks.
+
+        The amount of work per call is limited, so some may be left for the next call.
+        """
         for _ in range(_STEPS_PER_ROUND):
             started_s = self._loop.time()
             more = self._step(name, settings)
@@ -217,7 +224,10 @@ class Retention:
                 break
 
     def _step(self, name: str, settings: NamespaceSettings) -> bool:
-        """Check the next batch of due tasks for expired leases and tasks. Return True if more may remain."""
+        """Scan the next batch of a namespace's due tasks, and propose any expirations that are needed.
+
+        Both leases and tasks can expire. Return True if the scan has not reached the last due task yet.
+        """
         context = self._context
         now_us = context.builder.stamp_us()
         started = name not in self._positions
@@ -234,9 +244,10 @@ class Retention:
         return True
 
     def _expire_waiting(self, name: str, settings: NamespaceSettings) -> None:
-        """Expire a batch of waiting tasks whose expire_at has passed.
+        """Expire a batch of waiting tasks whose ``expire_at`` time has passed.
 
-        This covers only tasks that have a priority, a group or a limit key. `_step` handles the others.
+        This method handles only tasks that have a priority, a group or a limit key, because they have a
+        separate index of expiry times. `_step` expires all other tasks.
         """
         context, ns_prefix = self._context, namespace_prefix(name.encode())
         now_us = context.builder.stamp_us()
@@ -252,10 +263,10 @@ class Retention:
         )
 
     async def _check_lanes(self, ns_prefix: bytes, settings: NamespaceSettings) -> None:
-        """Propose a refresh of each group and limit key in a namespace whose stored state is outdated.
+        """Bring the stored state of a namespace's task groups and limit keys up to date.
 
-        The refresh applies changed limits, and deletes the state of groups and keys that are no longer in
-        use.
+        This method proposes a Raft command for the groups and limit keys that are out of date. The command
+        applies changed concurrency and rate limits, and deletes state that is no longer in use.
         """
         context = self._context
         after, ended = b"", False
@@ -289,7 +300,7 @@ class Retention:
         return await applied
 
     def _check_archive(self, name: str, settings: NamespaceSettings) -> None:
-        """Log a warning if tasks are retained past their retention period because they are not archived."""
+        """Log a warning if a namespace's old tasks cannot be deleted because archiving has fallen behind."""
         context, ns_prefix = self._context, namespace_prefix(name.encode())
         if (archive := archive_of(context.store, ns_prefix)) is None:
             return
@@ -301,9 +312,10 @@ class Retention:
             _log.warning("retention_waits_for_archive", namespace=name, location=archive.location)
 
     async def _check_missed(self, name: str) -> None:
-        """Check whether a queue has skipped due tasks, which would be a bug, and log and recover them.
+        """Search for due tasks that a namespace's delivery queue has skipped because of a bug.
 
-        The scan runs in steps, because the tombstones of many recent deliveries make it slow.
+        If there are any, log an error and rewind the queue so that it delivers them. The search regularly
+        yields to the event loop, because tombstones left by recent deliveries can make it slow.
         """
         context = self._context
         self._queues.reload_levels(name)

@@ -1,9 +1,11 @@
 """Creates the tasks of recurring schedules when they are due.
 
-Each schedule has at most one command in flight. Due schedules wait in a priority queue, in which a schedule
-that has just become due precedes one that is catching up or being retried. Namespaces are served round-robin.
-The time per event loop iteration and the bytes in flight are limited, so that schedules cannot stall the peer
-or fill the queue of the Raft log.
+Due schedules wait in a priority queue. A schedule that has just become due takes precedence over one that is
+catching up on missed runs or being retried, and namespaces are served round-robin. Each schedule has at most
+one Raft command in flight.
+
+The scheduler limits both its time per event loop iteration and the total size of its in-flight commands. This
+keeps it from stalling the peer or filling the Raft log's proposal queue.
 """
 
 from __future__ import annotations
@@ -35,12 +37,15 @@ from z4sql.tasks.schedules import (
 _POLL_S: Final = 0.5
 """How often the schedule index is rescanned to detect changed schedules or clock changes, in seconds."""
 _SLICE_S: Final = 0.004
-"""The time limit per event loop iteration for finding due schedules, in seconds.
+"""The maximum time spent finding due schedules in one event loop iteration, in seconds.
 
-The same limit applies separately to building their commands.
+Building the commands that create their tasks may take the same amount of time again.
 """
 _MAX_IN_FLIGHT_BYTES: Final = 128 << 10
-"""The total size of in-flight commands at which the scheduler pauses. This is about 1,000 small tasks."""
+"""The total size of in-flight Raft commands at which the scheduler stops proposing more, in bytes.
+
+This size corresponds to about 1,000 small tasks.
+"""
 _BUSY_PAUSE_S: Final = 0.05
 _RETRY_S: Final = 2.0
 """The delay before a failed schedule is tried again."""
@@ -50,15 +55,17 @@ _log = structlog.get_logger()
 
 @dataclass(slots=True, order=True)
 class _DueSchedule:
-    """A schedule that is queued, in flight or waiting for a retry. Instances sort by priority.
+    """A due schedule whose tasks have not been created yet. Instances that sort first are handled first.
 
     Attributes:
-        attempts: The number of attempts since the schedule became due, plus one if it was found late.
-        rank: The number of other due schedules that its namespace had at that time.
-        due_us: The time at which it became due.
-        key: The key of the schedule.
-        namespace: Its namespace.
-        logged: The last problem that was logged, so that retries do not repeat it.
+        attempts: How often the scheduler has handled the schedule since it became due. A schedule that was
+            already late when it was found starts at 1, so that punctual schedules go first.
+        rank: The number of schedules in the same namespace that were already waiting when this one was found.
+            Sorting by rank serves the namespaces round-robin.
+        due_us: The time at which the schedule became due.
+        key: The storage key of the schedule.
+        namespace: The namespace of the schedule.
+        logged: The last problem that was logged, which is not logged again on a retry.
     """
 
     attempts: int
@@ -90,8 +97,8 @@ class Scheduler:
         self._reads_whole_index = False
         """True if the next scan must also check schedules that are not due yet.
 
-        This is needed after the cluster's clock is set back. The stored run times may then be too far in the
-        future.
+        This is needed after the cluster's clock is set back, because next run times that were computed with
+        the old clock may be too far in the future.
         """
         self._wake = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
@@ -131,7 +138,7 @@ class Scheduler:
         return min(wait_s, self._propose_queued(now_us))
 
     def _read_index(self, now_us: int) -> float:
-        """Queue the schedules that have become due, and return the seconds until the next one does."""
+        """Queue the schedules that have become due, and return how many seconds to wait before rechecking."""
         deadline_s = time.perf_counter() + _SLICE_S
         if self._cursor is None:
             oldest_us, _ = next(scan_occurrences(self._context.store), (now_us, b""))
@@ -156,8 +163,9 @@ class Scheduler:
         return wait_s
 
     def _propose_queued(self, now_us: int) -> float:
-        """Propose the tasks of the queued schedules, and return how many seconds to wait before
-        continuing.
+        """Propose the Raft commands that create the tasks of the queued schedules.
+
+        Return the number of seconds to wait before calling this method again.
         """
         deadline_s = time.perf_counter() + _SLICE_S
         while self._queue and self._in_flight_bytes < _MAX_IN_FLIGHT_BYTES:
@@ -211,7 +219,7 @@ class Scheduler:
             )
 
     def _needs_command(self, schedule: Schedule, now_us: int) -> bool:
-        """Return True if a schedule is due, or its next run time must be corrected after a clock change."""
+        """Return True if ``schedule`` is due, or if a clock change has made its next run time incorrect."""
         if schedule.is_due(now_us):
             return True
         was_clock_wrong = self._context.state.clock().set_back_us > SET_BACK_US

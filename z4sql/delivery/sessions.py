@@ -28,17 +28,22 @@ from z4sql.delivery.leases import LeaseTable, TaskLease, read_session_leases
 RECONNECT_TIMEOUT_S: Final = 3.0
 """How long a consumer has to reconnect after its stream breaks, in seconds."""
 FAILOVER_RECONNECT_TIMEOUT_S: Final = 30.0
-"""How long a consumer has to reconnect to a new leader, in seconds.
+"""How long a consumer has to reconnect to a new leader after a failover, in seconds.
 
-This is longer because a client detects an unreachable leader only through keepalives.
+This timeout is longer than `RECONNECT_TIMEOUT_S`, because a client may not notice that the old leader is
+unreachable until a keepalive ping times out.
 """
 MAX_ENTRIES: Final = 10_000
 """The maximum number of recent log entries that a new leader scans to recover consumer sessions.
 
-Older entries are not needed, because a lease whose task never reached its consumer is always recent.
+The main purpose of recovery is to release tasks that were leased just before the failover but never reached
+their consumer. Those leases are always near the end of the log.
 """
 _READ_BYTES: Final = 128 << 10
-"""How many bytes of log entries are read per event loop iteration. This is enough for 3,000 leases."""
+"""How many bytes of the Raft log are read per event loop iteration during session recovery.
+
+This amount holds about 3,000 leases.
+"""
 
 _log = structlog.get_logger()
 
@@ -89,13 +94,13 @@ class Sessions:
     def begin(self, consumer: Consumer) -> None:
         """Start or resume the session of a consumer that has just connected.
 
-        The consumer takes over each earlier session with the same ID, provided that it subscribes to all of
-        that session's namespaces. It keeps the leases that its client still holds, and the other leases are
-        released.
+        The consumer takes over each earlier session with the same ID, provided that the consumer subscribes
+        to all of that session's namespaces. Leases that the client reports as still held are transferred to
+        the consumer. The session's other leases are released.
 
         Raises:
-            SessionTakenOver: If a stream with the same session ID and the same namespaces has already
-                connected with an equal or higher sequence number.
+            SessionTakenOver: If this stream is outdated, because a stream with an equal or higher sequence
+                number has already connected with the same session ID and namespaces.
         """
         claim, scope = consumer.claim, consumer.namespaces.scope
         if not claim.session:
@@ -130,7 +135,7 @@ class Sessions:
                 self._leases.release(lease)
 
     def left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
-        """Retain ``leases`` for a disconnected consumer's session, and start its reconnection timeout."""
+        """Keep a disconnected consumer's ``leases`` in its session, and start the reconnect timer."""
         name, scope = consumer.claim.session, consumer.namespaces.scope
         session = self._sessions.get(name, {}).get(scope)
         if session is not None and session.consumer is consumer:
@@ -159,7 +164,7 @@ class Sessions:
         return [lease for lease in session.leases if lease in self._leases and not lease.settling]
 
     async def _recover(self) -> None:
-        """Recover the sessions and leases of earlier leaders from the recent log."""
+        """Rebuild the consumer sessions and leases that previous leaders recorded in the recent Raft log."""
         context = self._context
         end = context.state.applied_index() + 1
         try:

@@ -184,7 +184,8 @@ def merge_settings(
 ) -> NamespaceSettings:
     """Return the result of applying ``change`` to ``settings`` at the wall-clock time ``now_us``.
 
-    If the change pauses delivery without an end time, any earlier end time is kept unless it has passed.
+    If ``change`` pauses delivery without specifying when the pause ends, the end time that is already in
+    ``settings`` is kept, provided that it is still in the future.
 
     Raises:
         InvalidTask: If the minimum backoff would exceed the maximum backoff.

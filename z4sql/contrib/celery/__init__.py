@@ -6,8 +6,9 @@
     broker_transport = "z4sql.contrib.celery:Transport"
     result_backend = "z4://127.0.0.1:6355"
 
-A queue is a namespace, and a message is a task. Bindings, broadcasts, revocations and results are keys. All
-calls use HTTP, because gRPC works neither under gevent nor in the children of the prefork pool.
+Each Celery queue is a z4 namespace, and each message is a z4 task. Queue bindings, broadcast messages,
+revocations and task results are stored in z4's key-value store. All calls use HTTP, because gRPC works
+neither under gevent nor in the children of the prefork pool.
 
 Importing this package registers the URL scheme ``z4`` with kombu and Celery, and connects the signal handlers
 of `z4sql.contrib.celery.worker`, which ignore other brokers.

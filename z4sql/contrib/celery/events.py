@@ -27,7 +27,7 @@ def is_event(message: Envelope) -> bool:
 
 
 class Router(Protocol):
-    """The channel that publishes the events."""
+    """The interface through which `EventSender` publishes Celery's monitoring events to an exchange."""
 
     def route(self, exchange: str, messages: Sequence[Envelope]) -> None: ...
 

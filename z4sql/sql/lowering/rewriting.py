@@ -69,7 +69,10 @@ def _time_format(node: object) -> str | None:
 
 
 def _counts_rows(query: exp.Expression) -> bool:
-    """Return whether ``query`` can be computed from the distinct rows and the count of each."""
+    """Return whether ``query`` can run on deduplicated input instead of on individual rows.
+
+    In deduplicated input, identical rows are merged into one row that records how many there were.
+    """
     if not isinstance(query, exp.Select) or not (aggregates(query) or query.args.get("distinct")):
         return False
     return not any(

@@ -40,8 +40,9 @@ class UnboundedReference:
     Attributes:
         missing: The names of the columns that lack a filter.
         branches: The SQL text of the OR branches that lack a filter.
-        time: A deliver_at condition inferred from the query, if any, with ``{0}`` placeholders for a table
-            prefix.
+        time: A condition on `deliver_at` to suggest in the error message, or None if none could be inferred
+            from the query. It is a format string, in which ``{0}`` stands for a table qualifier such as
+            ``t.``.
     """
 
     table: TableReference

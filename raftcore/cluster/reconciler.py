@@ -595,6 +595,12 @@ class Reconciler:
                 f"cannot transfer leadership to {name}: its replica of shard {shard} lags too far behind"
             )
         try:
+            if node is not None and not is_voter and not host.is_reachable(node, shard):
+                # The host is running, but this learner is not. A leader that fails between adding a learner
+                # and inviting its host leaves such a member behind, and only a new invitation creates the
+                # replica.
+                await host.remove_member(name, STEP_TIMEOUT_S, shard=shard)
+                node = None
             if node is None:
                 await host.add_member(name, member.address, STEP_TIMEOUT_S, shard=shard)
             elif not is_voter:

@@ -185,6 +185,44 @@ async def test_wiped_host_rejoins_every_shard_with_a_new_id(tmp_path: Path) -> N
         assert await total(again, CHILD) == b"4"
 
 
+async def test_leader_obtains_a_replica_whose_invitation_was_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A host is a learner of a shard that never invited it, and it becomes the leader of the first shard."""
+
+    async def lose_invitation(*_: object) -> None:
+        pass
+
+    async with cluster(tmp_path, 3) as hosts:
+        async with reconciling(hosts):
+            await until(lambda: all(host.status(CHILD) is not None for host in hosts))
+        await hosts[2].stop()
+        shutil.rmtree(tmp_path / "peer3")
+        addresses = [host.config.address for host in hosts]
+        hosts[2] = wiped = host_at(tmp_path, "peer3", addresses[2], addresses)
+        await wiped.start()
+        await until(lambda: "peer3" in voters(wiped, FIRST))
+        await call_leader(
+            hosts,
+            lambda host: host.remove_member("peer3", 30, shard=CHILD),
+            CHILD,
+            is_done=lambda host: "peer3" not in names(host, CHILD),
+        )
+        with monkeypatch.context() as patch:
+            patch.setattr("raftcore.host.members.Members._invite", lose_invitation)
+            await call_leader(
+                hosts,
+                lambda host: host.add_learner("peer3", addresses[2], 30, shard=CHILD),
+                CHILD,
+                is_done=lambda host: "peer3" in names(host, CHILD),
+            )
+        await call_leader(
+            hosts, lambda host: host.transfer_leadership("peer3", 30), is_done=lambda _: leads(wiped)
+        )
+        async with reconciling(hosts):
+            await until(lambda: "peer3" in voters(wiped, CHILD))
+
+
 @pytest.mark.long
 async def test_changed_host_address_is_recorded_in_every_shard(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as hosts, reconciling(hosts):

@@ -44,9 +44,9 @@ def test_access_file_defines_roles_and_namespaces(file: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "named"),
     [
-        ('roles = ["reed"]', "users.x.roles: 'reed'"),
+        ('roles = ["reed"]', "users.x.roles: unknown role 'reed'"),
         ('roles = "read"', "users.x.roles: must be a list"),
-        ('namespaces = ["a*b"]', "users.x.namespaces: 'a*b'"),
+        ('namespaces = ["a*b"]', "users.x.namespaces: invalid pattern 'a*b'"),
         ('passwords = ["secret"]', "users.x.passwords"),
         ('tokens = ["00"]', "users.x.tokens"),
         ("max_connections = -1", "users.x.max_connections"),

@@ -208,7 +208,7 @@ def test_pattern_consumer_joins_its_queues_in_steps(
             consumer = SteadyConsumer(world, ["a.*"], 10)
             if connects_first:
                 await world.create(list(map(NewTask, names)))
-            assert sorted(await asyncio.wait_for(consumer.had(100), 60)) == sorted(names)
+            assert sorted(await asyncio.wait_for(consumer.wait_for_tasks(100), 60)) == sorted(names)
         counter.check(100, 10)
 
     monkeypatch.setattr(due_queue, "JOINS_PER_ITERATION", 10)
@@ -230,7 +230,7 @@ def test_pattern_consumer_gets_tasks_of_a_recreated_namespace(tmp_path: Path) ->
         assert await world.carry_out(world.builder.delete_namespace("a")) == b"\1"
         consumer = SteadyConsumer(world, ["a*"], 1)
         await world.create([NewTask("a")])
-        assert await asyncio.wait_for(consumer.had(1), 60) == ["a"]
+        assert await asyncio.wait_for(consumer.wait_for_tasks(1), 60) == ["a"]
 
     run(play())
 

@@ -220,9 +220,11 @@ class Final:
 
     def was_leased(self, at_us: int) -> bool:
         """Return True if the task was leased at `at_us`, or if the events for that time were dropped."""
-        before = [step.kind for step in self.steps if step.at_us <= at_us]
+        before = [step.kind for step in self.steps if step.at_us < at_us]
+        # Events with the same timestamp may have happened before or after that moment.
+        candidates = before[-1:] + [step.kind for step in self.steps if step.at_us == at_us]
         is_untold = len(before) == 1 and not self.whole_life
-        return is_untold or before[-1:] in (["leased"], ["extended"])
+        return is_untold or not {"leased", "extended"}.isdisjoint(candidates)
 
 
 @dataclass(slots=True)

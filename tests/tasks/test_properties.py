@@ -225,7 +225,7 @@ def _decode_result(command: object, result: bytes) -> object:
 def _comparable(response: object) -> object:
     if isinstance(response, RequestIdReused):
         return RequestIdReused
-    return str(response) if isinstance(response, InvalidTask) else response
+    return response.field if isinstance(response, InvalidTask) else response
 
 
 @given(st.integers(-(1 << 63), (1 << 63) - 1), st.integers(0, (1 << 64) - 1))

@@ -85,7 +85,11 @@ def test_response_json_is_accepted_in_request() -> None:
 
 
 def test_responses_include_fields_with_default_values() -> None:
-    assert json.loads(write_message(pb.ChangeTasksResponse())) == {"changed": "0", "forwardedTo": ""}
+    assert json.loads(write_message(pb.ChangeTasksResponse())) == {
+        "changed": "0",
+        "forwardedTo": "",
+        "nextPageToken": "",
+    }
     assert json.loads(write_message(pb.ListTasksResponse())) == {"tasks": [], "nextPageToken": ""}
 
 

@@ -589,6 +589,7 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
 def test_11_markup_is_escaped_in_every_view(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     env.client.create(MARKUP, delay=HOUR, metadata={MARKUP: MARKUP}, payload=MARKUP.encode())
     env.client.keys.set(MARKUP, MARKUP)
+    env.client.schedule(MARKUP, cron="0 0 1 1 *")
     with env.run_worker(MARKUP, fail):
         page = console.open()
         for address in view_urls(env, MARKUP):

@@ -125,6 +125,7 @@ nav:
       - concepts/architecture.md
       - concepts/shards.md
       - concepts/storage.md
+      - concepts/performance.md
       - concepts/raft.md
   - Reference:
       - reference/python.md

@@ -505,6 +505,7 @@ def measure_idle(directory: Path, count: int) -> None:
         if not peer.directory.exists():
             fill_peer(cluster, count)
         cluster.form()
+        cluster.wait_sql(cluster.peers[0])
         server = z4_server(cluster)
         assert peer.pid is not None
         peer_process = replace(server, process_id=peer.pid)

@@ -30,8 +30,10 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from glob import glob
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -312,13 +314,11 @@ def find_listener(port: int) -> int:
         for line in Path(table).read_text().splitlines()[1:]
         if line.split()[1].endswith(f":{port:04X}") and line.split()[3] == "0A"
     }
-    for process in Path("/proc").glob("[0-9]*"):
-        try:
-            links = {os.readlink(file) for file in (process / "fd").iterdir()}
-        except OSError:
-            continue
-        if links & {f"socket:[{inode}]" for inode in inodes}:
-            return int(process.name)
+    sockets = {f"socket:[{inode}]" for inode in inodes}
+    for file in glob("/proc/[0-9]*/fd/*"):
+        with suppress(OSError):  # The process may have closed this file in the meantime.
+            if os.readlink(file) in sockets:
+                return int(file.split("/")[2])
     raise LookupError(f"no process listens on port {port}")
 
 
@@ -505,7 +505,6 @@ def measure_idle(directory: Path, count: int) -> None:
         if not peer.directory.exists():
             fill_peer(cluster, count)
         cluster.form()
-        cluster.wait_sql(cluster.peers[0])
         server = z4_server(cluster)
         assert peer.pid is not None
         peer_process = replace(server, process_id=peer.pid)

@@ -111,9 +111,9 @@ def _audit_task(
     else:
         value = store.get(index_key(index_of(record.state, record.flags), task_key, record.index_time_us))
         if value is None:
-            yield "the task is unfinished but not in the due index"
+            yield "the task is unfinished but not in the due-time index"
         elif value != due_value(data):
-            yield "the due index has a different lease or expire_at"
+            yield "the due-time index has a different lease or expire_at"
 
 
 def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bool) -> Iterator[str]:
@@ -135,7 +135,7 @@ def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bo
         indexed
         and store.get(index_key(index, level_prefix(ns_prefix, 2 * record.priority) + suffix, at_us)) is None
     ):
-        yield "the task is scheduled but not in the due index under its priority"
+        yield "the task is scheduled but not in the due-time index under its priority"
     expires = index_key(AT_TIME, level_prefix(ns_prefix, EXPIRING) + suffix, record.expire_at_us)
     if indexed and record.expire_at_us != NONE and store.get(expires) is None:
         yield "the task has expire_at but no expiry index entry"
@@ -169,7 +169,7 @@ def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bo
                 head.index_kind, level_prefix(ns_prefix, head.level) + head.suffix, head.index_time_us
             )
             if indexed and head.index_kind and store.get(where) is None:
-                yield f"{named}: its head is not in the due index"
+                yield f"{named}: its head is not in the due-time index"
     for (key, _), count in tasks.items():
         yield f"{key!r}: {count} tasks are in a lane that does not exist"
 

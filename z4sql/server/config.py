@@ -260,7 +260,7 @@ class Settings:
     join: tuple[str, ...] = _setting(
         _parse_addresses,
         "",
-        "comma-separated HOST:PORT addresses of the peers' peer ports",
+        "comma-separated HOST:PORT addresses of the peers, where PORT is the peer port",
         details="Give every peer the same list. The peers form a new cluster, or join the existing one. "
         "See [Start a cluster](../how-to/run-a-cluster.md#start-a-cluster).",
     )
@@ -274,8 +274,8 @@ class Settings:
         _parse_boolean,
         "false",
         "form a new cluster with this peer as its only member",
-        details="The setting is ignored if the peer already has state, or while another cluster lists it "
-        "as a member. It cannot be combined with `Z4_JOIN`.",
+        details="The setting is ignored if the peer already has state, or while another cluster lists this "
+        "peer as a member. This setting cannot be combined with `Z4_JOIN`.",
     )
     db_data_dir: Path = _setting(
         _parse_path,
@@ -302,15 +302,16 @@ class Settings:
         _parse_boolean,
         "true",
         "serve SQL queries",
-        details="Disabling SQL saves the memory of its process, about 170 MB. The console and `/v1/sql` "
-        "must then be used on another peer.",
+        details="If SQL is disabled, the peer does not start its SQL process, which saves about 170 MB of "
+        "memory. To use the console or `/v1/sql`, you must then connect to another peer.",
     )
     sql_idle_seconds: int = _setting(
         _parse_seconds,
         "600",
-        "seconds without queries after which the SQL replica stops following the peer, or 0 for never",
-        details="An idle replica applies no writes and releases its disk space. The next query waits for a "
-        "new checkpoint, and is as fresh as any other.",
+        "seconds without queries after which the SQL replica becomes idle, or 0 for never",
+        details="The SQL replica is the copy of the tasks that SQL queries read. An idle replica applies no "
+        "writes and releases its disk space. The next query waits while the replica is recreated from a new "
+        "checkpoint of the peer's data, so its results are as up to date as usual.",
     )
     debug_logging_enabled: bool = _setting(
         _parse_boolean,
@@ -322,7 +323,8 @@ class Settings:
         _parse_boolean,
         "false",
         "listen on all addresses even without an access file and certificates",
-        details="Without an access file, every client that can reach the ports then has full access.",
+        details="If you enable this setting and there is no access file, every client that can reach the "
+        "ports has full access.",
     )
     access_file: Path | None = _setting(
         _parse_file,
@@ -335,8 +337,9 @@ class Settings:
         _parse_file,
         None,
         "PEM file with this peer's TLS certificate",
-        details="The peer presents it to gRPC, HTTP and MySQL clients, and to other peers in both "
-        "directions. TLS also requires `Z4_TLS_KEY_FILE` and `Z4_TLS_CA_FILE`.",
+        details="The peer presents this certificate to gRPC, HTTP and MySQL clients. It also presents the "
+        "certificate to other peers, on both incoming and outgoing connections. TLS also requires "
+        "`Z4_TLS_KEY_FILE` and `Z4_TLS_CA_FILE`.",
     )
     tls_key_file: Path | None = _setting(
         _parse_file, None, "PEM file with the private key of this peer's certificate"
@@ -351,23 +354,25 @@ class Settings:
         _parse_file,
         None,
         "PEM file with a separate CA for client certificates",
-        details="The peer port never trusts this CA. `z4 certs --client DIR NAME` creates one for "
-        "development.",
+        details="The peer port never trusts this CA. For development, `z4 certs --client DIR NAME` creates "
+        "such a CA and a client certificate.",
     )
     tls_client_auth: str = _setting(
         _parse_client_auth,
         "none",
         "whether clients of the service port must present a certificate: none, optional or required",
-        details="With `required`, a client needs a certificate from the peers' CA or the client CA in "
-        "addition to its token (`Tls(certificate_file=..., key_file=...)`, `z4t --cert` or `curl "
-        "--cert`). With `optional`, a certificate is verified if the client presents one.",
+        details="With `required`, a client needs both its token and a certificate. The certificate must be "
+        "signed by either the peers' CA or the client CA. To present a certificate, use "
+        "`Tls(certificate_file=..., key_file=...)`, `z4t --cert` or `curl --cert`. With `optional`, a "
+        "certificate is verified if the client presents one.",
     )
     sql_require_secure_transport: bool | None = _setting(
         _parse_boolean,
         None,
         "reject MySQL logins that do not use TLS",
-        details="A rejected login gets error 3159. `true` also rejects logins from loopback, and `false` "
-        "allows them from every address. A proxy on the same machine counts as loopback.",
+        details="With `true`, such logins are rejected from every address, including loopback. With `false`, "
+        "they are allowed from every address. By default, a peer that has certificates allows them only from "
+        "loopback. A proxy on the same machine counts as loopback. A rejected login gets error 3159.",
         default_text="with certificates, reject them except from loopback",
     )
     join_unauthenticated_peers: bool = _setting(
@@ -398,15 +403,16 @@ class Settings:
         _parse_boolean,
         "false",
         "allow `z4t fault` to inject faults into this peer",
-        details="Use it to [test applications](../how-to/test-your-application.md#injecting-faults). "
-        "It cannot be combined "
+        details="Use fault injection to [test "
+        "applications](../how-to/test-your-application.md#injecting-faults). This setting cannot be combined "
         "with an access file or certificates.",
     )
     kv_max_bytes: int = _setting(
         parse_size,
         "2GiB",
-        "maximum total size of the keys and values in a key-value store",
-        details="Use the same value on every peer. See [Keys](../how-to/use-the-key-value-store.md).",
+        "maximum total size of the keys and values in each key-value store",
+        details="Set the same limit on every peer. See [Use the key-value "
+        "store](../how-to/use-the-key-value-store.md).",
     )
     disk_reserve: int | None = _setting(
         parse_size,

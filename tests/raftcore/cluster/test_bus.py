@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.cluster.bus import Bus
-from raftcore.core.errors import NotAccepted
+from raftcore.core.errors import NotAccepted, OutcomeUnknown
 from raftcore.core.types import ShardId
 from tests.raftcore.host.led_host import call_leader, leads, names, until
 from tests.raftcore.host.parent_shard import CHILD, Parent, cluster, create, hand_over, total
@@ -57,7 +57,8 @@ async def test_every_host_can_propose_to_and_query_every_shard(
         asked = asyncio.gather(*(bus.propose(CHILD, b"1", 20) for bus in buses))
         await hand_over(hosts, hosts[0] if leads(hosts[1], CHILD) else hosts[1], CHILD)
         assert len(await asked) == 3
-        with pytest.raises(NotAccepted, match="shard 9 timed out"):
+        # If the deadline passes while another host is being asked, the bus cannot know the outcome.
+        with pytest.raises((NotAccepted, OutcomeUnknown), match="timed out"):
             await buses[0].propose(ShardId(9), b"1", 0.3)
 
 

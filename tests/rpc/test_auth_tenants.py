@@ -269,9 +269,8 @@ def test_tenant_cannot_end_leases_with_the_session_or_token_of_another(
         stale
     ] * 3
 
-    succeed(
-        peer, "Queue/Lease", "root", lease | {"session_call": 2, "max_tasks": 0, "held": [*token.values()]}
-    )
+    poll = {"session_call": 2, "max_tasks": 0, "wait_ms": 0, "held": [*token.values()]}
+    succeed(peer, "Queue/Lease", "root", lease | poll)
     assert succeed(peer, "Queue/Settle", "root", {"namespaces": [namespace], "acks": [token]})["settled"] == [
         token
     ]

@@ -76,7 +76,6 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
         "snooze": "ünique 1 6",
         "dead": "dead: no such address",
         "broken": "dead: TypeError: no route",
-        "long": "kept",
         "wrapped": "outer(inner(0 true undefined))",
     }
     ids = {
@@ -92,18 +91,18 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
     )
     try:
         assert {name: wait_for_outcome(client, "typescript", ids[name]) for name in expected} == expected
-        assert client.get("typescript", ids["long"]).attempts == 1
         resumed, huge = (client.create("typescript", payload=name) for name in (b"progress", b"huge"))
         assert wait_for_outcome(client, "typescript", resumed) == r'{"resumedAt":"{\"page\":99}"}'
         assert "65537" in wait_for_outcome(client, "typescript", huge)
         more = client.create_many([NewTask("typescript", payload=b"x")] * 100)
         assert {wait_for_outcome(client, "typescript", str(task_id)) for task_id in more} == {"undefined 1 1"}
         assert "from node" in {event.detail for event in client.get("typescript", str(more[0])).events}
-        interrupted = client.create("typescript", payload=b"long")
-        wait_for(lambda: client.get("typescript", interrupted).state == "leased")
+        interrupted = client.create("typescript.long")
+        wait_for(lambda: client.get("typescript.long", interrupted).state != "scheduled")
         cluster.restart(crash=True)
-        # If the lease expires before the peer is back, the task is redelivered.
-        assert wait_for_outcome(client, "typescript", interrupted) == "kept"
+        # The handler outlasts its lease, so it needs an extension. If the peer is back too late for that,
+        # the task is redelivered.
+        assert wait_for_outcome(client, "typescript.long", interrupted) == "renewed"
         assert "TypeError: no route\n" in client.get("typescript", ids["broken"]).traceback
         # The handler has one slot, so the second task starts only if the first one is aborted.
         canceled, timed_out = (client.create("typescript.hung") for _ in range(2))
@@ -114,16 +113,18 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
         assert wait_for_outcome(client, "typescript.hung", timed_out).startswith(
             "dead: the attempt timed out"
         )
-        stuck = client.create("typescript", payload=b"stuck")
+        unfinished = [client.create("typescript", payload=name) for name in (b"stuck", b"returns early")]
         # A leased task's handler may not have started yet, so wait for its output.
         assert worker.stdout is not None
-        assert "stuck\n" in iter(worker.stdout.readline, "")
+        for _ in unfinished:
+            assert "waiting\n" in iter(worker.stdout.readline, "")
         worker.send_signal(signal.SIGTERM)
-        # The worker releases the task immediately instead of letting its lease expire.
+        # The worker releases the tasks immediately instead of letting their leases expire.
         output, _ = worker.communicate(timeout=60)
         assert output.splitlines()[-1] == "stopped", output
-        returned = client.get("typescript", stuck)
-        assert returned.attempts == 0 and returned.events[-1].detail.startswith("the worker stopped")
+        for task_id in unfinished:
+            returned = client.get("typescript", task_id)
+            assert returned.attempts == 0 and returned.events[-1].detail.startswith("the worker stopped")
     finally:
         worker.kill()
         worker.communicate()

@@ -31,18 +31,27 @@ worker.handler(
         throw new Dead("no such address");
       case "broken":
         throw new TypeError("no route");
-      case "long":
-        // Longer than its lease.
-        await new Promise((resolve) => setTimeout(resolve, 2500));
-        return signal.aborted ? "lost" : "kept";
+      case "returns early":
+        console.log("waiting");
+        await new Promise((resolve) => signal.addEventListener("abort", resolve));
+        return "unfinished";
       case "stuck":
-        console.log("stuck");
+        console.log("waiting");
         await new Promise((resolve) => signal.addEventListener("abort", resolve));
         await new Promise(() => {});
     }
     return `${task.metadata.name} ${task.attempts} ${task.payload.length}`;
   },
-  { concurrency: 20, leaseMs: 2000, middleware: [tag("inner")] },
+  { concurrency: 20, leaseMs: 120_000, middleware: [tag("inner")] },
+);
+worker.handler(
+  "typescript.long",
+  async (_, signal) => {
+    // Longer than the lease.
+    await new Promise((resolve) => setTimeout(resolve, 2500));
+    return signal.aborted ? "lost" : "renewed";
+  },
+  { leaseMs: 2000 },
 );
 worker.handler("typescript.hung", (_, signal) => new Promise((resolve) => signal.addEventListener("abort", resolve)), {
   concurrency: 1,

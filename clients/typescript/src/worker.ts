@@ -37,7 +37,7 @@ const STOPPED = { ...INTERRUPTED, error: "the worker stopped before the handler 
 
 /**
  * A function that processes a task. `signal` aborts when the task is canceled or deleted, the attempt times out,
- * the lease may have ended, or the worker must stop.
+ * the lease may have ended, or the worker must stop. A result that is returned after that is discarded.
  */
 export type Handler = (task: Task, signal: AbortSignal) => Result | Promise<Result>;
 
@@ -270,8 +270,9 @@ class HandlerRunner {
         this.onSlotFreed();
         const { aborted, reason } = interruption.signal;
         if (reason === timeout) change = { kind: "nacks", error: timeout.message };
+        // A handler may react to the signal by returning early, so a result does not prove that it finished.
         // If the lease is still valid, the interruption must not cost the task an attempt.
-        else if (aborted && change.kind === "nacks") change = reason === STOPPING ? STOPPED : INTERRUPTED;
+        else if (aborted) change = reason === STOPPING ? STOPPED : INTERRUPTED;
         return this.leases.submit({ leaseToken, ...change }, clusterId);
       })
       .then(({ status, message }) => {

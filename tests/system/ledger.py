@@ -22,7 +22,7 @@ NEVER_US = 1 << 62
 """A timestamp in the far future, used as the end time of anything that has not ended."""
 OCCURRENCE_US = 1_000_000
 """The interval, in microseconds, of the recurring schedule that creates tasks throughout a test run."""
-KEY_RUNNING_MAX = 2
+MAX_RUNNING_PER_KEY = 2
 """The maximum number of tasks with the same limit key that may run concurrently."""
 RETAINED_STATES = {"retains_dead": "dead", "retains_done": "done"}
 """The namespaces that test retention. Each retains the tasks in one state, and soon deletes the others."""
@@ -36,7 +36,7 @@ class Outcome(StrEnum):
     UNKNOWN = "unknown"
 
 
-class Word(StrEnum):
+class LeaseAction(StrEnum):
     """An operation that a consumer performs on a lease."""
 
     ACK = "ack"
@@ -101,7 +101,7 @@ class Delivered:
 
 
 @dataclass(slots=True)
-class Said:
+class LeaseRequest:
     """An ack, nack, dead-letter request or lease extension that a consumer sent, with its outcome.
 
     `span_us` is the retry delay of a nack, or the duration of an extension. `progress` is the report of an
@@ -111,7 +111,7 @@ class Said:
     consumer: str
     task_id: str
     token: int
-    word: Word
+    action: LeaseAction
     invoked_us: int
     span_us: int = 0
     ended_us: int = NEVER_US
@@ -155,7 +155,7 @@ class Skips:
 
 
 @dataclass(slots=True)
-class Left:
+class Disconnect:
     """The record of a consumer that disconnected without acking or nacking its remaining tasks."""
 
     consumer: str
@@ -206,12 +206,12 @@ class Final:
         return self.state in _FINISHED
 
     @property
-    def over_us(self) -> int:
+    def finished_us(self) -> int:
         """Return the time when the task finished, or `NEVER_US` if it is unfinished or has no events."""
         return self.steps[-1].at_us if self.is_finished and self.steps else NEVER_US
 
     @property
-    def whole_life(self) -> bool:
+    def has_all_events(self) -> bool:
         """Return True if `steps` contains all events of the task.
 
         For a task with many events, the cluster retains only the first event and the newest ones.
@@ -223,8 +223,8 @@ class Final:
         before = [step.kind for step in self.steps if step.at_us < at_us]
         # Events with the same timestamp may have happened before or after that moment.
         candidates = before[-1:] + [step.kind for step in self.steps if step.at_us == at_us]
-        is_untold = len(before) == 1 and not self.whole_life
-        return is_untold or not {"leased", "extended"}.isdisjoint(candidates)
+        is_unknown = len(before) == 1 and not self.has_all_events
+        return is_unknown or not {"leased", "extended"}.isdisjoint(candidates)
 
 
 @dataclass(slots=True)
@@ -258,7 +258,7 @@ class History:
 
     Attributes:
         max_attempts: The namespace's maximum number of attempts per task.
-        calm_us: The time when the last fault ended.
+        faults_ended_us: The time when the last fault ended.
         first_occurrence_us: The time of the schedule's first occurrence, or `NEVER_US` if the cluster does
             not support schedules.
         first_skippable_us: The time of the first occurrence of the schedule that skips occurrences, or
@@ -269,17 +269,17 @@ class History:
     max_attempts: int
     creates: list[Created] = field(default_factory=list)
     deliveries: list[Delivered] = field(default_factory=list)
-    sayings: list[Said] = field(default_factory=list)
+    lease_requests: list[LeaseRequest] = field(default_factory=list)
     cancels: list[Canceled] = field(default_factory=list)
-    leavings: list[Left] = field(default_factory=list)
+    disconnects: list[Disconnect] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
-    calm_us: int = NEVER_US
+    faults_ended_us: int = NEVER_US
     first_occurrence_us: int = NEVER_US
     first_skippable_us: int = NEVER_US
     timeout_us: int = NEVER_US
     finishes: list[Finished] = field(default_factory=list)
 
-    def disturbed(self, from_us: int, to_us: int, aftermath_us: int) -> bool:
+    def had_fault(self, from_us: int, to_us: int, aftermath_us: int) -> bool:
         """Return True if a fault was active at any time from `from_us` to `to_us`.
 
         Each fault counts as active for another `aftermath_us` microseconds after it ended.
@@ -292,17 +292,25 @@ class History:
 
     def summary(self) -> str:
         """Return a one-line summary with the operation counts and the names of the faults."""
-        said = [f"{count} {name}" for name, count in _counted(one.word.value for one in self.sayings)]
-        told = [f"{name} {count}" for name, count in _counted(one.outcome.value for one in self.sayings)]
-        made = [f"{name} {count}" for name, count in _counted(one.outcome.value for one in self.creates)]
-        again = len(self.deliveries) - len({one.task_id for one in self.deliveries})
+        actions = [
+            f"{count} {name}" for name, count in _count_names(one.action.value for one in self.lease_requests)
+        ]
+        outcomes = [
+            f"{name} {count}"
+            for name, count in _count_names(one.outcome.value for one in self.lease_requests)
+        ]
+        creates = [
+            f"{name} {count}" for name, count in _count_names(one.outcome.value for one in self.creates)
+        ]
+        redeliveries = len(self.deliveries) - len({one.task_id for one in self.deliveries})
         return (
-            f"{len(self.creates)} creates ({', '.join(made)}), "
-            f"{len(self.deliveries)} deliveries ({again} again), {', '.join(said)} ({', '.join(told)}), "
+            f"{len(self.creates)} creates ({', '.join(creates)}), "
+            f"{len(self.deliveries)} deliveries ({redeliveries} repeated), "
+            f"{', '.join(actions)} ({', '.join(outcomes)}), "
             f"{sum(bool(one.progress) for one in self.deliveries)} deliveries with progress, "
-            f"{sum(bool(one.result) for one in self.sayings)} results, "
+            f"{sum(bool(one.result) for one in self.lease_requests)} results, "
             f"{len(self.cancels)} cancels ({sum(bool(one.unique_key) for one in self.cancels)} by key), "
-            f"{len(self.finishes)} retention checks, {len(self.leavings)} left, "
+            f"{len(self.finishes)} retention checks, {len(self.disconnects)} disconnects, "
             f"faults: {', '.join(one.name for one in self.faults)}"
         )
 
@@ -316,5 +324,5 @@ def now_us() -> int:
     return time.time_ns() // 1000
 
 
-def _counted(names: Iterable[str]) -> list[tuple[str, int]]:
+def _count_names(names: Iterable[str]) -> list[tuple[str, int]]:
     return [(name, len(list(group))) for name, group in itertools.groupby(sorted(names))]

@@ -15,12 +15,12 @@ from tests.system.ledger import (
     Canceled,
     Created,
     Delivered,
+    Disconnect,
     Finished,
     History,
-    Left,
+    LeaseAction,
+    LeaseRequest,
     Outcome,
-    Said,
-    Word,
     digest_result,
     now_us,
 )
@@ -31,7 +31,7 @@ from z4sql.proto.rpcs import Rpc
 
 LEASE = timedelta(seconds=1.5)
 _CLIENT_TIMEOUT_S = 3.0
-_TRIES_MAX = 8
+_MAX_TRIES = 8
 _UNIQUE_KEYS = ("key 0", "key 1", "key 2")
 _RESULT_SIZES = (0, 0, 0, 0, 10, 4097, 20_000, 65_536)
 _OUTCOMES = {Told.DONE: Outcome.OK, Told.STALE: Outcome.FAIL, Told.UNKNOWN: Outcome.UNKNOWN}
@@ -75,65 +75,65 @@ class Actors:
         async with self.client(generator) as client, self.client(generator) as other:
             while self.producing:
                 number += 1
-                asked = self._wish(generator, f"{name}-{number}")
-                tries = [self._create_until_known(client, asked)]
+                requested = self._build_create(generator, f"{name}-{number}")
+                tries = [self._create_until_known(client, requested)]
                 if generator.random() < 0.15:
-                    tries.append(self._create_until_known(other, asked))
+                    tries.append(self._create_until_known(other, requested))
                 await asyncio.gather(*tries)
                 await asyncio.sleep(generator.random() * 0.06)
 
-    def _wish(self, generator: random.Random, request_id: str) -> Created:
+    def _build_create(self, generator: random.Random, request_id: str) -> Created:
         now = now_us()
-        wish = Created(request_id, f"payload of {request_id}", None, 0, None, now)
+        create = Created(request_id, f"payload of {request_id}", None, 0, None, now)
         match generator.randrange(10):
             case 0 | 1:
                 pass
             case 2:
-                wish.deliver_at_us = now - generator.randrange(90_000_000)
+                create.deliver_at_us = now - generator.randrange(90_000_000)
             case 3:
-                wish.tts_s = 1
+                create.tts_s = 1
             case 4:
-                wish.deliver_at_us = now + generator.randrange(1_500_000)
-                wish.expire_at_us = wish.deliver_at_us + generator.randrange(1, 1_500_000)
+                create.deliver_at_us = now + generator.randrange(1_500_000)
+                create.expire_at_us = create.deliver_at_us + generator.randrange(1, 1_500_000)
             case _:
-                wish.deliver_at_us = now + generator.randrange(2_500_000)
+                create.deliver_at_us = now + generator.randrange(2_500_000)
         if generator.random() < 0.2:
-            wish.unique_key = generator.choice(_UNIQUE_KEYS)
-            wish.on_existing = generator.choice(("skip", "replace", "refuse"))
+            create.unique_key = generator.choice(_UNIQUE_KEYS)
+            create.on_existing = generator.choice(("skip", "replace", "refuse"))
         match generator.randrange(10):
             case 0:
-                wish.group = f"group {generator.randrange(3)}"
+                create.group = f"group {generator.randrange(3)}"
             case 1 | 2:
-                wish.limit_key = f"key {generator.randrange(2)}"
+                create.limit_key = f"key {generator.randrange(2)}"
             case 3 | 4:
-                wish.priority = generator.choice((4, 9))
-        if self.has_version_4 and not wish.unique_key and (chance := generator.random()) < 0.3:
+                create.priority = generator.choice((4, 9))
+        if self.has_version_4 and not create.unique_key and (chance := generator.random()) < 0.3:
             batch = f"batch {now // 2_000_000}"
-            if chance < 0.05 and not wish.group and not wish.limit_key and not wish.priority:
-                wish.after_batch = batch
+            if chance < 0.05 and not create.group and not create.limit_key and not create.priority:
+                create.after_batch = batch
             else:
-                wish.batch = batch
-        return wish
+                create.batch = batch
+        return create
 
-    async def _create_until_known(self, client: AsyncClient, wish: Created) -> None:
-        for _ in range(_TRIES_MAX):
-            attempt = replace(wish, invoked_us=now_us())
+    async def _create_until_known(self, client: AsyncClient, create: Created) -> None:
+        for _ in range(_MAX_TRIES):
+            attempt = replace(create, invoked_us=now_us())
             self.history.creates.append(attempt)
             try:
                 attempt.task_id = await client.create(
                     self.namespace,
-                    deliver_at=_instant(wish.deliver_at_us),
-                    delay=timedelta(seconds=wish.tts_s) if wish.tts_s else None,
-                    expire_at=_instant(wish.expire_at_us),
-                    payload=wish.payload.encode(),
-                    request_id=wish.request_id,
-                    unique_key=wish.unique_key,
-                    on_existing=wish.on_existing,
-                    group=wish.group,
-                    limit_key=wish.limit_key,
-                    priority=wish.priority,
-                    batch=wish.batch,
-                    after_batch=wish.after_batch,
+                    deliver_at=_instant(create.deliver_at_us),
+                    delay=timedelta(seconds=create.tts_s) if create.tts_s else None,
+                    expire_at=_instant(create.expire_at_us),
+                    payload=create.payload.encode(),
+                    request_id=create.request_id,
+                    unique_key=create.unique_key,
+                    on_existing=create.on_existing,
+                    group=create.group,
+                    limit_key=create.limit_key,
+                    priority=create.priority,
+                    batch=create.batch,
+                    after_batch=create.after_batch,
                 )
                 attempt.outcome = Outcome.OK
             except UniqueKeyHeld as held:
@@ -143,7 +143,7 @@ class Actors:
                 await asyncio.sleep(0.1)
             finally:
                 attempt.ended_us = now_us()
-            if attempt.outcome is Outcome.OK and (wish.deliver_at_us or 0) > attempt.ended_us:
+            if attempt.outcome is Outcome.OK and (create.deliver_at_us or 0) > attempt.ended_us:
                 self._later.append(attempt.task_id)
             if attempt.outcome is not Outcome.UNKNOWN:
                 return
@@ -195,13 +195,13 @@ class Actors:
         generator = self.generator(name)
         number = 0
         async with self.client(generator) as client:
-            while self._wanted(steady):
+            while self._is_active(steady):
                 number += 1
                 with contextlib.suppress(Z4Error):
                     await self._session(client, f"{name}-{number}", generator, steady=steady)
                 await asyncio.sleep(generator.random() * 0.1)
 
-    def _wanted(self, steady: bool) -> bool:
+    def _is_active(self, steady: bool) -> bool:
         return self.finishing if steady else self.consuming
 
     async def _session(
@@ -217,12 +217,12 @@ class Actors:
             async with tasks:
                 waiting = asyncio.ensure_future(anext(tasks))
                 try:
-                    while self._wanted(steady) and loop.time() < ends_s:
+                    while self._is_active(steady) and loop.time() < ends_s:
                         await asyncio.wait([waiting], timeout=0.1)
                         if not waiting.done():
                             continue
                         delivery = waiting.result()
-                        self._write_down(name, delivery)
+                        self._record_delivery(name, delivery)
                         handler = self._handle(name, delivery, generator.random() if not steady else 0.0)
                         task = asyncio.create_task(handler)
                         handling.add(task)
@@ -233,12 +233,12 @@ class Actors:
                     await asyncio.wait([waiting])
                     for task in handling:
                         task.cancel()
-                    self.history.leavings.append(Left(name, now_us()))
+                    self.history.disconnects.append(Disconnect(name, now_us()))
         finally:
             if handling:
                 await asyncio.wait(handling)
 
-    def _write_down(self, name: str, delivery: Delivery) -> None:
+    def _record_delivery(self, name: str, delivery: Delivery) -> None:
         task = delivery.task
         assert task.last_attempt_at is not None and task.lease_until is not None, task
         waited_s = asyncio.get_running_loop().time() - delivery.received_s
@@ -278,16 +278,16 @@ class Actors:
                     held=held,
                 )
                 try:
-                    answer = await client._connection.call(
+                    reply = await client._connection.call(
                         Rpc.LEASE, request, pb.LeaseResponse, _CLIENT_TIMEOUT_S
                     )
                 except Z4Error:
                     await asyncio.sleep(0.05)
                     continue
-                for one in answer.deliveries:
+                for one in reply.deliveries:
                     task = Task.from_message(one.task)
                     delivery = _UnaryDelivery(client, held, task, one.lease_token, loop.time())
-                    self._write_down(name, delivery)
+                    self._record_delivery(name, delivery)
                     handled = asyncio.create_task(self._handle(name, delivery, generator.random()))
                     held.add(delivery.token)
                     handling.add(handled)
@@ -303,50 +303,59 @@ class Actors:
         generator = random.Random(chance)
         await asyncio.sleep(generator.random() * 0.05)
         for number in range(generator.randrange(3) if self.has_version_4 and chance > 0.4 else 0):
-            await self._say(name, delivery, Word.EXTEND, LEASE, f"report {number} of lease {delivery.token}")
+            await self._send_lease_request(
+                name, delivery, LeaseAction.EXTEND, LEASE, f"report {number} of lease {delivery.token}"
+            )
         if chance < 0.5:
-            await self._say(name, delivery, Word.ACK)
+            await self._send_lease_request(name, delivery, LeaseAction.ACK)
         elif chance < 0.65:
             span = timedelta(milliseconds=generator.randrange(400))
-            await self._say(name, delivery, Word.NACK, span)
+            await self._send_lease_request(name, delivery, LeaseAction.NACK, span)
         elif chance < 0.7:
-            await self._say(name, delivery, Word.DEAD)
+            await self._send_lease_request(name, delivery, LeaseAction.DEAD)
         elif chance < 0.8:
             # Six extensions last longer than the attempt timeout.
             for _ in range(6 if self.has_version_4 and chance > 0.76 else 3):
                 await asyncio.sleep(LEASE.total_seconds() * 0.4)
-                await self._say(name, delivery, Word.EXTEND, LEASE)
-            await self._say(name, delivery, Word.ACK)
+                await self._send_lease_request(name, delivery, LeaseAction.EXTEND, LEASE)
+            await self._send_lease_request(name, delivery, LeaseAction.ACK)
         elif chance < 0.9:
             await asyncio.sleep(LEASE.total_seconds() * generator.uniform(0.9, 1.3))
-            await self._say(name, delivery, Word.ACK)
+            await self._send_lease_request(name, delivery, LeaseAction.ACK)
 
-    async def _say(
-        self, name: str, delivery: Delivery, word: Word, span: timedelta = timedelta(0), progress: str = ""
+    async def _send_lease_request(
+        self,
+        name: str,
+        delivery: Delivery,
+        action: LeaseAction,
+        span: timedelta = timedelta(0),
+        progress: str = "",
     ) -> None:
         span_us = span // timedelta(microseconds=1)
-        said = Said(name, delivery.task.id, delivery.token, word, now_us(), span_us, progress=progress)
-        self.history.sayings.append(said)
+        lease_request = LeaseRequest(
+            name, delivery.task.id, delivery.token, action, now_us(), span_us, progress=progress
+        )
+        self.history.lease_requests.append(lease_request)
         try:
-            match word:
-                case Word.ACK:
+            match action:
+                case LeaseAction.ACK:
                     generator = self.generator(f"result {delivery.token}")
                     result = generator.randbytes(generator.choice(_RESULT_SIZES) if self.has_version_4 else 0)
-                    said.result = digest_result(result)
-                    told = await delivery.ack(result)
-                case Word.NACK:
-                    told = await delivery.nack("no", delay=span)
-                case Word.DEAD:
-                    told = await delivery.dead("poison")
-                case Word.EXTEND if progress:
-                    told = await delivery.report_progress(progress)
-                case Word.EXTEND:
-                    told = await delivery.extend(span)
-            said.outcome = _OUTCOMES[told]
+                    lease_request.result = digest_result(result)
+                    outcomes = await delivery.ack(result)
+                case LeaseAction.NACK:
+                    outcomes = await delivery.nack("no", delay=span)
+                case LeaseAction.DEAD:
+                    outcomes = await delivery.dead("poison")
+                case LeaseAction.EXTEND if progress:
+                    outcomes = await delivery.report_progress(progress)
+                case LeaseAction.EXTEND:
+                    outcomes = await delivery.extend(span)
+            lease_request.outcome = _OUTCOMES[outcomes]
         except Z4Error:
             pass
         finally:
-            said.ended_us = now_us()
+            lease_request.ended_us = now_us()
 
 
 def instant_us(at: datetime) -> int:

@@ -28,7 +28,7 @@ The invariants are:
 - I12 *Each occurrence of a schedule creates one task*, from the first occurrence to the end of the run.
   If the schedule skips occurrences, each one either creates a task or is counted as skipped, exactly once.
 - I13 *Concurrency limits are enforced.* At most one task of a group is leased at a time, and at most
-  `KEY_RUNNING_MAX` tasks of a limit key.
+  `MAX_RUNNING_PER_KEY` tasks of a limit key.
 - I14 *The highest priority goes first.* While a task that has long existed and long been due is waiting, only
   one in ten starts goes to a lower priority.
 - I15 *Progress and results are durable.* Each attempt and the stored task have the last confirmed progress
@@ -46,7 +46,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from tests.system.ledger import (
-    KEY_RUNNING_MAX,
+    MAX_RUNNING_PER_KEY,
     NEVER_US,
     OCCURRENCE_US,
     RETAINED_STATES,
@@ -55,21 +55,21 @@ from tests.system.ledger import (
     Ending,
     Final,
     History,
+    LeaseAction,
+    LeaseRequest,
     Outcome,
-    Said,
     Step,
-    Word,
 )
 from z4sql.delivery.levels import LOW_PRIORITY_INTERVAL
 from z4sql.tasks.keys import SEQUENCE_BITS
 
-GIVEN_BACK = "the consumer disconnected before acknowledging the task"
+DISCONNECT_DETAIL = "the consumer disconnected before acknowledging the task"
 """The event detail that the cluster records when it releases a disconnected consumer's lease."""
-_DISCONNECTED = (GIVEN_BACK, "the consumer left without an answer")
+_DISCONNECTED = (DISCONNECT_DETAIL, "the consumer left without an answer")
 """That detail in cluster versions 4 and 3."""
 TIMED_OUT = "the attempt timed out"
 """The start of the event detail that the cluster records for an attempt timeout."""
-_ENDS = {Word.ACK: "done", Word.DEAD: "dead"}
+_ENDS = {LeaseAction.ACK: "done", LeaseAction.DEAD: "dead"}
 
 
 @dataclass(slots=True, frozen=True)
@@ -96,23 +96,23 @@ def violations(history: History, ending: Ending, limits: Limits | None = None) -
     """Return a message for each violation, prefixed with the invariant's number, such as "I1"."""
     ledger = _Ledger(history, ending, limits or Limits())
     return [
-        *ledger.lost(),
-        *ledger.invented(),
-        *ledger.doubled(),
-        *ledger.done_again(),
-        *ledger.early(),
-        *ledger.early_callbacks(),
-        *ledger.shared(),
-        *ledger.lives(),
-        *ledger.disordered(),
-        *ledger.stuck(),
-        *ledger.miscounted(),
-        *ledger.apart(),
-        *ledger.beside(),
-        *ledger.mistold(),
-        *ledger.unscheduled(),
-        *ledger.over_limits(),
-        *ledger.passed_over(),
+        *ledger.check_losses(),
+        *ledger.check_fabrications(),
+        *ledger.check_request_ids(),
+        *ledger.check_settlements(),
+        *ledger.check_due_times(),
+        *ledger.check_callbacks(),
+        *ledger.check_exclusive_leases(),
+        *ledger.check_events(),
+        *ledger.check_order(),
+        *ledger.check_liveness(),
+        *ledger.check_sql_counts(),
+        *ledger.check_replicas(),
+        *ledger.check_unique_keys(),
+        *ledger.check_unique_key_responses(),
+        *ledger.check_occurrences(),
+        *ledger.check_limits(),
+        *ledger.check_priorities(),
         *ledger.check_changes_by_key(),
         *ledger.check_timeouts(),
         *ledger.check_skips(),
@@ -154,10 +154,10 @@ class _Ledger:
         self._deliveries: dict[str, list[Delivered]] = defaultdict(list)
         for delivery in sorted(history.deliveries, key=lambda one: one.token):
             self._deliveries[delivery.task_id].append(delivery)
-        self._said: dict[int, list[Said]] = defaultdict(list)
-        for said in sorted(history.sayings, key=lambda one: one.invoked_us):
-            self._said[said.token].append(said)
-        self._left = {one.consumer: one.invoked_us for one in history.leavings}
+        self._lease_requests: dict[int, list[LeaseRequest]] = defaultdict(list)
+        for lease_request in sorted(history.lease_requests, key=lambda one: one.invoked_us):
+            self._lease_requests[lease_request.token].append(lease_request)
+        self._disconnects = {one.consumer: one.invoked_us for one in history.disconnects}
         self._finals = {
             peer: {final.task_id: final for final in tasks} for peer, tasks in ending.tasks.items()
         }
@@ -166,35 +166,37 @@ class _Ledger:
     def _lane(self, delivery: Delivered) -> _Lane:
         return self._lanes.get(delivery.request_id, _NO_LANE)
 
-    def lost(self) -> Iterator[str]:
+    def check_losses(self) -> Iterator[str]:
         for create in self._history.creates:
             if create.outcome is not Outcome.OK:
                 continue
             for peer, finals in self._finals.items():
                 if create.task_id not in finals:
                     yield f"I1: {peer} lost {create.task_id}, acknowledged for {create.request_id}"
-        said = defaultdict(list)
-        for one in self._history.sayings:
-            said[one.task_id].append(one)
+        lease_request = defaultdict(list)
+        for one in self._history.lease_requests:
+            lease_request[one.task_id].append(one)
         for task_id, final in self._one_peer.items():
-            words = {one.word for one in said[task_id] if one.outcome is not Outcome.FAIL}
+            actions = {one.action for one in lease_request[task_id] if one.outcome is not Outcome.FAIL}
             kept = {
-                _ENDS[one.word] for one in said[task_id] if one.word in _ENDS and one.outcome is Outcome.OK
+                _ENDS[one.action]
+                for one in lease_request[task_id]
+                if one.action in _ENDS and one.outcome is Outcome.OK
             }
             cancels = [one.outcome for one in self._history.cancels if one.may_have_canceled(final)]
             if Outcome.OK in cancels:
                 kept.add("canceled")
             if kept - {final.state}:
                 yield f"I1: {task_id} is {final.state}, and was confirmed as {', '.join(sorted(kept))}"
-            if not self._explained(final, words, bool(cancels)):
+            if not self._explained(final, actions, bool(cancels)):
                 yield f"I1: {task_id} is {final.state}, but no recorded client call explains that state"
 
-    def _explained(self, final: Final, words: set[Word], canceled: bool) -> bool:
+    def _explained(self, final: Final, actions: set[LeaseAction], canceled: bool) -> bool:
         match final.state:
             case "done":
-                return Word.ACK in words
+                return LeaseAction.ACK in actions
             case "dead":
-                return Word.DEAD in words or final.attempts >= self._history.max_attempts
+                return LeaseAction.DEAD in actions or final.attempts >= self._history.max_attempts
             case "canceled":
                 return canceled
             case "expired":
@@ -203,7 +205,7 @@ class _Ledger:
             case _:
                 return True
 
-    def invented(self) -> Iterator[str]:
+    def check_fabrications(self) -> Iterator[str]:
         for delivery in self._history.deliveries:
             tries = self._requests.get(delivery.request_id, [])
             if not any(one.payload == delivery.payload for one in tries):
@@ -214,7 +216,7 @@ class _Ledger:
                 if not any(one.payload == final.payload for one in tries):
                     yield f"I2: {peer} holds {final.task_id}, but no client created it ({final.request_id})"
 
-    def doubled(self) -> Iterator[str]:
+    def check_request_ids(self) -> Iterator[str]:
         found: dict[str, set[str]] = defaultdict(set)
         for create in self._history.creates:
             if create.outcome is Outcome.OK:
@@ -226,25 +228,25 @@ class _Ledger:
                 found[final.request_id].add(final.task_id)
         for request_id, task_ids in found.items():
             if len(task_ids) > 1:
-                yield f"I3: {request_id} gave {', '.join(sorted(task_ids))}"
+                yield f"I3: {request_id} returned {', '.join(sorted(task_ids))}"
 
-    def done_again(self) -> Iterator[str]:
+    def check_settlements(self) -> Iterator[str]:
         for task_id, deliveries in self._deliveries.items():
             for delivery in deliveries:
                 ends = [
                     one
-                    for one in self._said[delivery.token]
-                    if one.word is not Word.EXTEND and one.outcome is Outcome.OK
+                    for one in self._lease_requests[delivery.token]
+                    if one.action is not LeaseAction.EXTEND and one.outcome is Outcome.OK
                 ]
                 if len(ends) > 1:
-                    yield f"I4: lease {delivery.token} of {task_id} was ended twice"
+                    yield f"I4: lease {delivery.token} of {task_id} was settled twice"
                 name = f"lease {delivery.token} of {task_id}"
                 for end in ends:
                     later = [one for one in deliveries if one.token > delivery.token]
-                    if end.word in _ENDS and later:
-                        yield f"I4: {name} came back ({later[0].token}) after a confirmed {end.word}"
+                    if end.action in _ENDS and later:
+                        yield f"I4: {name} was redelivered ({later[0].token}) after a confirmed {end.action}"
                     if any(one.received_us + self._limits.skew_us < end.invoked_us for one in later):
-                        yield f"I4: {name}: {end.word} was taken, and a later lease was there"
+                        yield f"I4: {name}: {end.action} was accepted after a newer lease"
         for cancel in self._history.cancels:
             if cancel.outcome is not Outcome.OK:
                 continue
@@ -252,7 +254,7 @@ class _Ledger:
                 if delivery.leased_us > cancel.ended_us + self._limits.skew_us:
                     yield f"I4: {cancel.task_id} was leased after it was canceled"
 
-    def early(self) -> Iterator[str]:
+    def check_due_times(self) -> Iterator[str]:
         skew_us = self._limits.skew_us
         for delivery in self._history.deliveries:
             tries = self._requests.get(delivery.request_id, [])
@@ -264,7 +266,7 @@ class _Ledger:
                     yield f"I5: {delivery.task_id} was {name} {due_us - at_us} us before it was due"
             exact = {one.deliver_at_us for one in tries if one.tts_s <= 0}
             if tries and exact and None not in exact and delivery.task_due_us not in exact:
-                yield f"I5: {delivery.task_id} has another deliver_at than was asked for"
+                yield f"I5: {delivery.task_id} has a different deliver_at than requested"
             expiries = [one.expire_at_us for one in tries if one.expire_at_us is not None]
             if expiries and delivery.leased_us >= max(expiries):
                 yield f"I5: {delivery.task_id} was leased after it had expired"
@@ -272,14 +274,14 @@ class _Ledger:
             for former, later in _pairs(deliveries):
                 if later.request_id != former.request_id:
                     continue  # A replacement resets the due time and the attempt count.
-                for said in self._said.get(former.token, []):
-                    if said.word is Word.NACK and said.outcome is Outcome.OK:
+                for lease_request in self._lease_requests.get(former.token, []):
+                    if lease_request.action is LeaseAction.NACK and lease_request.outcome is Outcome.OK:
                         later_us = min(later.leased_us + self._limits.behind_us, later.received_us)
-                        wait_us = said.invoked_us + said.span_us - later_us - skew_us
+                        wait_us = lease_request.invoked_us + lease_request.span_us - later_us - skew_us
                         if wait_us > 0:
-                            yield f"I5: {task_id} came again {wait_us} us before its delay was over"
+                            yield f"I5: {task_id} was redelivered {wait_us} us too early"
 
-    def shared(self) -> Iterator[str]:
+    def check_exclusive_leases(self) -> Iterator[str]:
         tokens = Counter(one.token for one in self._history.deliveries)
         for token, times in tokens.items():
             if times > 1:
@@ -306,35 +308,38 @@ class _Ledger:
         attempt.
         """
         is_settled = any(
-            said.word in (Word.ACK, Word.NACK, Word.DEAD) and said.outcome is Outcome.OK
-            for said in self._said.get(delivery.token, [])
+            lease_request.action in (LeaseAction.ACK, LeaseAction.NACK, LeaseAction.DEAD)
+            and lease_request.outcome is Outcome.OK
+            for lease_request in self._lease_requests.get(delivery.token, [])
         )
         return delivery.attempt if is_settled else delivery.attempt - 1
 
     def _held_until_us(self, delivery: Delivered) -> int:
         """Return the earliest time at which the delivery's lease could have expired, given its extensions."""
         until_us = delivery.lease_until_us
-        for said in self._said.get(delivery.token, []):
-            if said.word is Word.EXTEND and said.outcome is Outcome.OK:
-                until_us = said.invoked_us + said.span_us
-            elif said.word is Word.EXTEND and said.outcome is Outcome.UNKNOWN:
-                until_us = min(until_us, said.invoked_us + said.span_us)
+        for lease_request in self._lease_requests.get(delivery.token, []):
+            if lease_request.action is LeaseAction.EXTEND and lease_request.outcome is Outcome.OK:
+                until_us = lease_request.invoked_us + lease_request.span_us
+            elif lease_request.action is LeaseAction.EXTEND and lease_request.outcome is Outcome.UNKNOWN:
+                until_us = min(until_us, lease_request.invoked_us + lease_request.span_us)
         return until_us
 
     def _may_follow(self, former: Delivered, later: Delivered) -> bool:
         """Return True if the `former` lease could have ended before the `later` one was granted."""
         at_us = later.leased_us + self._limits.skew_us + self._limits.behind_us
         until_us = min(self._held_until_us(former), former.leased_us + self._history.timeout_us)
-        if until_us <= at_us or self._left.get(former.consumer, NEVER_US) <= at_us:
+        if until_us <= at_us or self._disconnects.get(former.consumer, NEVER_US) <= at_us:
             return True
         if any(
-            said.word is Word.NACK and said.outcome is not Outcome.FAIL and said.invoked_us <= at_us
-            for said in self._said[former.token]
+            lease_request.action is LeaseAction.NACK
+            and lease_request.outcome is not Outcome.FAIL
+            and lease_request.invoked_us <= at_us
+            for lease_request in self._lease_requests[former.token]
         ):
             return True
-        return self._gave_back(former, later)
+        return self._has_released(former, later)
 
-    def _gave_back(self, former: Delivered, later: Delivered) -> bool:
+    def _has_released(self, former: Delivered, later: Delivered) -> bool:
         """Return True if the cluster may have released the lease of `former` before the delivery `later`.
 
         The cluster releases a lease when the consumer's stream breaks, which requires a fault between the two
@@ -343,24 +348,24 @@ class _Ledger:
         final = self._one_peer.get(former.task_id)
         recorded = (
             final is None
-            or not final.whole_life
+            or not final.has_all_events
             or any(
                 step.kind == "nacked" and step.attempt == former.attempt and step.detail in _DISCONNECTED
                 for step in final.steps
             )
         )
-        return recorded and self._history.disturbed(
+        return recorded and self._history.had_fault(
             former.leased_us, later.leased_us, self._limits.aftermath_us
         )
 
-    def lives(self) -> Iterator[str]:
+    def check_events(self) -> Iterator[str]:
         """Yield a message for each task whose stored events show a lease that ended without a cause or not at
         all.
 
         This is part of invariant I6: a task has one owner at a time.
         """
         for task_id, final in self._one_peer.items():
-            if not final.whole_life:
+            if not final.has_all_events:
                 continue
             # An attempt number is reused after an undelivered lease is released or the task is replaced.
             delivered = {
@@ -396,7 +401,7 @@ class _Ledger:
         A delivery shows that time with the current clock offset, which a new leader may have just changed.
         """
         limits, leased_us = self._limits, delivery.leased_us
-        if not self._history.disturbed(leased_us, delivery.received_us, limits.aftermath_us):
+        if not self._history.had_fault(leased_us, delivery.received_us, limits.aftermath_us):
             return leased_us
         times_us = [
             step.at_us
@@ -408,7 +413,11 @@ class _Ledger:
 
     def _end_without_reason(self, kind: str, at_us: int, detail: str, delivery: Delivered) -> Iterator[str]:
         skew_us = self._limits.skew_us + self._limits.behind_us
-        said = {one.word for one in self._said.get(delivery.token, []) if one.outcome is not Outcome.FAIL}
+        lease_request = {
+            one.action
+            for one in self._lease_requests.get(delivery.token, [])
+            if one.outcome is not Outcome.FAIL
+        }
         name = f"I6: {delivery.task_id}: lease {delivery.token} of {delivery.consumer}"
         if kind == "lease_expired" and at_us + skew_us < self._held_until_us(delivery):
             yield f"{name} was ended {self._held_until_us(delivery) - at_us} us before its time"
@@ -417,26 +426,26 @@ class _Ledger:
                 yield f"{name} timed out after only {at_us - delivery.leased_us} us"
         elif kind == "released":
             yield f"{name} was released as undelivered, although it was delivered"
-        elif kind == "acked" and Word.ACK not in said:
+        elif kind == "acked" and LeaseAction.ACK not in lease_request:
             yield f"{name} was recorded as acknowledged, but no consumer sent an ack"
-        elif kind == "nacked" and detail not in _DISCONNECTED and Word.NACK not in said:
+        elif kind == "nacked" and detail not in _DISCONNECTED and LeaseAction.NACK not in lease_request:
             yield f"{name} was recorded as nacked, but no consumer sent a nack"
         elif kind == "nacked" and detail in _DISCONNECTED:
-            left = self._left.get(delivery.consumer, NEVER_US) <= at_us + skew_us
-            if not left and not self._history.disturbed(delivery.leased_us, at_us, self._limits.aftermath_us):
-                yield f"{name} was taken away, and it had not left"
+            left = self._disconnects.get(delivery.consumer, NEVER_US) <= at_us + skew_us
+            if not left and not self._history.had_fault(delivery.leased_us, at_us, self._limits.aftermath_us):
+                yield f"{name} was released, but its consumer had not disconnected"
 
-    def early_callbacks(self) -> Iterator[str]:
+    def check_callbacks(self) -> Iterator[str]:
         members = [one for one in self._history.creates if one.batch and one.outcome is Outcome.OK]
         for callback in self._one_peer.values():
             batch = self._lanes.get(callback.request_id, _NO_LANE).after_batch
             leases_us = [step.at_us for step in callback.steps if step.kind == "leased"]
-            if not (batch and leases_us and callback.whole_life):
+            if not (batch and leases_us and callback.has_all_events):
                 continue
             for member in members:
                 final = self._one_peer.get(member.task_id)
                 is_known = member.batch == batch and member.ended_us + self._limits.skew_us < leases_us[0]
-                if is_known and final is not None and final.steps and final.over_us > leases_us[0]:
+                if is_known and final is not None and final.steps and final.finished_us > leases_us[0]:
                     yield f"I5: {callback.task_id} was leased before {member.task_id} of {batch} finished"
 
     def _is_first_try(self, delivery: Delivered) -> bool:
@@ -455,7 +464,7 @@ class _Ledger:
         )
         return delivery.attempt == 1 and not was_lost and not is_repeated
 
-    def disordered(self) -> Iterator[str]:
+    def check_order(self) -> Iterator[str]:
         # A log entry may contain several commands, each with its own timestamp.
         commands: dict[tuple[int, str, int], list[Delivered]] = defaultdict(list)
         for delivery in self._history.deliveries:
@@ -475,13 +484,15 @@ class _Ledger:
         Such a delivery violates invariant I7: tasks are delivered in order.
         """
         order_us = self._limits.order_us
-        there = {one.task_id: one.ended_us for one in self._history.creates if one.outcome is Outcome.OK}
+        confirmed_us = {
+            one.task_id: one.ended_us for one in self._history.creates if one.outcome is Outcome.OK
+        }
         fresh = sorted(
             (
                 one
                 for one in self._history.deliveries
                 if self._is_first_try(one)
-                and one.task_id in there
+                and one.task_id in confirmed_us
                 and not (self._lane(one).limit_key or self._lane(one).after_batch)
             ),
             key=lambda one: one.leased_us,
@@ -489,22 +500,22 @@ class _Ledger:
         for position, former in enumerate(fresh):
             for later in fresh[position + 1 :]:
                 waited = later.task_due_us + order_us < former.task_due_us
-                known = there[later.task_id] + order_us < former.leased_us
-                apart = later.leased_us > former.leased_us + order_us
+                known = confirmed_us[later.task_id] + order_us < former.leased_us
+                check_replicas = later.leased_us > former.leased_us + order_us
                 if (
                     waited
                     and known
-                    and apart
+                    and check_replicas
                     and self._lane(former) == self._lane(later)
-                    and not self._history.disturbed(
+                    and not self._history.had_fault(
                         later.task_due_us, later.leased_us, self._limits.aftermath_us
                     )
                 ):
                     yield f"I7: {former.task_id} overtook {later.task_id}, which was due long before"
 
-    def stuck(self) -> Iterator[str]:
+    def check_liveness(self) -> Iterator[str]:
         until_us = self._ending.ended_us
-        if self._history.calm_us + self._limits.patience_us <= until_us:
+        if self._history.faults_ended_us + self._limits.patience_us <= until_us:
             until_us -= self._limits.patience_us
         for task_id, final in self._one_peer.items():
             due_us = final.due_us if final.next_attempt_us is None else final.next_attempt_us
@@ -512,14 +523,14 @@ class _Ledger:
                 late_us = self._ending.ended_us - due_us
                 yield f"I8: {task_id} is still {final.state}, and was due {late_us} us ago"
 
-    def miscounted(self) -> Iterator[str]:
+    def check_sql_counts(self) -> Iterator[str]:
         for peer, finals in self._finals.items():
-            there = Counter(final.state for final in finals.values())
+            stored = Counter(final.state for final in finals.values())
             counted = Counter(self._ending.counts.get(peer, {}))
-            if there != counted:
-                yield f"I9: {peer} counts {dict(counted)} by SQL and holds {dict(there)}"
+            if stored != counted:
+                yield f"I9: {peer} counts {dict(counted)} by SQL and holds {dict(stored)}"
 
-    def apart(self) -> Iterator[str]:
+    def check_replicas(self) -> Iterator[str]:
         if len(set(self._ending.hashes.values())) > 1 or set(self._ending.hashes) != set(self._finals):
             yield f"I10: the peers' states differ: {self._ending.hashes}"
         for peer, finals in self._finals.items():
@@ -531,7 +542,7 @@ class _Ledger:
             for difference in found:
                 yield f"I10: {peer}: {difference}"
 
-    def beside(self) -> Iterator[str]:
+    def check_unique_keys(self) -> Iterator[str]:
         """Yield a message for each task that was created while another task held its unique key (invariant
         I11).
         """
@@ -543,12 +554,14 @@ class _Ledger:
         for key, tasks in by_key.items():
             # The most recently created task holds the key.
             for former, later in pairwise(sorted(tasks, key=lambda one: one.steps[0].at_us)):
-                made_us = later.steps[0].at_us
+                created_us = later.steps[0].at_us
                 replaces = any(one.on_existing == "replace" for one in self._requests[later.request_id])
-                if former.over_us > made_us + slack_us and not (replaces and former.was_leased(made_us)):
-                    yield f"I11: {later.task_id} was made while {former.task_id} had {key}"
+                if former.finished_us > created_us + slack_us and not (
+                    replaces and former.was_leased(created_us)
+                ):
+                    yield f"I11: {later.task_id} was created while {former.task_id} held {key}"
 
-    def mistold(self) -> Iterator[str]:
+    def check_unique_key_responses(self) -> Iterator[str]:
         """Yield a message for each request with a unique key that had the wrong result (invariant I11).
 
         Either the request returned the wrong task, or the content that it should have stored in an existing
@@ -559,18 +572,18 @@ class _Ledger:
             final = self._one_peer.get(create.task_id)
             if not create.unique_key or final is None:
                 continue
-            name = f"I11: {create.request_id} was answered with {create.task_id}"
+            name = f"I11: {create.request_id} returned {create.task_id}"
             # A retry returns the result of the first attempt that was applied.
-            asked_us = min(one.invoked_us for one in self._requests[create.request_id])
+            requested_us = min(one.invoked_us for one in self._requests[create.request_id])
             if final.unique_key != create.unique_key:
-                yield f"{name}, which has not the key {create.unique_key}"
-            if final.over_us + slack_us < asked_us:
-                yield f"{name}, which was over"
+                yield f"{name}, which does not have the key {create.unique_key}"
+            if final.finished_us + slack_us < requested_us:
+                yield f"{name}, which had finished"
             newest_us = max((one.ended_us for one in self._requests[final.request_id]), default=0)
-            if create.outcome is Outcome.OK and create.on_existing == "replace" and newest_us < asked_us:
-                yield f"{name}, which still is what {final.request_id} had asked for"
+            if create.outcome is Outcome.OK and create.on_existing == "replace" and newest_us < requested_us:
+                yield f"{name}, which still has the content of {final.request_id}"
 
-    def unscheduled(self) -> Iterator[str]:
+    def check_occurrences(self) -> Iterator[str]:
         for peer in self._finals:
             found = self._ending.occurrences.get(peer, [])
             until_us = max([self._ending.ended_us - self._limits.order_us, *found])
@@ -580,7 +593,7 @@ class _Ledger:
             if further := Counter(found) - times:
                 yield f"I12: {peer} has further tasks for the occurrences {sorted(further)[:5]}"
 
-    def over_limits(self) -> Iterator[str]:
+    def check_limits(self) -> Iterator[str]:
         by_lane: dict[_Lane, list[Delivered]] = defaultdict(list)
         for delivery in sorted(self._history.deliveries, key=lambda one: one.token):
             by_lane[self._lane(delivery)].append(delivery)
@@ -588,28 +601,30 @@ class _Ledger:
             name = lane.group or lane.limit_key
             if not name:
                 continue
-            max_concurrency = 1 if lane.group else KEY_RUNNING_MAX
+            max_concurrency = 1 if lane.group else MAX_RUNNING_PER_KEY
             for position, later in enumerate(deliveries):
-                running = [one.token for one in deliveries[:position] if not self._made_room(one, later)]
+                running = [one.token for one in deliveries[:position] if not self._has_freed_slot(one, later)]
                 if len(running) >= max_concurrency:
-                    yield f"I13: {later.task_id} was leased ({later.token}) beside {running} of {name}"
+                    yield f"I13: {later.task_id} was leased ({later.token}) along with {running} of {name}"
 
-    def passed_over(self) -> Iterator[str]:
+    def check_priorities(self) -> Iterator[str]:
         order_us = self._limits.order_us
-        there = {one.task_id: one.ended_us for one in self._history.creates if one.outcome is Outcome.OK}
+        confirmed_us = {
+            one.task_id: one.ended_us for one in self._history.creates if one.outcome is Outcome.OK
+        }
         starts = self._history.deliveries
         for late in starts:
             priority = self._lane(late).priority
-            if not priority or not self._is_first_try(late) or late.task_id not in there:
+            if not priority or not self._is_first_try(late) or late.task_id not in confirmed_us:
                 continue
-            from_us = max(late.task_due_us, there[late.task_id]) + order_us
+            from_us = max(late.task_due_us, confirmed_us[late.task_id]) + order_us
             meanwhile = [one for one in starts if from_us < one.leased_us < late.leased_us - order_us]
             lower = sum(self._lane(one).priority < priority for one in meanwhile)
             # A new leader resets its count of starts, and leases that are in flight may be rejected.
-            if lower > len(meanwhile) / LOW_PRIORITY_INTERVAL + 2 and not self._history.disturbed(
+            if lower > len(meanwhile) / LOW_PRIORITY_INTERVAL + 2 and not self._history.had_fault(
                 from_us, late.leased_us, self._limits.aftermath_us
             ):
-                yield f"I14: {late.task_id} waited, and {lower} of {len(meanwhile)} starts were of lower ones"
+                yield f"I14: {late.task_id} waited, and {lower} of {len(meanwhile)} starts had less priority"
 
     def check_changes_by_key(self) -> Iterator[str]:
         slack_us = self._limits.skew_us + self._limits.behind_us
@@ -626,18 +641,18 @@ class _Ledger:
             if cancel.outcome is Outcome.OK:
                 if cancel.task_id not in {one.task_id for one in candidates}:
                     yield f"I11: {cancel.task_id} was canceled by {cancel.unique_key}, which it did not hold"
-            elif earlier and all(one.over_us > cancel.ended_us + slack_us for one in candidates):
+            elif earlier and all(one.finished_us > cancel.ended_us + slack_us for one in candidates):
                 yield f"I11: a cancel by {cancel.unique_key} failed while {earlier[-1].task_id} held it"
 
     def check_timeouts(self) -> Iterator[str]:
         for delivery in self._history.deliveries:
             latest_us = delivery.received_us + self._history.timeout_us + self._limits.order_us
-            for said in self._said.get(delivery.token, []):
-                is_late = said.outcome is Outcome.OK and said.invoked_us > latest_us
-                if is_late and not self._history.disturbed(
-                    delivery.leased_us, said.invoked_us, self._limits.aftermath_us
+            for lease_request in self._lease_requests.get(delivery.token, []):
+                is_late = lease_request.outcome is Outcome.OK and lease_request.invoked_us > latest_us
+                if is_late and not self._history.had_fault(
+                    delivery.leased_us, lease_request.invoked_us, self._limits.aftermath_us
                 ):
-                    yield f"I6: lease {delivery.token} accepted an {said.word} long after its timeout"
+                    yield f"I6: lease {delivery.token} accepted a late {lease_request.action}"
 
     def check_skips(self) -> Iterator[str]:
         first_us = self._history.first_skippable_us
@@ -663,7 +678,7 @@ class _Ledger:
             # A replacement has another request ID, and starts without progress.
             if delivery.token >= before_token or delivery.request_id != task.request_id:
                 continue
-            reports = [one for one in self._said.get(delivery.token, []) if one.progress]
+            reports = [one for one in self._lease_requests.get(delivery.token, []) if one.progress]
             if confirmed := [one.progress for one in reports if one.outcome is Outcome.OK]:
                 possible = confirmed[-1:]
             # A report is resent after a fault. One copy can be applied late, or before another is rejected.
@@ -671,7 +686,7 @@ class _Ledger:
                 one.progress
                 for one in reports
                 if one.outcome is Outcome.UNKNOWN
-                or self._history.disturbed(one.invoked_us, one.ended_us, self._limits.aftermath_us)
+                or self._history.had_fault(one.invoked_us, one.ended_us, self._limits.aftermath_us)
                 and (one.outcome is Outcome.FAIL or one.ended_us - one.invoked_us > self._limits.order_us)
             ]
         return possible
@@ -679,10 +694,10 @@ class _Ledger:
     def check_results(self) -> Iterator[str]:
         for task_id, final in self._one_peer.items():
             acks = [
-                said
+                lease_request
                 for delivery in self._deliveries.get(task_id, [])
-                for said in self._said.get(delivery.token, [])
-                if said.word is Word.ACK and said.outcome is not Outcome.FAIL
+                for lease_request in self._lease_requests.get(delivery.token, [])
+                if lease_request.action is LeaseAction.ACK and lease_request.outcome is not Outcome.FAIL
             ]
             acks = [one for one in acks if one.outcome is Outcome.OK] or acks
             allowed = [one.result for one in acks] if final.state == "done" else [""]
@@ -696,13 +711,17 @@ class _Ledger:
                 if is_stored != (task.state == RETAINED_STATES[task.namespace]):
                     yield f"I16: {peer} {'retained' if is_stored else 'deleted'} {task}"
 
-    def _made_room(self, former: Delivered, later: Delivered) -> bool:
+    def _has_freed_slot(self, former: Delivered, later: Delivered) -> bool:
         """Return True if the lease of `former` could have ended before the delivery `later` started.
 
         The two deliveries may belong to different tasks.
         """
         at_us = later.leased_us + self._limits.skew_us + self._limits.behind_us
-        ends = [said for said in self._said[former.token] if said.word in _ENDS]
+        ends = [
+            lease_request
+            for lease_request in self._lease_requests[former.token]
+            if lease_request.action in _ENDS
+        ]
         if final := self._one_peer.get(former.task_id):
             ends += [one for one in self._history.cancels if one.may_have_canceled(final)]
         ended = any(one.outcome is not Outcome.FAIL and one.invoked_us <= at_us for one in ends)

@@ -37,15 +37,15 @@ _SQL = "--sql"
 
 def retention_is_ignored() -> None:
     """Inject a bug that deletes finished tasks immediately."""
-    true = Retention._delete_finished
+    original = Retention._delete_finished
 
     async def forget(self: Retention, name: str, settings: NamespaceSettings) -> bool:
-        return await true(self, name, replace(settings, retention_seconds=0))
+        return await original(self, name, replace(settings, retention_seconds=0))
 
     Retention._delete_finished = forget  # type: ignore[method-assign]
 
 
-def requests_are_forgotten() -> None:
+def request_ids_are_not_stored() -> None:
     """Inject a bug that disables deduplication by request ID."""
 
     def find(self: RequestTable, key: bytes, clock_us: int) -> KnownRequest | None:
@@ -54,58 +54,58 @@ def requests_are_forgotten() -> None:
     RequestTable.find = find  # type: ignore[method-assign]
 
 
-def _answered_but_not_done(kind: SettleKind) -> None:
-    true = SettlementBatcher.add
+def _confirm_without_applying(kind: SettleKind) -> None:
+    original = SettlementBatcher.add
 
     def add(self: SettlementBatcher, item: Settlement, done: SettleCallback) -> None:
         if item.kind is kind:
             done(item, SettleOutcome.DONE)
         else:
-            true(self, item, done)
+            original(self, item, done)
 
     SettlementBatcher.add = add  # type: ignore[method-assign]
 
 
-def acks_are_answered_and_dropped() -> None:
-    _answered_but_not_done(SettleKind.ACK)
+def acks_are_confirmed_but_dropped() -> None:
+    _confirm_without_applying(SettleKind.ACK)
 
 
-def extensions_are_answered_and_dropped() -> None:
-    _answered_but_not_done(SettleKind.EXTEND)
+def extensions_are_confirmed_but_dropped() -> None:
+    _confirm_without_applying(SettleKind.EXTEND)
 
 
 def the_clock_runs_ahead() -> None:
-    true = CommandBuilder.stamp_us
+    original = CommandBuilder.stamp_us
 
     def stamp_us(self: CommandBuilder) -> int:
-        return true(self) + _AHEAD_US
+        return original(self) + _AHEAD_US
 
     CommandBuilder.stamp_us = stamp_us  # type: ignore[method-assign]
 
 
-def newcomers_take_from_others() -> None:
+def new_consumer_releases_other_leases() -> None:
     """Inject a bug that releases the other consumers' leases whenever a consumer connects."""
-    true = DueQueues.register
+    original = DueQueues.register
 
     def register(self: DueQueues, consumer: Consumer) -> None:
         for lease in self.leases.oldest(1_000_000):
             if lease.sent and not lease.settling:
                 self.leases.release(lease)
-        true(self, consumer)
+        original(self, consumer)
 
     DueQueues.register = register  # type: ignore[method-assign]
 
 
-def the_last_is_first() -> None:
-    true = DueQueue._propose
+def order_is_reversed() -> None:
+    original = DueQueue._propose
 
     def propose(self: DueQueue, eligible: list[Consumer], selected: list[Due]) -> bool:
-        return true(self, eligible, selected[::-1])
+        return original(self, eligible, selected[::-1])
 
     DueQueue._propose = propose  # type: ignore[method-assign]
 
 
-def arrivals_are_overlooked() -> None:
+def new_tasks_are_ignored() -> None:
     """Inject a bug in which the dispatcher misses new tasks that are due before the last task it has read."""
 
     def on_insert(self: DueQueue, cursor: bytes, times: Iterable[bytes]) -> None:
@@ -117,28 +117,28 @@ def arrivals_are_overlooked() -> None:
 
 def contents_are_altered() -> None:
     """Inject a bug that changes the payload of each delivered task."""
-    true = Consumer._delivery
+    original = Consumer._delivery
 
     def delivery(self: Consumer, lease: TaskLease, record: bytes) -> Delivery | None:
-        found = true(self, lease, record)
+        found = original(self, lease, record)
         return None if found is None else found._replace(payload=found.payload + b"!")
 
     Consumer._delivery = delivery  # type: ignore[method-assign]
 
 
-def sql_overlooks_acknowledgements() -> None:
+def sql_ignores_acks() -> None:
     """Inject a bug that makes the SQL process ignore every second ack."""
-    true = SqlSupervisor.__init__
+    original = SqlSupervisor.__init__
     command = (sys.executable, "-m", "tests.system.ledger_planted", _SQL)
-    SqlSupervisor.__init__ = partialmethod(true, command=command)  # type: ignore[assignment]
+    SqlSupervisor.__init__ = partialmethod(original, command=command)  # type: ignore[assignment]
 
 
 def _sql() -> int:
-    true = lifecycle.apply_ack  # type: ignore[attr-defined]
+    original = lifecycle.apply_ack  # type: ignore[attr-defined]
     calls = count()
 
     def acknowledged(data: bytes, token: int, stamp_us: int) -> tuple[bytes, int] | None:
-        return None if next(calls) % 2 else true(data, token, stamp_us)
+        return None if next(calls) % 2 else original(data, token, stamp_us)
 
     lifecycle.apply_ack = acknowledged  # type: ignore[attr-defined]  # patch the call site
     return sql_main(sys.argv[2:])
@@ -147,11 +147,11 @@ def _sql() -> int:
 def one_replica_differs() -> None:
     """Inject a bug that makes peer2 store a different error text than the other peers."""
     if os.environ["Z4_PEER_ID"] == "peer2":
-        true = lifecycle._schedule_retry
-        lifecycle._schedule_retry = lambda record, at_us, error: true(record, at_us, error + b"!")
+        original = lifecycle._schedule_retry
+        lifecycle._schedule_retry = lambda record, at_us, error: original(record, at_us, error + b"!")
 
 
-def unique_keys_are_free() -> None:
+def unique_keys_are_ignored() -> None:
     """Inject a bug that treats every unique key as unused."""
 
     def holder(self: UniqueKeys, ns_prefix: bytes, name: bytes, now_us: int) -> KeyHolder | None:
@@ -160,28 +160,28 @@ def unique_keys_are_free() -> None:
     UniqueKeys.holder = holder  # type: ignore[method-assign]
 
 
-def occurrences_are_made_twice() -> None:
+def occurrences_are_duplicated() -> None:
     """Inject a bug that creates two tasks for each occurrence of a schedule."""
-    true = Scheduler._propose
+    original = Scheduler._propose
 
     def propose(self: Scheduler, due: _DueSchedule, now_us: int) -> None:
         schedule = schedule_of(self._context.store, due.key)
         if schedule is not None and schedule.is_due(now_us):
             self._context.propose(self._commands.create_due_tasks(schedule), lambda _: None)
-        true(self, due, now_us)
+        original(self, due, now_us)
 
     Scheduler._propose = propose  # type: ignore[method-assign]
     ScheduleTable.is_next = lambda self, occurrence: True  # type: ignore[method-assign]
 
 
 def groups_run_two_tasks_at_once() -> None:
-    true = LaneTable._start_group
+    original = LaneTable._start_group
 
     def start_group(self: LaneTable, ns_prefix: bytes, suffix: bytes, name: bytes) -> bool:
         lane = self._touch(ns_prefix, name)
         running = lane.running
         lane.running = max(running - 1, 0)
-        started = true(self, ns_prefix, suffix, name)
+        started = original(self, ns_prefix, suffix, name)
         lane.running = running + started
         return started
 
@@ -194,15 +194,15 @@ def callbacks_do_not_wait() -> None:
 
 
 def limit_keys_have_no_limits() -> None:
-    true = Lane.limits
+    original = Lane.limits
 
     def limits(self: Lane, settings: NamespaceSettings | None) -> Limits:
-        return Limits() if self.is_limit_key else true(self, settings)
+        return Limits() if self.is_limit_key else original(self, settings)
 
     Lane.limits = limits  # type: ignore[method-assign]
 
 
-def ended_tasks_keep_their_places() -> None:
+def finished_tasks_retain_their_slots() -> None:
     """Inject a bug that counts finished tasks as running in their group or limit key forever."""
 
     def ended(self: LaneTable, task_key: bytes, order: Order) -> None:
@@ -231,21 +231,21 @@ def dead_retention_is_ignored() -> None:
 PLANTED: dict[Callable[[], None], str] = {
     retention_is_ignored: "I1",
     contents_are_altered: "I2",
-    requests_are_forgotten: "I3",
-    acks_are_answered_and_dropped: "I4",
+    request_ids_are_not_stored: "I3",
+    acks_are_confirmed_but_dropped: "I4",
     the_clock_runs_ahead: "I5",
-    extensions_are_answered_and_dropped: "I6",
-    newcomers_take_from_others: "I6",
-    the_last_is_first: "I7",
-    arrivals_are_overlooked: "I8",
-    sql_overlooks_acknowledgements: "I9",
+    extensions_are_confirmed_but_dropped: "I6",
+    new_consumer_releases_other_leases: "I6",
+    order_is_reversed: "I7",
+    new_tasks_are_ignored: "I8",
+    sql_ignores_acks: "I9",
     one_replica_differs: "I10",
-    unique_keys_are_free: "I11",
-    occurrences_are_made_twice: "I12",
+    unique_keys_are_ignored: "I11",
+    occurrences_are_duplicated: "I12",
     groups_run_two_tasks_at_once: "I13",
     limit_keys_have_no_limits: "I13",
     callbacks_do_not_wait: "I5",
-    ended_tasks_keep_their_places: "I8",
+    finished_tasks_retain_their_slots: "I8",
     timeouts_are_ignored: "I6",
     skips_are_not_counted: "I12",
     progress_is_not_stored: "I15",

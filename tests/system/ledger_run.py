@@ -23,7 +23,7 @@ import pymysql
 from raftcore.host.context import FIRST_SHARD
 from tests.system.idle_process import IdleProcess
 from tests.system.ledger import (
-    KEY_RUNNING_MAX,
+    MAX_RUNNING_PER_KEY,
     OCCURRENCE_US,
     RETAINED_STATES,
     Ending,
@@ -47,7 +47,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.tasks.machine import TaskMachine
 
-ATTEMPTS_MAX = 12
+MAX_ATTEMPTS = 12
 PATIENCE_S = 30.0
 LIMITS = Limits(patience_us=int(PATIENCE_S * 1e6))
 _SETTLED_S = 0.7
@@ -62,7 +62,7 @@ _COUNT = """
     WHERE namespace = 'ledger' AND deliver_at BETWEEN '1970-01-01' AND '9999-12-31' GROUP BY state
 """
 
-Hurt = Callable[[FaultyCluster], None]
+FaultInjector = Callable[[FaultyCluster], None]
 
 
 def kill_leader(cluster: FaultyCluster) -> None:
@@ -160,36 +160,38 @@ def deafen_leader(cluster: FaultyCluster) -> None:
     cluster.heal()
 
 
-FAULTS: dict[str, Hurt] = {
+FAULTS: dict[str, FaultInjector] = {
     one.__name__: one
     for one in (kill_leader, kill_follower, kill_all, move_leader, empty_leader, pause_leader, pause_briefly)
 }
-PARTITIONS: dict[str, Hurt] = {one.__name__: one for one in (part_leader, part_follower, deafen_leader)}
+PARTITIONS: dict[str, FaultInjector] = {
+    one.__name__: one for one in (part_leader, part_follower, deafen_leader)
+}
 
 
 async def run(
-    cluster: FaultyCluster, seed: int, faults: Sequence[str], calm_s: float = 1.0, deliveries_min: int = 60
+    cluster: FaultyCluster, seed: int, faults: Sequence[str], calm_s: float = 1.0, min_deliveries: int = 60
 ) -> History:
     """Run the producers and consumers while injecting `faults`, and return the recorded history.
 
-    There are `calm_s` seconds between faults. The workload continues until at least `deliveries_min` tasks
+    There are `calm_s` seconds between faults. The workload continues until at least `min_deliveries` tasks
     have been delivered, and then waits for all tasks to finish. Each of these two waits is limited to
     `PATIENCE_S` seconds.
     """
     addresses = [peer.service_address for peer in cluster.members]
-    actors = Actors(addresses, "ledger", ATTEMPTS_MAX, seed)
+    actors = Actors(addresses, "ledger", MAX_ATTEMPTS, seed)
     history = actors.history
     info = await asyncio.to_thread(info_of, cluster.members[0])
     actors.has_version_4 = info is not None and info.cluster_version >= 4
     async with AsyncClient(addresses, timeout_s=20) as client:
         await client.namespaces.set(
             "ledger",
-            max_attempts=ATTEMPTS_MAX,
+            max_attempts=MAX_ATTEMPTS,
             min_backoff=timedelta(0),
             max_backoff=timedelta(milliseconds=300),
             ack_deadline=timedelta(seconds=2),
         )
-        await client.namespaces.set("ledger", max_concurrency_per_key=KEY_RUNNING_MAX)
+        await client.namespaces.set("ledger", max_concurrency_per_key=MAX_RUNNING_PER_KEY)
         every = timedelta(microseconds=OCCURRENCE_US)
         schedule = await client.schedule(_SCHEDULED, every=every, overlap="all", catch_up="all")
         history.first_occurrence_us = instant_us(schedule.next_times[0])
@@ -202,11 +204,11 @@ async def run(
         try:
             for name in faults:
                 await asyncio.sleep(calm_s)
-                await asyncio.to_thread(_hurt, cluster, name, history)
-            history.calm_us = now_us()
+                await asyncio.to_thread(_inject_fault, cluster, name, history)
+            history.faults_ended_us = now_us()
             await asyncio.sleep(calm_s)
             until_s = time.monotonic() + PATIENCE_S
-            while len(history.deliveries) < deliveries_min and time.monotonic() < until_s:
+            while len(history.deliveries) < min_deliveries and time.monotonic() < until_s:
                 await asyncio.sleep(0.1)
             actors.producing = False
             await asyncio.wait_for(asyncio.gather(*loose[: len(producing)]), PATIENCE_S)
@@ -236,7 +238,7 @@ async def _configure_version_4(client: AsyncClient, history: History) -> None:
     history.first_skippable_us = instant_us(schedule.next_times[0])
 
 
-def _hurt(cluster: FaultyCluster, name: str, history: History) -> None:
+def _inject_fault(cluster: FaultyCluster, name: str, history: History) -> None:
     """Inject the named fault, wait for the cluster to recover, and record the fault in `history`."""
     fault = Fault(name, now_us())
     history.faults.append(fault)
@@ -359,10 +361,10 @@ def observe(
     seed: int,
     faults: Sequence[str],
     calm_s: float = 1.0,
-    deliveries_min: int = 60,
+    min_deliveries: int = 60,
 ) -> tuple[History, Ending]:
     """Run the workload, stop the peers, and return the history and the final state."""
-    history = asyncio.run(run(cluster, seed, faults, calm_s, deliveries_min))
+    history = asyncio.run(run(cluster, seed, faults, calm_s, min_deliveries))
     found = ending(cluster)
     print(f"seed {seed}: {history.summary()}")
     return history, found
@@ -389,12 +391,12 @@ def judge(cluster: FaultyCluster, seed: int, faults: Sequence[str], replay: str,
     return history
 
 
-def main(words: list[str]) -> None:
-    seed, names, directory = int(words[0]), words[1].split(","), Path(words[2])
+def main(actions: list[str]) -> None:
+    seed, names, directory = int(actions[0]), actions[1].split(","), Path(actions[2])
     with NetworkCluster(directory) as cluster:
         cluster.heal()
         cluster.form()
-        judge(cluster, seed, names, " ".join(["ledger_run", *words]), directory)
+        judge(cluster, seed, names, " ".join(["ledger_run", *actions]), directory)
 
 
 if __name__ == "__main__":

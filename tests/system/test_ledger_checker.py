@@ -13,19 +13,19 @@ from tests.system.ledger import (
     Canceled,
     Created,
     Delivered,
+    Disconnect,
     Ending,
     Fault,
     Final,
     Finished,
     History,
-    Left,
+    LeaseAction,
+    LeaseRequest,
     Outcome,
-    Said,
     Skips,
     Step,
-    Word,
 )
-from tests.system.ledger_checks import GIVEN_BACK, TIMED_OUT, Limits, violations
+from tests.system.ledger_checks import DISCONNECT_DETAIL, TIMED_OUT, Limits, violations
 from z4sql.tasks.events import MAX_EVENTS
 
 S = 1_000_000
@@ -68,7 +68,7 @@ class Case:
             replace(created(name, due_s), group=group, limit_key=limit_key, priority=priority)
         )
         self.history.deliveries.append(delivered(name, token, due_s, leased_s, 1))
-        self.history.sayings.append(said(name, token, Word.ACK, acked_s))
+        self.history.lease_requests.append(lease_request(name, token, LeaseAction.ACK, acked_s))
         steps = (("leased", leased_s, 1, "a"), ("acked", acked_s + 0.01, 1, ""))
         self.add_everywhere(final(name, due_s, "done", 1, *steps))
 
@@ -97,25 +97,25 @@ def at(seconds: float) -> int:
     return T0 + round(seconds * S)
 
 
-def created(name: str, due_s: float, *, asked_s: float = 0.0, expire_s: float | None = None) -> Created:
+def created(name: str, due_s: float, *, requested_s: float = 0.0, expire_s: float | None = None) -> Created:
     return Created(
         request_id=f"r-{name}",
         payload=f"p-{name}",
         deliver_at_us=at(due_s),
         tts_s=0,
         expire_at_us=None if expire_s is None else at(expire_s),
-        invoked_us=at(asked_s),
-        ended_us=at(asked_s + 0.1),
+        invoked_us=at(requested_s),
+        ended_us=at(requested_s + 0.1),
         outcome=Outcome.OK,
         task_id=name,
     )
 
 
 def delivered(
-    name: str, token: int, due_s: float, leased_s: float, attempt: int, who: str = "a"
+    name: str, token: int, due_s: float, leased_s: float, attempt: int, consumer_name: str = "a"
 ) -> Delivered:
     return Delivered(
-        consumer=who,
+        consumer=consumer_name,
         task_id=name,
         request_id=f"r-{name}",
         payload=f"p-{name}",
@@ -128,8 +128,12 @@ def delivered(
     )
 
 
-def said(name: str, token: int, word: Word, at_s: float, *, span_s: float = 0.0, who: str = "a") -> Said:
-    return Said(who, name, token, word, at(at_s), round(span_s * S), at(at_s + 0.05), Outcome.OK)
+def lease_request(
+    name: str, token: int, action: LeaseAction, at_s: float, *, span_s: float = 0.0, consumer_name: str = "a"
+) -> LeaseRequest:
+    return LeaseRequest(
+        consumer_name, name, token, action, at(at_s), round(span_s * S), at(at_s + 0.05), Outcome.OK
+    )
 
 
 def final(name: str, due_s: float, state: str, attempts: int, *steps: tuple[str, float, int, str]) -> Final:
@@ -145,7 +149,7 @@ def final(name: str, due_s: float, state: str, attempts: int, *steps: tuple[str,
     )
 
 
-def under_key(create: Created, on_existing: str, task_id: str = "") -> Created:
+def with_unique_key(create: Created, on_existing: str, task_id: str = "") -> Created:
     """Return a copy of the request `create` that uses the unique key "k".
 
     If `task_id` is given, the request is recorded as having returned that existing task.
@@ -173,19 +177,22 @@ def good() -> Case:
         history.creates.append(created(name, due_s))
     history.creates += [
         created("known", 0.95),
-        created("new", 0.9, asked_s=0.85),
+        created("new", 0.9, requested_s=0.85),
         created("left", 1),
         created("broken", 20),
         created("stopped", 30),
         created("stale", 1, expire_s=3),
         # These share a unique key. The second replaces a running task, and the third replaces one that is
         # waiting for a retry.
-        under_key(created("runs", 2), "replace"),
-        under_key(created("beside it", 2.2, asked_s=2.1), "replace"),
-        under_key(created("newest", 3, asked_s=2.5), "replace", "beside it"),
-        under_key(created("too many", 3, asked_s=2.7), "skip", "beside it"),
-        replace(under_key(created("refused", 3, asked_s=2.8), "refuse", "beside it"), outcome=Outcome.FAIL),
-        under_key(created("next", 5, asked_s=4), "skip"),
+        with_unique_key(created("runs", 2), "replace"),
+        with_unique_key(created("beside it", 2.2, requested_s=2.1), "replace"),
+        with_unique_key(created("newest", 3, requested_s=2.5), "replace", "beside it"),
+        with_unique_key(created("too many", 3, requested_s=2.7), "skip", "beside it"),
+        replace(
+            with_unique_key(created("refused", 3, requested_s=2.8), "refuse", "beside it"),
+            outcome=Outcome.FAIL,
+        ),
+        with_unique_key(created("next", 5, requested_s=4), "skip"),
     ]
     # A retry with the same request ID, whose response was lost.
     history.creates.append(
@@ -212,30 +219,34 @@ def good() -> Case:
         replace(delivered("newest", token(34), 3, 3.0, 1, "b"), task_id="beside it"),
         delivered("next", token(35), 5, 5.0, 1),
     ]
-    history.sayings = [
-        said("plain", token(10), Word.ACK, 1.2),
-        said("known", token(9), Word.ACK, 1.2),
-        said("new", token(9, 1), Word.ACK, 1.2),
-        said("beside", token(10, 1), Word.ACK, 1.2),
-        said("again", token(11), Word.NACK, 1.2, span_s=0.5),
-        said("again", token(30), Word.ACK, 2.2, who="b"),
-        replace(said("slow", token(12), Word.ACK, 3.3), outcome=Outcome.FAIL),
-        said("slow", token(31), Word.ACK, 3.3, who="b"),
-        said("held", token(13), Word.EXTEND, 2.0, span_s=4),
-        said("held", token(13), Word.ACK, 5.0),
-        said("poison", token(14), Word.DEAD, 1.2, who="b"),
-        said("left", token(20), Word.ACK, 1.7, who="b"),
-        replace(said("broken", token(40), Word.ACK, 20.2), outcome=Outcome.UNKNOWN, ended_us=at(23)),
-        said("broken", token(41), Word.ACK, 20.8, who="b"),
-        said("runs", token(32), Word.ACK, 2.6),
-        said("beside it", token(33), Word.NACK, 2.3, span_s=5),
-        said("beside it", token(34), Word.ACK, 3.2, who="b"),
-        said("next", token(35), Word.ACK, 5.2),
+    history.lease_requests = [
+        lease_request("plain", token(10), LeaseAction.ACK, 1.2),
+        lease_request("known", token(9), LeaseAction.ACK, 1.2),
+        lease_request("new", token(9, 1), LeaseAction.ACK, 1.2),
+        lease_request("beside", token(10, 1), LeaseAction.ACK, 1.2),
+        lease_request("again", token(11), LeaseAction.NACK, 1.2, span_s=0.5),
+        lease_request("again", token(30), LeaseAction.ACK, 2.2, consumer_name="b"),
+        replace(lease_request("slow", token(12), LeaseAction.ACK, 3.3), outcome=Outcome.FAIL),
+        lease_request("slow", token(31), LeaseAction.ACK, 3.3, consumer_name="b"),
+        lease_request("held", token(13), LeaseAction.EXTEND, 2.0, span_s=4),
+        lease_request("held", token(13), LeaseAction.ACK, 5.0),
+        lease_request("poison", token(14), LeaseAction.DEAD, 1.2, consumer_name="b"),
+        lease_request("left", token(20), LeaseAction.ACK, 1.7, consumer_name="b"),
+        replace(
+            lease_request("broken", token(40), LeaseAction.ACK, 20.2),
+            outcome=Outcome.UNKNOWN,
+            ended_us=at(23),
+        ),
+        lease_request("broken", token(41), LeaseAction.ACK, 20.8, consumer_name="b"),
+        lease_request("runs", token(32), LeaseAction.ACK, 2.6),
+        lease_request("beside it", token(33), LeaseAction.NACK, 2.3, span_s=5),
+        lease_request("beside it", token(34), LeaseAction.ACK, 3.2, consumer_name="b"),
+        lease_request("next", token(35), LeaseAction.ACK, 5.2),
     ]
-    history.leavings = [Left("c", at(1.3))]
+    history.disconnects = [Disconnect("c", at(1.3))]
     history.cancels = [Canceled("stopped", at(2), at(2.1), Outcome.OK)]
     history.faults = [Fault("kill of the leader", at(19.9), at(20.6))]
-    history.calm_us = at(20.6)
+    history.faults_ended_us = at(20.6)
     tasks = [
         final("known", 0.95, "done", 1, ("leased", 0.98, 1, "a"), ("acked", 1.21, 1, "")),
         final("new", 0.9, "done", 1, ("leased", 0.99, 1, "a"), ("acked", 1.21, 1, "")),
@@ -269,7 +280,7 @@ def good() -> Case:
             "done",
             2,
             ("leased", 1.1, 1, "c"),
-            ("nacked", 1.31, 1, GIVEN_BACK),
+            ("nacked", 1.31, 1, DISCONNECT_DETAIL),
             ("leased", 1.5, 2, "b"),
             ("acked", 1.71, 2, ""),
         ),
@@ -279,7 +290,7 @@ def good() -> Case:
             "done",
             2,
             ("leased", 20.0, 1, "a"),
-            ("nacked", 20.4, 1, GIVEN_BACK),
+            ("nacked", 20.4, 1, DISCONNECT_DETAIL),
             ("leased", 20.5, 2, "b"),
             ("acked", 20.81, 2, ""),
         ),
@@ -323,7 +334,7 @@ def good() -> Case:
     case.run("beside canceled", token(36, 1), 3, 5.5, 6.8, limit_key="l")
     case.run("canceled", token(37), 3, 5.6, 6.2, limit_key="l")
     case.run("next under key", token(39), 3, 6.6, 6.9, limit_key="l")
-    word_of(case, "canceled", Word.ACK).outcome = Outcome.FAIL
+    find_lease_request(case, "canceled", LeaseAction.ACK).outcome = Outcome.FAIL
     history.cancels.append(Canceled("canceled", at(6.1), at(6.15), Outcome.OK))
     case.become("canceled", "canceled")
     return case
@@ -356,8 +367,12 @@ def one(case: Case, name: str, number: int = 0) -> Delivered:
     return [delivery for delivery in case.history.deliveries if delivery.task_id == name][number]
 
 
-def word_of(case: Case, name: str, word: Word) -> Said:
-    return next(said for said in case.history.sayings if said.task_id == name and said.word is word)
+def find_lease_request(case: Case, name: str, action: LeaseAction) -> LeaseRequest:
+    return next(
+        lease_request
+        for lease_request in case.history.lease_requests
+        if lease_request.task_id == name and lease_request.action is action
+    )
 
 
 def lost_everywhere(case: Case) -> None:
@@ -370,19 +385,19 @@ def lost_on_one_peer(case: Case) -> None:
     case.ending.counts["peer3"]["done"] -= 1
 
 
-def done_by_nobody(case: Case) -> None:
-    case.history.sayings.remove(word_of(case, "plain", Word.ACK))
+def done_without_an_ack(case: Case) -> None:
+    case.history.lease_requests.remove(find_lease_request(case, "plain", LeaseAction.ACK))
 
 
-def done_by_a_refused_ack(case: Case) -> None:
-    word_of(case, "plain", Word.ACK).outcome = Outcome.FAIL
+def done_after_a_rejected_ack(case: Case) -> None:
+    find_lease_request(case, "plain", LeaseAction.ACK).outcome = Outcome.FAIL
 
 
-def dead_by_nobody(case: Case) -> None:
-    case.history.sayings.remove(word_of(case, "poison", Word.DEAD))
+def dead_without_a_cause(case: Case) -> None:
+    case.history.lease_requests.remove(find_lease_request(case, "poison", LeaseAction.DEAD))
 
 
-def canceled_by_nobody(case: Case) -> None:
+def canceled_without_a_request(case: Case) -> None:
     case.history.cancels.clear()
 
 
@@ -409,7 +424,7 @@ def stored_from_nowhere(case: Case) -> None:
     case.history.cancels.append(Canceled("ghost", at(1), at(2), Outcome.OK))
 
 
-def two_answers_for_a_request(case: Case) -> None:
+def two_responses_for_a_request(case: Case) -> None:
     unanswered = next(one for one in case.history.creates if one.outcome is Outcome.UNKNOWN)
     unanswered.outcome, unanswered.task_id = Outcome.OK, "plain-twin"
 
@@ -433,11 +448,11 @@ def leased_after_a_cancel(case: Case) -> None:
 
 
 def two_ends_of_a_lease(case: Case) -> None:
-    case.history.sayings.append(said("plain", token(10), Word.NACK, 1.3))
+    case.history.lease_requests.append(lease_request("plain", token(10), LeaseAction.NACK, 1.3))
 
 
-def a_late_ack_is_taken(case: Case) -> None:
-    word_of(case, "slow", Word.ACK).outcome = Outcome.OK
+def late_ack_is_accepted(case: Case) -> None:
+    find_lease_request(case, "slow", LeaseAction.ACK).outcome = Outcome.OK
 
 
 def received_a_millisecond_early(case: Case) -> None:
@@ -453,22 +468,22 @@ def stored_with_another_time(case: Case) -> None:
 
 
 def back_before_its_delay(case: Case) -> None:
-    word_of(case, "again", Word.NACK).span_us = 2 * S
+    find_lease_request(case, "again", LeaseAction.NACK).span_us = 2 * S
 
 
 def leased_after_its_expiry(case: Case) -> None:
     case.history.deliveries.append(delivered("stale", token(50), 1, 3.0, 1))
 
 
-def a_token_comes_twice(case: Case) -> None:
+def token_is_reused(case: Case) -> None:
     case.history.deliveries.append(replace(one(case, "plain"), consumer="b"))
 
 
-def attempts_stand_still(case: Case) -> None:
+def attempts_do_not_increase(case: Case) -> None:
     one(case, "again", 1).attempt = 1
 
 
-def attempts_fall_in_the_end(case: Case) -> None:
+def final_attempts_decrease(case: Case) -> None:
     for found in case.finals("again"):
         found.attempts = 1
 
@@ -478,15 +493,15 @@ def two_owners_at_a_time(case: Case) -> None:
 
 
 def an_extension_is_ignored(case: Case) -> None:
-    case.history.sayings.append(said("slow", token(12), Word.EXTEND, 2.5, span_s=2))
+    case.history.lease_requests.append(lease_request("slow", token(12), LeaseAction.EXTEND, 2.5, span_s=2))
 
 
-def taken_away_without_a_fault(case: Case) -> None:
+def released_without_a_fault(case: Case) -> None:
     case.history.faults.clear()
 
 
-def taken_away_without_leaving(case: Case) -> None:
-    case.history.leavings.clear()
+def released_without_a_disconnect(case: Case) -> None:
+    case.history.disconnects.clear()
 
 
 def expired_before_its_time(case: Case) -> None:
@@ -504,8 +519,8 @@ def ended_without_a_lease(case: Case) -> None:
         del found.steps[1]
 
 
-def acknowledgements_nobody_gave(case: Case) -> None:
-    word_of(case, "beside", Word.ACK).word = Word.EXTEND
+def ack_event_without_a_request(case: Case) -> None:
+    find_lease_request(case, "beside", LeaseAction.ACK).action = LeaseAction.EXTEND
 
 
 def acknowledged_then_leased(case: Case) -> None:
@@ -518,12 +533,12 @@ def an_unrecorded_delivery(case: Case) -> None:
         found.steps[1].at_us += 5
 
 
-def refused_by_nobody(case: Case) -> None:
+def nack_event_without_a_request(case: Case) -> None:
     for found in case.finals("left"):
         found.steps[2].detail = "no"
 
 
-def seen_and_taken_back_as_unseen(case: Case) -> None:
+def delivered_but_released_as_unsent(case: Case) -> None:
     for found in case.finals("left"):
         found.steps[2].kind = "released"
 
@@ -574,38 +589,38 @@ def a_store_contradicts_itself(case: Case) -> None:
     case.ending.audits["peer2"].append("ledger 1 2: it is unfinished, and not in the due-time index")
 
 
-def made_while_another_waits(case: Case) -> None:
+def created_while_another_waits(case: Case) -> None:
     for found in case.finals("next"):
         found.steps[0].at_us = at(2.9)
 
 
-def made_while_another_runs(case: Case) -> None:
+def created_while_another_runs(case: Case) -> None:
     for found in case.finals("next"):
         found.steps[0].at_us = at(3.1)
 
 
-def made_instead_of_replacing(case: Case) -> None:
+def created_instead_of_replacing(case: Case) -> None:
     for found in case.finals("beside it"):
         found.steps[0].at_us = at(1.9)
 
 
-def asked_under_key(case: Case, name: str) -> Created:
+def find_create(case: Case, name: str) -> Created:
     return next(create for create in case.history.creates if create.request_id == f"r-{name}")
 
 
-def told_of_a_finished_task(case: Case) -> None:
-    asked_under_key(case, "too many").invoked_us = at(3.3)
+def create_returns_a_finished_task(case: Case) -> None:
+    find_create(case, "too many").invoked_us = at(3.3)
 
 
-def refused_for_a_finished_task(case: Case) -> None:
-    asked_under_key(case, "refused").invoked_us = at(3.3)
+def create_rejected_for_a_finished_task(case: Case) -> None:
+    find_create(case, "refused").invoked_us = at(3.3)
 
 
-def told_of_a_task_without_the_key(case: Case) -> None:
-    asked_under_key(case, "too many").task_id = "held"
+def create_returns_a_task_without_the_key(case: Case) -> None:
+    find_create(case, "too many").task_id = "held"
 
 
-def a_replacement_is_not_made(case: Case) -> None:
+def replacement_is_lost(case: Case) -> None:
     for found in case.finals("beside it"):
         found.request_id, found.payload = "r-beside it", "p-beside it"
 
@@ -622,7 +637,7 @@ def an_occurrence_has_another_time(case: Case) -> None:
     case.ending.occurrences["peer2"][7] += 1
 
 
-def a_schedule_stands_still(case: Case) -> None:
+def schedule_stops(case: Case) -> None:
     for times in case.ending.occurrences.values():
         del times[-3:]
 
@@ -631,8 +646,8 @@ def two_tasks_of_a_group_run(case: Case) -> None:
     one(case, "next in group").leased_us = at(6.1)
 
 
-def a_group_goes_on_after_a_refused_ack(case: Case) -> None:
-    word_of(case, "first", Word.ACK).outcome = Outcome.FAIL
+def group_continues_after_a_rejected_ack(case: Case) -> None:
+    find_lease_request(case, "first", LeaseAction.ACK).outcome = Outcome.FAIL
 
 
 def three_tasks_of_a_limit_key_run(case: Case) -> None:
@@ -659,21 +674,21 @@ PLANTED: dict[str, list[Callable[[Case], None]]] = {
     "I1": [
         lost_everywhere,
         lost_on_one_peer,
-        done_by_nobody,
-        done_by_a_refused_ack,
-        dead_by_nobody,
-        canceled_by_nobody,
+        done_without_an_ack,
+        done_after_a_rejected_ack,
+        dead_without_a_cause,
+        canceled_without_a_request,
         expired_without_a_time,
         confirmed_and_undone,
     ],
     "I2": [delivered_from_nowhere, delivered_with_other_content, stored_from_nowhere],
-    "I3": [two_answers_for_a_request, two_tasks_of_a_request],
+    "I3": [two_responses_for_a_request, two_tasks_of_a_request],
     "I4": [
         leased_after_an_ack,
         leased_after_dead,
         leased_after_a_cancel,
         two_ends_of_a_lease,
-        a_late_ack_is_taken,
+        late_ack_is_accepted,
     ],
     "I5": [
         received_a_millisecond_early,
@@ -683,44 +698,44 @@ PLANTED: dict[str, list[Callable[[Case], None]]] = {
         leased_after_its_expiry,
     ],
     "I6": [
-        a_token_comes_twice,
-        attempts_stand_still,
-        attempts_fall_in_the_end,
+        token_is_reused,
+        attempts_do_not_increase,
+        final_attempts_decrease,
         two_owners_at_a_time,
         an_extension_is_ignored,
-        taken_away_without_a_fault,
-        taken_away_without_leaving,
+        released_without_a_fault,
+        released_without_a_disconnect,
         expired_before_its_time,
         leased_within_a_lease,
         ended_without_a_lease,
-        acknowledgements_nobody_gave,
+        ack_event_without_a_request,
         acknowledged_then_leased,
         an_unrecorded_delivery,
-        refused_by_nobody,
-        seen_and_taken_back_as_unseen,
+        nack_event_without_a_request,
+        delivered_but_released_as_unsent,
     ],
     "I7": [unordered_in_a_command, overtaken, overtaken_in_a_group],
     "I8": [stuck, stuck_under_a_lease],
     "I9": [sql_counts_one_less],
     "I10": [hashes_differ, a_peer_was_not_compared, an_attempt_differs, a_store_contradicts_itself],
     "I11": [
-        made_while_another_waits,
-        made_while_another_runs,
-        made_instead_of_replacing,
-        told_of_a_finished_task,
-        refused_for_a_finished_task,
-        told_of_a_task_without_the_key,
-        a_replacement_is_not_made,
+        created_while_another_waits,
+        created_while_another_runs,
+        created_instead_of_replacing,
+        create_returns_a_finished_task,
+        create_rejected_for_a_finished_task,
+        create_returns_a_task_without_the_key,
+        replacement_is_lost,
     ],
     "I12": [
         an_occurrence_is_left_out,
         an_occurrence_has_two_tasks,
         an_occurrence_has_another_time,
-        a_schedule_stands_still,
+        schedule_stops,
     ],
     "I13": [
         two_tasks_of_a_group_run,
-        a_group_goes_on_after_a_refused_ack,
+        group_continues_after_a_rejected_ack,
         three_tasks_of_a_limit_key_run,
     ],
     "I14": [lower_priorities_go_first],
@@ -732,11 +747,11 @@ def build_version_4_case() -> Case:
     case = good()
     history, ending = case.history, case.ending
     for number in (1, 2):
-        report = said("again", token(11), Word.EXTEND, 1.1 + number / 50, span_s=2)
-        history.sayings.append(replace(report, progress=f"page {number}"))
+        report = lease_request("again", token(11), LeaseAction.EXTEND, 1.1 + number / 50, span_s=2)
+        history.lease_requests.append(replace(report, progress=f"page {number}"))
     find_retry(case).progress = "page 2"
-    for one in history.sayings:
-        if one.task_id == "again" and one.word is Word.ACK:
+    for one in history.lease_requests:
+        if one.task_id == "again" and one.action is LeaseAction.ACK:
             one.result = "large"
     for one in case.finals("again"):
         one.progress, one.result = "page 2", "large"
@@ -778,7 +793,9 @@ def time_out_early(case: Case) -> None:
 
 VERSION_4_VIOLATIONS: dict[str, Callable[[Case], None]] = {
     "I6: early timeout": time_out_early,
-    "I6: no timeout": lambda case: case.history.sayings.append(said("held", token(13), Word.EXTEND, 13)),
+    "I6: no timeout": lambda case: case.history.lease_requests.append(
+        lease_request("held", token(13), LeaseAction.EXTEND, 13)
+    ),
     "I11: wrong key": lambda case: setattr(case.history.cancels[-1], "unique_key", "k"),
     "I11: holder not found": lambda case: case.history.cancels.append(
         Canceled("", at(1), at(1.1), Outcome.FAIL, "other")

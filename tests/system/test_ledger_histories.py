@@ -75,7 +75,7 @@ def test_checker_detects_an_injected_server_bug(tmp_path: Path, defect: str, rul
             for peer in cluster.members:
                 peer.program = [sys.executable, "-m", "tests.system.ledger_planted", defect]
             cluster.form()
-            found = violations(*observe(cluster, seed, [], calm_s=3.0, deliveries_min=150), LIMITS)
+            found = violations(*observe(cluster, seed, [], calm_s=3.0, min_deliveries=150), LIMITS)
         print("\n".join(found[:20]))
         if any(one.startswith(f"{rule}: ") for one in found):
             return
@@ -97,9 +97,9 @@ def test_invariants_hold_under_partitions(tmp_path: Path, seed: int) -> None:
             pytest.skip(f"{error.filename} is not installed")
         if probe.returncode:
             pytest.skip(f"no network namespaces with bridges here: {probe.stderr.strip()}")
-    words = [sys.executable, "-m", "tests.system.ledger_run", str(seed), ",".join(names), str(tmp_path)]
+    actions = [sys.executable, "-m", "tests.system.ledger_run", str(seed), ",".join(names), str(tmp_path)]
     done = subprocess.run(
-        [*fresh, *words], cwd=ROOT, capture_output=True, text=True, timeout=300, check=False
+        [*fresh, *actions], cwd=ROOT, capture_output=True, text=True, timeout=300, check=False
     )
-    print(done.stdout, f"replay: {' '.join([*fresh, *words])}", sep="\n")
+    print(done.stdout, f"replay: {' '.join([*fresh, *actions])}", sep="\n")
     assert done.returncode == 0, done.stdout + done.stderr

@@ -1,6 +1,6 @@
 """Tests that an archive has exactly one row for each time a task finished, despite crashes.
 
-The tests read the archive with DuckDB.
+The tests read plain Parquet files with DuckDB, and a Delta Lake table with the query engine of its library.
 """
 
 from __future__ import annotations
@@ -18,12 +18,16 @@ from pathlib import Path
 from typing import Any
 
 import duckdb
+import pyarrow as pa
 import pymysql
 import pytest
+from deltalake import DeltaTable
 
 from tests.cli.runner import run_cli
 from tests.system.idle_process import within
-from z4sql.archive.archiver import Archiver, Destination
+from z4sql.archive.archiver import Archiver
+from z4sql.archive.delta import DeltaDestination
+from z4sql.archive.destination import Destination
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.client.connection import Access, ClusterConnection
@@ -31,6 +35,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
 
 NAMESPACE = "mail/ü=1"
+FORMATS = {"parquet": Destination, "delta": DeltaDestination}
 
 
 class Killed(BaseException):
@@ -48,29 +53,30 @@ class Life:
             raise Killed
         self.steps -= 1
 
+    def guard(self, target: object, *names: str) -> None:
+        """Count one step before and one after each call of the named methods of `target`."""
 
-class Dying(Archiver, Destination):
+        def wrap(method: Any) -> Any:
+            def guarded(*arguments: Any) -> Any:
+                self.step()
+                result = method(*arguments)
+                self.step()
+                return result
+
+            return guarded
+
+        for name in names:
+            if hasattr(target, name):
+                setattr(target, name, wrap(getattr(target, name)))
+
+
+class Dying(Archiver):
     """An archiver that can be killed before or after any step with a durable effect."""
 
-    def __init__(self, connection: ClusterConnection, location: str, life: Life) -> None:
-        Destination.__init__(self, location)
-        Archiver.__init__(self, connection, self)
+    def __init__(self, connection: ClusterConnection, destination: Destination, life: Life) -> None:
+        super().__init__(connection, destination)
+        life.guard(destination, "write", "sync", "publish", "_append")
         self.life = life
-
-    def write(self, path: str) -> Any:
-        file = super().write(path)
-        self.life.step()
-        return file
-
-    def sync(self, path: str) -> None:
-        self.life.step()
-        super().sync(path)
-        self.life.step()
-
-    def publish(self, part: str) -> None:
-        self.life.step()
-        super().publish(part)
-        self.life.step()
 
     async def _set(self, archive: pb.Archive) -> pb.Archive:
         self.life.step()
@@ -92,17 +98,25 @@ def finish_some(client: Client, number: int) -> Counter[str]:
     return Counter([*ids, *ids[::3]])
 
 
+def select(location: Path, columns: str) -> list[tuple[Any, ...]]:
+    """Return the given columns of every row in an archive of either format."""
+    if (location / "_delta_log").exists():
+        rows = pa.table(DeltaTable(location).scan())
+        return duckdb.from_arrow(rows).project(columns).fetchall()
+    return duckdb.sql(f"SELECT {columns} FROM '{location}/**/*.parquet'").fetchall()
+
+
 def archived(location: Path) -> Counter[str]:
-    """Return the number of archived rows for each task ID, using DuckDB as an independent reader."""
-    columns = "id, namespace, day, epoch_us(finished_at), payload"
-    found = duckdb.sql(f"SELECT {columns} FROM '{location}/**/*.parquet'").fetchall()
+    """Return the number of archived rows for each task ID."""
+    found = select(location, "id, namespace, day, epoch_us(finished_at), payload")
     for _, namespace, day, finished_us, payload in found:
         finished_at = datetime.fromtimestamp(finished_us / 1e6, UTC)
         assert (namespace, day, payload) == (NAMESPACE, finished_at.date(), b"x" * 5000)
     return Counter(row[0] for row in found)
 
 
-def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", FORMATS)
+def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_path: Path, kind: str) -> None:
     expected: Counter[str] = Counter()
     with TestCluster() as cluster:
         client = cluster.client
@@ -111,7 +125,9 @@ def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_p
         async def archive(life: Life) -> None:
             connection = ClusterConnection([cluster.address], Access("", None))
             try:
-                await Dying(connection, str(tmp_path), life).archive(NAMESPACE, lambda *_: None)
+                await Dying(connection, FORMATS[kind](str(tmp_path)), life).archive(
+                    NAMESPACE, lambda *_: None
+                )
             finally:
                 await connection.close()
 
@@ -119,12 +135,13 @@ def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_p
             return sum(1 for _ in client.list(NAMESPACE, states="all"))
 
         asyncio.run(archive(Life(1000)))
-        for steps in range(28):
+        for steps in range(32):
             if steps % 2 == 0:
                 expected += finish_some(client, steps)
             cluster.clock.advance(hours=5)
             with suppress(Killed):
-                asyncio.run(archive(Life(steps % 14)))
+                asyncio.run(archive(Life(steps % 16)))
+            FORMATS[kind](str(tmp_path)).compact()
         expected += finish_some(client, 99)
         cluster.clock.advance(hours=5)
         # These tasks are past their retention period, but must not be deleted until they are archived.
@@ -232,12 +249,12 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
         assert run("z4", "archive", "--to", str(tmp_path / "names"), "--once", *names).returncode == 0
         found = duckdb.sql(f"SELECT namespace FROM '{tmp_path}/names/**/*.parquet'").fetchall()
         assert len(set(found)) == len(names) and (names[0],) in found
-        cut = [file for file in (tmp_path / "names").rglob("*.parquet") if "~" in str(file)]
-        found = duckdb.sql(f"SELECT namespace_name FROM read_parquet({[*map(str, cut)]})").fetchall()
-        assert sorted(found) == sorted((name,) for name in names[1:])
+        assert sorted(select(tmp_path / "names", "namespace_name")) == sorted((name,) for name in names)
 
 
-def test_restored_cluster_resumes_its_archive(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", FORMATS)
+@pytest.mark.long_after(1)
+def test_restored_cluster_resumes_its_archive(tmp_path: Path, kind: str) -> None:
     """After a cluster is restored from a backup, archiving continues where the archive ends.
 
     Tasks that finished after the backup are not lost from the archive, and earlier ones are not archived
@@ -245,7 +262,8 @@ def test_restored_cluster_resumes_its_archive(tmp_path: Path) -> None:
     """
 
     def archive(peer: PeerProcess) -> None:
-        done = run_cli("z4", "archive", "--to", tmp_path / "archive", "--once", "-t", peer.service_address)
+        flags = ("--to", tmp_path / "archive", "--format", kind, "--once")
+        done = run_cli("z4", "archive", *flags, "-t", peer.service_address)
         assert done.returncode == 0, done.stderr
 
     backup, expected = tmp_path / "backup", Counter[str]()

@@ -1,7 +1,8 @@
-"""Copies finished tasks to Parquet files.
+"""Copies finished tasks to Parquet files or a Delta Lake table.
 
-The ``archiver`` module implements ``z4 archive`` as an ordinary client of the cluster. ``parquet`` defines
-the file schema, and ``paths`` defines which files belong to a namespace.
+The ``archiver`` module implements ``z4 archive`` as an ordinary client of the cluster. ``destination``
+stores plain Parquet files, and ``delta`` stores a Delta Lake table. ``parquet`` defines the file schema, and
+``paths`` defines which files belong to a namespace.
 
 This package may import `z4sql.client` and any package that `z4sql.client` may import.
 """

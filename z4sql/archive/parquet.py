@@ -32,6 +32,7 @@ _COLUMNS: Final = (
     pa.field("limit_key", pa.string()),
     pa.field("unique_key", pa.string()),
     pa.field("result", pa.binary()),
+    pa.field("progress", pa.string()),
     pa.field("batch", pa.string()),
     pa.field("after_batch", pa.string()),
 )

@@ -10,6 +10,8 @@ from urllib.parse import quote
 
 PART_SUFFIX: Final = ".part"
 DAY_PREFIX: Final = "day="
+DELTA_LOG: Final = "_delta_log"
+"""The folder that holds the commits of a Delta Lake table. An archive without it is plain Parquet."""
 _MAX_NAME_BYTES: Final = 255
 """The maximum length of a folder name that all common file systems support, in bytes."""
 _PART_IN_FOLDER: Final = re.compile(r"day=\d{4}-\d\d-\d\d/_[\w.-]{1,200}\.part", re.ASCII)

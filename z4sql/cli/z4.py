@@ -111,7 +111,7 @@ def make_parser() -> argparse.ArgumentParser:
         _add_command(
             commands,
             "archive",
-            "archive finished tasks as Parquet files",
+            "archive finished tasks as Parquet files or a Delta Lake table",
             "--to s3://bucket/tasks --every 10m",
             is_client=True,
         )

@@ -25,12 +25,13 @@ async def test_each_round_creates_a_new_destination_to_reload_credentials(
     created: list[archive.Destination] = []
 
     async def round_of(_options: Namespace, archiver: archive.Archiver, stopping: Event) -> int:
-        assert archiver._destination not in created
-        created.append(archiver._destination)
+        assert archiver.destination not in created
+        created.append(archiver.destination)
         if len(created) == 3:
             stopping.set()
         return 0
 
     monkeypatch.setattr(command, "_archive", round_of)
-    await command._archive_periodically(Namespace(to=str(tmp_path), every=timedelta(milliseconds=1)), None)
+    options = Namespace(to=str(tmp_path), format=None, every=timedelta(milliseconds=1))
+    await command._archive_periodically(options, None)
     assert len(created) == 3

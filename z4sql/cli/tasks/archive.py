@@ -1,4 +1,4 @@
-"""``z4 archive``: periodically writes finished tasks to Parquet files for long-term analysis."""
+"""``z4 archive``: periodically copies finished tasks to an archive, or erases tasks from it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import sys
 import time
 from collections import deque
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from z4sql.cli.base.connection import order_endpoints, read_access
 from z4sql.cli.base.errors import FAILED, OK, USAGE, CommandError, choose_exit_code
@@ -21,6 +21,8 @@ from z4sql.urls import strip_credentials
 
 if TYPE_CHECKING:
     from z4sql.archive.archiver import Archiver
+    from z4sql.archive.delta import DeltaDestination
+    from z4sql.archive.destination import Destination
     from z4sql.client.connection import ClusterConnection
 
 _DEFAULT_INTERVAL: Final = timedelta(minutes=10)
@@ -41,6 +43,12 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         help="destination directory or URL, such as s3://bucket/tasks",
     )
     parser.add_argument(
+        "--format",
+        choices=("parquet", "delta"),
+        help="archive format: plain Parquet files or a Delta Lake table (default: the format of the existing "
+        "archive, or parquet for a new one)",
+    )
+    parser.add_argument(
         "--every",
         type=parse_duration_argument,
         default=_DEFAULT_INTERVAL,
@@ -54,6 +62,14 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="stop archiving the namespaces, so that retention deletes their finished tasks again",
     )
+    mode.add_argument(
+        "--erase",
+        metavar="CONDITION",
+        help="permanently remove the rows that match a SQL condition from a Delta Lake archive, then exit",
+    )
+    parser.add_argument(
+        "--dry-run", action="store_true", help="with --erase, count the matching rows without removing them"
+    )
 
 
 def run(options: argparse.Namespace) -> int:
@@ -61,10 +77,12 @@ def run(options: argparse.Namespace) -> int:
 
     By default it runs until it receives a signal. The next run archives any remaining tasks.
     """
-    from z4sql.archive.archiver import ArchiveError
+    from z4sql.archive.destination import ArchiveError
     from z4sql.client import Z4Error
 
     try:
+        if options.erase is not None:
+            return _erase(options)
         return asyncio.run(_run(options))
     except CommandError as problem:
         print(f"z4 archive: {problem}", file=sys.stderr)
@@ -77,6 +95,50 @@ def run(options: argparse.Namespace) -> int:
         return FAILED
 
 
+def _open_destination(location: str, format_name: str | None) -> Destination:
+    """Open the archive at `location`. If `format_name` is None, detect the format.
+
+    Raises:
+        CommandError: If the archive has another format, or the format needs a package that is not installed.
+        ArchiveError: If the location is invalid.
+        OSError: If the location cannot be read.
+    """
+    from z4sql.archive.destination import Destination
+
+    plain = Destination(location)
+    if format_name != "delta" and not plain.is_delta_table():
+        return plain
+    if format_name == "parquet":
+        raise CommandError(f"--format: {plain.location} is a Delta Lake table; use --format delta", USAGE)
+    try:
+        from z4sql.archive.delta import DeltaDestination
+    except ModuleNotFoundError:
+        raise CommandError(
+            "a Delta Lake archive requires the deltalake package; run pip install 'z4sql[delta]'", USAGE
+        ) from None
+    return DeltaDestination(location)
+
+
+def _erase(options: argparse.Namespace) -> int:
+    """Erase or count the archived rows that match ``--erase``, print their number and return the exit code.
+
+    Raises:
+        CommandError: If the archive is not a Delta Lake table.
+        ArchiveError: If the condition is invalid or the erasure is incomplete.
+        OSError: If a file operation fails.
+    """
+    destination = _open_destination(options.to, options.format)
+    if not destination.is_delta_table():
+        raise CommandError(
+            f"--erase: no Delta Lake table found at {destination.location}; rows can be erased only from an "
+            "archive that was written with --format delta",
+            USAGE,
+        )
+    rows = cast("DeltaDestination", destination).erase(options.erase, options.names, dry_run=options.dry_run)
+    print(f"{'would erase' if options.dry_run else 'erased'} {format_count(rows, 'row')}")
+    return OK
+
+
 async def _run(options: argparse.Namespace) -> int:
     """Stop archiving, archive once or archive periodically, as `options` specify. Return the exit code.
 
@@ -86,12 +148,14 @@ async def _run(options: argparse.Namespace) -> int:
         Z4Error: If a call to the cluster fails.
         OSError: If a file operation fails.
     """
-    from z4sql.archive.archiver import Archiver, Destination
+    from z4sql.archive.archiver import Archiver
     from z4sql.client.connection import ClusterConnection
 
     if not options.every:
         raise CommandError("--every: must be greater than 0, such as 10m", USAGE)
-    destination = Destination(options.to)
+    if options.dry_run:
+        raise CommandError("--dry-run: requires --erase", USAGE)
+    destination = _open_destination(options.to, options.format)
     connection = ClusterConnection(await asyncio.to_thread(order_endpoints, options), read_access(options))
     try:
         archiver = Archiver(connection, destination)
@@ -109,7 +173,7 @@ async def _run(options: argparse.Namespace) -> int:
 
 
 async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: asyncio.Event) -> int:
-    """Archive the finished tasks of each namespace, in round-robin order.
+    """Archive the finished tasks of each namespace, in round-robin order, and then compact the archive.
 
     A namespace that fails is reported and skipped. If the next periodic run becomes due first, the remaining
     tasks are left for that run.
@@ -118,7 +182,8 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
         The exit code of the first failure, or 0 if there was none.
 
     Raises:
-        Z4Error: The namespaces cannot be listed.
+        Z4Error: If the namespaces cannot be listed.
+        ArchiveError: If compaction fails.
     """
     from z4sql.client import NotFound, Z4Error
 
@@ -136,6 +201,9 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
                 continue  # The namespace was deleted after it was listed.
             print(f"z4 archive: namespace {namespace!r}: {problem}", file=sys.stderr, flush=True)
             code = code or (choose_exit_code(problem) if isinstance(problem, Z4Error) else FAILED)
+    if not stopping.is_set():
+        for day in await asyncio.to_thread(archiver.destination.compact):
+            _report(f"compacted the files of {day}")
     return code
 
 
@@ -144,7 +212,8 @@ async def _archive_periodically(options: argparse.Namespace, connection: Cluster
 
     Each run reloads the object store's credentials and retries the namespaces that failed.
     """
-    from z4sql.archive.archiver import ArchiveError, Archiver, Destination
+    from z4sql.archive.archiver import Archiver
+    from z4sql.archive.destination import ArchiveError
     from z4sql.client import Z4Error
 
     stopping = asyncio.Event()
@@ -159,8 +228,9 @@ async def _archive_periodically(options: argparse.Namespace, connection: Cluster
     while not stopping.is_set():
         next_round_s = asyncio.get_running_loop().time() + options.every.total_seconds()
         try:
-            await _archive(options, Archiver(connection, Destination(options.to)), stopping)
-        except (ArchiveError, Z4Error) as problem:
+            destination = _open_destination(options.to, options.format)
+            await _archive(options, Archiver(connection, destination), stopping)
+        except (ArchiveError, OSError, Z4Error) as problem:
             print(f"z4 archive: {problem}; retrying in the next run", file=sys.stderr, flush=True)
         try:
             async with asyncio.timeout_at(next_round_s):
@@ -170,4 +240,8 @@ async def _archive_periodically(options: argparse.Namespace, connection: Cluster
 
 
 def _on_file_written(file: str, tasks: int) -> None:
-    print(f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ} {format_count(tasks, 'task')} in {file}", flush=True)
+    _report(f"{format_count(tasks, 'task')} in {file}")
+
+
+def _report(event: str) -> None:
+    print(f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ} {event}", flush=True)

@@ -1,0 +1,377 @@
+"""Stores an archive as one Delta Lake table, partitioned by the day on which the tasks finished.
+
+The archiver writes its temporary files to the folder ``_staging``, which query engines ignore. Publishing a
+file appends its rows to the table. The same commit records the archiver's position, so a file whose position
+the table has already reached is not appended again. The position survives compaction and erasure.
+
+The table's log outlives the data files, so it must not contain anything that may have to be erased. It has
+statistics only for the namespace and two timestamps, and it never records the condition of an erasure.
+
+This module requires the optional package ``deltalake``.
+"""
+
+from __future__ import annotations
+
+import struct
+import uuid
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import UTC, date, datetime
+from functools import partial
+from pathlib import PurePosixPath
+from typing import Final, NamedTuple, TypeVar
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+import duckdb
+import pyarrow as pa
+import pyarrow.dataset
+from deltalake import CommitProperties, DeltaTable, Transaction, WriterProperties, write_deltalake
+from deltalake.exceptions import CommitFailedError, DeltaError, TableNotFoundError
+
+from z4sql.archive.destination import ArchiveError, Destination, collect_finishes, to_url
+from z4sql.archive.parquet import ROW_GROUP_ROWS, SCHEMA
+from z4sql.archive.paths import DAY_PREFIX, DELTA_LOG
+from z4sql.proto import z4_pb2 as pb
+from z4sql.urls import Redactor, strip_credentials
+
+T = TypeVar("T")
+_DAY: Final = pa.field("day", pa.date32())
+_TABLE_SCHEMA: Final = pa.schema(
+    [*(field.with_type(pa.int64()) if field.type == pa.uint32() else field for field in SCHEMA), _DAY]
+)
+"""The columns of the table. Delta Lake has no unsigned integers."""
+_TABLE_PROPERTIES: Final = {
+    "delta.dataSkippingStatsColumns": "namespace,deliver_at,finished_at",
+    "delta.logRetentionDuration": "interval 2 days",
+}
+_WRITER: Final = WriterProperties(compression="ZSTD", max_row_group_size=ROW_GROUP_ROWS)
+_POSITION: Final = struct.Struct(">3q")
+"""The encoding of an archiver's position as three transaction versions, each of which is a 64-bit integer."""
+_TARGET_FILE_BYTES: Final = 128 << 20
+_REPLACED_FILE_RETENTION_HOURS: Final = 24
+"""How long the files that compaction has replaced remain available to running queries."""
+_COMMIT_ATTEMPTS: Final = 5
+
+
+class _DataFile(NamedTuple):
+    """A Parquet file of the table. Its ``path`` is relative to the table's directory."""
+
+    path: str
+    day: date
+    size_bytes: int
+
+
+def open_table(location: str) -> DeltaTable:
+    """Load the current version of the Delta Lake table at a path or URL in the form that ``--to`` accepts.
+
+    Raises:
+        DeltaError: If the location has no table or the table cannot be loaded.
+        OSError: If the location cannot be read.
+    """
+    url, options = _translate_location(location)
+    return DeltaTable(url, storage_options=options)
+
+
+def _translate_location(location: str) -> tuple[str, dict[str, str]]:
+    """Convert a path or an Arrow file system URL to the URL and storage options that ``deltalake`` takes."""
+    url = urlsplit(to_url(location))
+    query, options = dict(parse_qsl(url.query)), {}
+    if url.scheme == "s3":
+        if url.username:
+            options["aws_access_key_id"] = unquote(url.username)
+            options["aws_secret_access_key"] = unquote(url.password or "")
+        if "region" in query:
+            options["aws_region"] = query["region"]
+        if endpoint := query.get("endpoint_override"):
+            scheme = "" if "://" in endpoint else f"{query.get('scheme', 'https')}://"
+            options["aws_endpoint_url"] = scheme + endpoint
+            options["allow_http"] = str((scheme + endpoint).startswith("http://")).lower()
+    return strip_credentials(to_url(location)).partition("?")[0], options
+
+
+class DeltaDestination(Destination):
+    """A local directory or object store prefix that holds an archive as a Delta Lake table."""
+
+    schema = _TABLE_SCHEMA.remove(_TABLE_SCHEMA.get_field_index(_DAY.name))
+    _parts_folder = "_staging"
+
+    def __init__(self, location: str) -> None:
+        super().__init__(location)
+        self._secret_location = location
+        self._table: DeltaTable | None = None
+
+    def check(self) -> None:
+        """Create the table if it does not exist, and verify that the location is writable.
+
+        Raises:
+            ArchiveError: If the table cannot be created or loaded.
+            OSError: If the location is not writable.
+        """
+        with self._translate_errors():
+            self._load()
+        super().check()
+
+    def publish(self, archive: pb.Archive) -> str:
+        """Append the temporary file that `archive` names to the table, and then delete the file.
+
+        The rows are not appended again if an earlier call has committed them.
+
+        Returns:
+            The name of the partition folder that holds the file's tasks.
+
+        Raises:
+            ArchiveError: If the commit fails, or the file was lost before its rows were committed.
+        """
+        with self._translate_errors():
+            self._commit(partial(self._append, archive))
+        self.delete_parts([archive.file])
+        return PurePosixPath(archive.file).parent.name
+
+    def archived(self, namespace: str, cluster: str, since: date) -> bytes | None:
+        """Return the position up to which the table has a namespace's tasks from `cluster`, or b"" if none.
+
+        Raises:
+            ArchiveError: If the table cannot be loaded.
+        """
+        with self._translate_errors():
+            return _read_position(self._load(), namespace, cluster)
+
+    def finishes(self, namespace: str, day: date) -> set[tuple[str, int]]:
+        """Return the ID and finish time, in microseconds, of a namespace's archived tasks for `day`.
+
+        Raises:
+            ArchiveError: If the table cannot be read.
+        """
+        with self._translate_errors():
+            rows = self._scan(self._load(), day, [namespace])
+            return collect_finishes(rows.to_table(["id", "finished_at"]))
+
+    def compact(self) -> list[date]:
+        """Merge the small files of each past day, and return the days whose files were merged.
+
+        This also deletes the files that an earlier compaction replaced at least 24 hours ago.
+
+        Raises:
+            ArchiveError: If the table cannot be read or changed.
+        """
+        if not self.is_delta_table():
+            return []
+        with self._translate_errors():
+            files = _list_data_files(self._load())
+            today = max([datetime.now(UTC).date(), *(file.day for file in files)])
+            # Any two of these files fit into one, so a day that has been compacted is not selected again.
+            small = Counter(file.day for file in files if file.size_bytes < _TARGET_FILE_BYTES // 2)
+            days = sorted(day for day, count in small.items() if count > 1 and day < today)
+            for day in days:
+                self._commit(partial(_merge_files, day))
+            if days:
+                self._load().vacuum(
+                    _REPLACED_FILE_RETENTION_HOURS, dry_run=False, enforce_retention_duration=False
+                )
+            return days
+
+    def erase(self, condition: str, namespaces: Sequence[str], *, dry_run: bool = False) -> int:
+        """Remove the rows that match a condition, and delete every data file that may still contain them.
+
+        An erasure that was interrupted is completed by running it again.
+
+        Args:
+            condition: A Boolean expression over the table's columns, in DuckDB's SQL dialect.
+            namespaces: The namespaces to search. If it is empty, all namespaces are searched.
+            dry_run: Whether to count the rows without removing them.
+
+        Returns:
+            The number of rows that matched.
+
+        Raises:
+            ArchiveError: If the condition is invalid, the table cannot be changed, or an archiver has left a
+                temporary file that may contain matching rows.
+        """
+        with self._translate_errors(), duckdb.connect() as database:
+            database.execute("SET TimeZone = 'UTC'")
+            _check_condition(database, condition)
+            staged = self._list_staged_files()
+
+            def erase_day(day: date, table: DeltaTable) -> int:
+                rows = database.from_arrow(self._scan(table, day, namespaces)).filter(condition)
+                keys = rows.project("namespace, id, finished_at").to_arrow_table()
+                if keys.num_rows and not dry_run:
+                    _delete_rows(table, day, keys)
+                return int(keys.num_rows)
+
+            days = sorted({file.day for file in _list_data_files(self._load())})
+            count = sum(self._commit(partial(erase_day, day)) for day in days)
+            if dry_run:
+                return count
+            self._delete_unused_files()
+            if left := staged & self._list_staged_files():
+                raise ArchiveError(
+                    f"erased all matching rows from the table ({count}), but the temporary file {min(left)} "
+                    "may contain more; let the archiver complete a run, and then repeat this command"
+                )
+            return count
+
+    def _append(self, archive: pb.Archive, table: DeltaTable) -> None:
+        """Commit the rows and the position of the file that `archive` names, unless `table` has them."""
+        position = archive.after.ljust(_POSITION.size, b"\0")
+        if position <= _read_position(table, archive.namespace, archive.cluster_id):
+            return
+        path = self._resolve(archive.file)
+        if not self.files.get_file_info(str(path)).is_file:
+            raise ArchiveError(f"{path} not found, but the cluster records it as archived; restore the file")
+        day = date.fromisoformat(path.parent.name.removeprefix(DAY_PREFIX))
+        file = self._open(str(path))
+        batches = (
+            batch.append_column(_DAY, pa.repeat(day, batch.num_rows))
+            for group in range(file.num_row_groups)
+            for batch in file.read_row_group(group).to_batches()
+        )
+        # Two commits with the same transaction ID conflict, so only one of two concurrent archivers succeeds.
+        ids = _name_transactions(archive.namespace, archive.cluster_id)
+        transactions = [Transaction(*pair) for pair in zip(ids, _POSITION.unpack(position), strict=True)]
+        write_deltalake(
+            table,
+            pa.RecordBatchReader.from_batches(_TABLE_SCHEMA, batches),
+            mode="append",
+            target_file_size=_TARGET_FILE_BYTES,
+            writer_properties=_WRITER,
+            commit_properties=CommitProperties(app_transactions=transactions),
+        )
+
+    def _delete_unused_files(self) -> None:
+        """Delete the data files that the table's current version does not use, including failed writes."""
+        stored = [
+            entry
+            for entry, day in self._list_files(self.root, date.min)
+            if day and ".parquet" in entry.base_name
+        ]
+        # Another process may be about to commit one of these files. A change of the table's properties
+        # conflicts with every write in progress, so that process has to write its files again.
+        change = {"z4.lastErasure": uuid.uuid4().hex}
+        self._commit(lambda table: table.alter.set_table_properties(change, raise_if_not_exists=False))
+        used = {PurePosixPath(file.path).name for file in _list_data_files(self._load())}
+        for entry in stored:
+            if entry.base_name not in used:
+                with suppress(FileNotFoundError):
+                    self.files.delete_file(entry.path)
+
+    def _list_staged_files(self) -> set[str]:
+        return {entry.path for entry, _ in self._list_files(self.root / self._parts_folder, date.min)}
+
+    def _scan(self, table: DeltaTable, day: date, namespaces: Sequence[str]) -> pyarrow.dataset.Dataset:
+        """Return the rows that `table` has for `day` in `namespaces`, or in all namespaces if it is empty."""
+        rows = pyarrow.dataset.dataset(
+            [str(self.root / file.path) for file in _list_data_files(table) if file.day == day],
+            _TABLE_SCHEMA,
+            filesystem=self.files,
+            partitioning=pyarrow.dataset.partitioning(pa.schema([_DAY]), flavor="hive"),
+            partition_base_dir=str(self.root),
+        )
+        return rows.filter(pyarrow.dataset.field("namespace").isin(namespaces)) if namespaces else rows
+
+    def _commit(self, change: Callable[[DeltaTable], T]) -> T:
+        """Apply `change` to the table's current version, make it durable and return its result.
+
+        If the change conflicts with a commit of another process, it is applied again to the newer version.
+
+        Raises:
+            ArchiveError: If every attempt conflicts.
+        """
+        for _ in range(_COMMIT_ATTEMPTS):
+            table = self._load()
+            version, known = table.version(), set(_list_data_files(table))
+            with suppress(CommitFailedError):
+                result = change(table)
+                # The library does not sync local files.
+                for file in set(_list_data_files(table)) - known:
+                    self._sync_file(self.root / file.path)
+                for number in range(version, table.version() + 1):
+                    for name in (f"{number:020}.json", f"{number:020}.checkpoint.parquet"):
+                        with suppress(FileNotFoundError):
+                            self._sync_file(self.root / DELTA_LOG / name)
+                return result
+        raise ArchiveError(
+            f"cannot commit to {self.location}: other processes keep changing the table; it is safe to retry"
+        )
+
+    def _load(self) -> DeltaTable:
+        """Return the current version of the table, and create the table if it does not exist.
+
+        Raises:
+            ArchiveError: If the location holds partitioned files that are not part of a table.
+        """
+        if self._table is not None:
+            self._table.update_incremental()
+            return self._table
+        if self.is_delta_table():
+            with suppress(TableNotFoundError):  # The process that was creating the table was killed.
+                self._table = open_table(self._secret_location)
+                return self._table
+        if any("=" in entry.base_name for entry in self._list(self.root)):
+            raise ArchiveError(
+                f"cannot create a Delta Lake table in {self.location}: it holds plain Parquet files; "
+                "use another location"
+            )
+        url, options = _translate_location(self._secret_location)
+        self._table = DeltaTable.create(
+            url,
+            _TABLE_SCHEMA,
+            mode="ignore",
+            partition_by=_DAY.name,
+            configuration=_TABLE_PROPERTIES,
+            storage_options=options,
+        )
+        return self._table
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        """Convert the errors of the storage libraries to an `ArchiveError` that contains no credentials."""
+        try:
+            yield
+        except (DeltaError, OSError, duckdb.Error, pa.ArrowException) as error:
+            problem = Redactor([self._secret_location]).redact(str(error))
+            raise ArchiveError(f"operation on Delta Lake table {self.location} failed: {problem}") from None
+
+
+def _list_data_files(table: DeltaTable) -> list[_DataFile]:
+    """Return the Parquet files that make up the loaded version of `table`."""
+    actions = pa.table(table.get_add_actions(flatten=True))
+    columns = (actions[name].to_pylist() for name in ("path", "partition.day", "size_bytes"))
+    return list(map(_DataFile, *columns))
+
+
+def _name_transactions(namespace: str, cluster: str) -> list[str]:
+    """Return the IDs of the three transactions that store the position of a cluster's namespace."""
+    # Both strings come from users, and quoting them keeps different pairs from producing the same ID.
+    return [f"z4:{cluster!a}:{namespace!a}:{index}" for index in range(3)]
+
+
+def _read_position(table: DeltaTable, namespace: str, cluster: str) -> bytes:
+    """Return the position that `table` records for a cluster's namespace, or b"" if it has none."""
+    versions = [table.transaction_version(name) for name in _name_transactions(namespace, cluster)]
+    return b"" if None in versions else _POSITION.pack(*versions)
+
+
+def _merge_files(day: date, table: DeltaTable) -> None:
+    """Replace the small files of `day` with larger ones, in one commit."""
+    table.optimize.compact([(_DAY.name, "=", str(day))], _TARGET_FILE_BYTES, writer_properties=_WRITER)
+
+
+def _check_condition(database: duckdb.DuckDBPyConnection, condition: str) -> None:
+    """Raise `ArchiveError` unless `condition` is one Boolean expression over the table's columns."""
+    try:
+        types = database.from_arrow(_TABLE_SCHEMA.empty_table()).project(condition).types
+    except duckdb.Error as error:
+        raise ArchiveError(f"invalid condition: {error}") from None
+    # DuckDB would treat a number, such as a user ID on its own, as true for every row.
+    if [str(kind) for kind in types] != ["BOOLEAN"]:
+        raise ArchiveError("invalid condition: it must be true or false, such as metadata->>'user' = '42'")
+
+
+def _delete_rows(table: DeltaTable, day: date, keys: pa.Table) -> None:
+    """Rewrite the files of `day` without the rows that equal a row of `keys` in all of its columns."""
+    # DeltaTable.delete() has no JSON functions, and it would write the condition to the log.
+    matches = " AND ".join([f"t.day = '{day}'", *(f"t.{name} = s.{name}" for name in keys.column_names)])
+    merge = table.merge(keys, matches, source_alias="s", target_alias="t", writer_properties=_WRITER)
+    merge.when_matched_delete().execute()

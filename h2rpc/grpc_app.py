@@ -26,9 +26,9 @@ from h2rpc.grpc_messages import (
     CompressedMessage,
     MessageParser,
     Metadata,
+    decode_metadata,
     fields,
     framed,
-    metadata_of,
     status_fields,
 )
 from h2rpc.sockets import address_text
@@ -158,7 +158,7 @@ class ServerCall:
         return address_text(self._client)
 
     def invocation_metadata(self) -> Metadata:
-        return metadata_of(self._headers)
+        return decode_metadata(self._headers)
 
     def time_remaining(self) -> float | None:
         """Return the seconds until the call's deadline, or None if it has no deadline."""

@@ -21,9 +21,9 @@ from h2rpc.grpc_messages import (
     CompressedMessage,
     MessageParser,
     Metadata,
+    decode_status,
     fields,
     framed,
-    status_of,
 )
 
 Tls = Callable[[], ssl.SSLContext]
@@ -197,7 +197,7 @@ class ClientCall:
     # Called by the connection.
 
     def on_headers(self, headers: Headers, ended: bool) -> None:
-        if (status := status_of(headers)) is not None:
+        if (status := decode_status(headers)) is not None:
             self._end(None if status.code is StatusCode.OK else status)
         elif ended:
             self._end(CallEnded(StatusCode.INTERNAL, "invalid response: missing gRPC status"))

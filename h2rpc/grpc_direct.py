@@ -21,8 +21,8 @@ from h2rpc.grpc_messages import (
     CompressedMessage,
     MessageParser,
     Metadata,
+    decode_metadata,
     framed,
-    metadata_of,
     status_fields,
 )
 
@@ -61,7 +61,7 @@ class DirectCall:
         return MessageParser(self._max_message_bytes, self._options.encoding)
 
     def invocation_metadata(self) -> Metadata:
-        return metadata_of(self._headers)
+        return decode_metadata(self._headers)
 
     def peer(self) -> str:
         """Return the client's ``HOST:PORT``."""

@@ -286,7 +286,7 @@ def fields(metadata: Metadata) -> list[tuple[bytes, bytes]]:
     ]
 
 
-def metadata_of(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
+def decode_metadata(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
     """Convert header fields to gRPC metadata. `CallOptions.of` must have validated them first."""
     return tuple(
         [
@@ -340,7 +340,7 @@ def status_fields(ended: CallEnded) -> list[tuple[bytes, bytes]]:
     return [*status, *fields(ended.metadata)]
 
 
-def status_of(headers: Headers) -> CallEnded | None:
+def decode_status(headers: Headers) -> CallEnded | None:
     """Return the call's final status from response headers or trailers, or None if they have none."""
     named = dict(headers)
     if (code := named.get(b"grpc-status")) is None:

@@ -120,7 +120,7 @@ class ReadScheduler:
     def __init__(self) -> None:
         self._unauthenticated, self._arrivals = _Queue(_UNAUTHENTICATED_BUDGET_S), _Queue(_ACCEPT_BUDGET_S)
         self._authenticated, self._requests = _Queue(_AUTHENTICATED_BUDGET_S), _Queue(_AUTHENTICATED_BUDGET_S)
-        self._turn = 0
+        self._iteration = 0
         self._numbers = count()
         self._steps: dict[Metered[Any], int] = {}
         """The handlers of authenticated clients that are waiting to resume, oldest first.
@@ -187,7 +187,9 @@ class ReadScheduler:
         share, number, queue = reader.share, next(self._numbers), self._select_queue(reader)
         rank = share.rank()
         priority = (
-            (self._turn + rank * _ITERATIONS_PER_RANK, number) if share.is_authenticated else (rank, -number)
+            (self._iteration + rank * _ITERATIONS_PER_RANK, number)
+            if share.is_authenticated
+            else (rank, -number)
         )
         heappush(queue.waiting, (*priority, rank, reader))
         if isinstance(reader, Metered) and share.is_authenticated:
@@ -242,7 +244,7 @@ class ReadScheduler:
         request.
         """
         self._is_scheduled = False
-        self._turn += 1
+        self._iteration += 1
         is_oldest_granted = False
         for queue in (self._arrivals, self._unauthenticated, self._authenticated, self._requests):
             queue.left_s = min(queue.left_s + queue.budget_s, queue.budget_s)
@@ -291,7 +293,7 @@ class Metered(Generic[T]):
         self._handler = handler
         self._is_granted = charged_s is not None
         self._charged_s = charged_s or 0.0
-        self._turn: asyncio.Future[None]
+        self._wakeup: asyncio.Future[None]
 
     def __await__(self) -> Generator[Any, Any, T]:
         _current_call.set(self)
@@ -323,14 +325,14 @@ class Metered(Generic[T]):
 
     @property
     def is_waiting(self) -> bool:
-        return not self._turn.done()
+        return not self._wakeup.done()
 
     def read_part(self) -> bool:
         """Allow the waiting handler to resume. Always return False, because no further work is queued."""
         if self.is_waiting:
             self._is_granted = True
             self._charged_s += self.scheduler.charge(self.share.step_s, self.share)
-            self._turn.set_result(None)
+            self._wakeup.set_result(None)
         return False
 
     def on_input_drained(self) -> None:
@@ -345,9 +347,9 @@ class Metered(Generic[T]):
         try:
             while not self.scheduler.has_time(self, is_granted=self._is_granted):
                 self._is_granted = False
-                self._turn = loop.create_future()
+                self._wakeup = loop.create_future()
                 self.scheduler.wait(self)
-                yield from self._turn
+                yield from self._wakeup
         except BaseException as thrown:
             return thrown
         finally:

@@ -98,7 +98,7 @@ def address_text(address: tuple[str, int] | None) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def host_of(address: str) -> str:
+def parse_host(address: str) -> str:
     """Return the host of an address that `address_text` formatted."""
     return address.rpartition(":")[0].strip("[]")
 

@@ -1,7 +1,7 @@
 """The I/O-free layer above the Raft core that batches commands and completes each client call exactly once.
 
 The host drives a `Replica` in a loop. It sets the time with ``observe``, passes messages to ``step``, runs
-the timers with ``expire``, and calls ``turn`` until it returns None. Between turns, the host reports
+the timers with ``expire``, and calls ``actions`` until it returns None. Between turns, the host reports
 completed work through ``persisted``, ``applied`` and ``loaded``.
 
 Queued commands are batched into one entry as soon as fewer than ``max_rounds_in_flight`` of this leader's
@@ -78,7 +78,7 @@ ChangeDone = Callable[[Index | RaftError], None]
 
 
 @dataclass(slots=True)
-class Turn:
+class Actions:
     """The actions that a replica asks its host to perform in one loop iteration.
 
     The host must process them in this order:
@@ -383,25 +383,25 @@ class Replica:
 
     # Output
 
-    def turn(self) -> Turn | None:
+    def take_actions(self) -> Actions | None:
         """Propose queued commands and return the actions for the host, or None if there is nothing to do."""
         self._check_leadership()
         if self._queue:
             self._propose_queued()
         self._reads.start_request(self.core.read, self._now)
         ready = self.core.ready()
-        turn = None if ready is None else self._route(ready)
+        actions = None if ready is None else self._route(ready)
         entries, load = self._applier.take()
-        if turn is None:
+        if actions is None:
             if not entries and load is None:
                 return None
-            turn = Turn()
+            actions = Actions()
         if entries and entries[0].index <= self.state.recovered_applied:
             entries = self._skip_applied(entries)
-        turn.apply = entries
+        actions.apply = entries
         if load is not None:
-            turn.loads.append(load)
-        return turn
+            actions.loads.append(load)
+        return actions
 
     def status(self) -> ReplicaStatus:
         """Return a point-in-time view of the Raft state and the queue lengths."""
@@ -442,8 +442,8 @@ class Replica:
 
     def _check_leadership(self) -> None:
         is_leader = self.state.role is _LEADER
-        leading_in: Term | None = self.state.term if is_leader else None
-        self._pending.lose_leadership(leading_in, self._now)
+        leader_term: Term | None = self.state.term if is_leader else None
+        self._pending.lose_leadership(leader_term, self._now)
         if not is_leader and self._queue:
             self._queue.fail_all(self._not_leader)
 
@@ -478,7 +478,7 @@ class Replica:
             pending.add(PendingEntry(id.index, id.term, self._queue.take(len(group)), None, len(data)))
             rounds += 1
 
-    def _route(self, ready: Ready) -> Turn:
+    def _route(self, ready: Ready) -> Actions:
         if ready.committed is not None:
             self._applier.committed(ready.committed)
         for read in ready.reads:
@@ -487,7 +487,7 @@ class Replica:
             self._reads.failed(id, self._read_failed())
         if ready.reads:
             self._reads.release(self.state.applied)
-        return Turn(
+        return Actions(
             messages=ready.messages,
             write=ready.write,
             after_persist=ready.messages_after_persist,
@@ -758,14 +758,14 @@ class PendingTable:
             count += 1
         return count
 
-    def lose_leadership(self, leading_in: Term | None, now: Instant) -> None:
+    def lose_leadership(self, leader_term: Term | None, now: Instant) -> None:
         """Start the timeout of the pending entries if this replica is no longer the leader of their term.
 
         Args:
-            leading_in: The term in which this replica is the leader, or None if it is not the leader.
+            leader_term: The term in which this replica is the leader, or None if it is not the leader.
             now: The current time.
         """
-        if self._own and self._own[0].term != leading_in:
+        if self._own and self._own[0].term != leader_term:
             for entry in self._own:
                 entry.timeout_at = Instant(now + self._undecided_wait_us)
             self._orphans.extend(self._own)

@@ -30,7 +30,7 @@ import structlog
 
 from h2rpc.sockets import socket_name
 from raftcore import Entry, Index, RaftError, StateDamaged, encode_entry
-from z4sql.tasks.keys import buckets_of
+from z4sql.tasks.keys import get_buckets
 from z4sql.tasks.machine import TaskMachine
 
 FEED_VERSION: Final = 6
@@ -56,7 +56,7 @@ class FrameType(IntEnum):
     ENTRIES = 4
     READ = 5
     READ_INDEX = 6
-    ASK = 7
+    FETCH_ROWS = 7
     ROWS = 8
     CONTACT = 9
     ABSENT = 10
@@ -180,7 +180,7 @@ _MEMBERSHIP_POLL_S: Final = 0.05
 _LOG_REPEAT_INTERVAL_S: Final = 60.0
 _MAX_CHANGED_BUCKETS: Final = 16_384
 
-_RESPONSE_TYPES: Final = {FrameType.READ: FrameType.READ_INDEX, FrameType.ASK: FrameType.ROWS}
+_RESPONSE_TYPES: Final = {FrameType.READ: FrameType.READ_INDEX, FrameType.FETCH_ROWS: FrameType.ROWS}
 
 _log = structlog.get_logger()
 
@@ -197,14 +197,14 @@ class FollowedPeer(Protocol):
         """Return the cluster ID and the replica ID."""
         ...
 
-    def absence(self) -> str:
+    def not_member_reason(self) -> str:
         """Return the reason why the peer has no data to stream, or an empty string if it has data."""
         ...
 
     def applied(self) -> int: ...
 
-    def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
-        """Return applied log entries, starting at index `lo` and limited to about `bytes_max` bytes.
+    def entries(self, lo: Index, max_bytes: int) -> list[Entry] | None:
+        """Return applied log entries, starting at index `lo` and limited to about `max_bytes` bytes.
 
         Return None if log compaction has removed the entry at `lo`.
         """
@@ -214,7 +214,7 @@ class FollowedPeer(Protocol):
 
     async def barrier(self, timeout_s: float) -> Index: ...
 
-    def silence_ms(self) -> int:
+    def since_contact_ms(self) -> int:
         """Return the time since the peer last had contact with the cluster, in milliseconds."""
         ...
 
@@ -305,12 +305,12 @@ class ChangeFeed:
 
     async def _send_heartbeats(self) -> None:
         while True:
-            if self._source.absence():
+            if self._source.not_member_reason():
                 # The subscribers reconnect and then receive the reason in an ABSENT frame.
                 self._disconnect_all()
-            silence_ms = self._source.silence_ms()
+            since_contact_ms = self._source.since_contact_ms()
             for subscriber in self._subscribers:
-                subscriber.send_heartbeat(silence_ms)
+                subscriber.send_heartbeat(since_contact_ms)
             await asyncio.sleep(CONTACT_INTERVAL_S)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -319,7 +319,7 @@ class ChangeFeed:
         try:
             subscriber = await self._handshake(reader, writer)
             self._subscribers.add(subscriber)
-            subscriber.send_heartbeat(self._source.silence_ms())
+            subscriber.send_heartbeat(self._source.since_contact_ms())
             subscriber.start()
             while True:
                 kind, body = await read_frame(reader)
@@ -332,7 +332,7 @@ class ChangeFeed:
                 if kind is FrameType.READ:
                     (number,) = decode_numbers(READ, body)
                     rejection, handler = READ_INDEX.pack(number, 0), self._handle_read(writer, number)
-                elif kind is FrameType.ASK:
+                elif kind is FrameType.FETCH_ROWS:
                     (number,) = decode_numbers(READ, body[: READ.size])
                     rejection, handler = READ.pack(number), self._handle_rows(writer, number, body)
                 else:
@@ -377,7 +377,7 @@ class ChangeFeed:
             raise FeedProtocolError(f"unexpected {kind.name} frame")
         hello = Hello.decode(body)
         last_reason = ""
-        while not_member_reason := self._source.absence():
+        while not_member_reason := self._source.not_member_reason():
             # Keep the subscriber waiting on this connection, so that it does not reconnect every second.
             if reader.at_eof():
                 raise EOFError
@@ -564,7 +564,7 @@ class _ChangedBuckets:
         machine.observer = self
 
     def changing(self, task_keys: Collection[bytes]) -> AbstractContextManager[None]:
-        self._buckets |= buckets_of(task_keys)
+        self._buckets |= get_buckets(task_keys)
         return nullcontext()
 
     def changed(self, records: Mapping[bytes, bytes | None]) -> None:
@@ -670,10 +670,12 @@ class _Subscriber:
             _send(self._writer, data)
             self._next = after
 
-    def send_heartbeat(self, silence_ms: int) -> None:
+    def send_heartbeat(self, since_contact_ms: int) -> None:
         """Send the time since the peer's last cluster contact, unless the subscriber's buffer is full."""
         if self._writer.transport.get_write_buffer_size() <= self._max_buffer_bytes:
-            _send(self._writer, frame(FrameType.CONTACT, CONTACT.pack(silence_ms, self._source.applied())))
+            _send(
+                self._writer, frame(FrameType.CONTACT, CONTACT.pack(since_contact_ms, self._source.applied()))
+            )
 
     def close(self) -> None:
         self._stop_background_work()

@@ -131,7 +131,7 @@ class DesiredShard:
     """
 
     name: str = ""
-    copies: int = 0
+    replica_count: int = 0
     """The number of voting replicas, or 0 if every host has the shard."""
     spread: str = ZONE
     """The name of the host tag across which to spread the shard's voters.
@@ -244,9 +244,9 @@ def plan(desired: DesiredState, observed: ObservedState, now: int) -> PlacementP
             replaced_in_us[name] = due_us - now
     obstacles = [*_VoterPlanner(desired, observed, hosts).obstacles()]
     for shard, desired_shard in desired.shards.items():
-        if shard in observed.others and desired_shard.copies:
+        if shard in observed.others and desired_shard.replica_count:
             obstacles += _ReplicaPlanner(shard, desired, observed, hosts).obstacles()
-        elif shard in observed.created and desired_shard.copies:
+        elif shard in observed.created and desired_shard.replica_count:
             obstacles.append(f"shard {desired_shard.name} has no leader; see `z4t shard list`")
     return PlacementPlan(steps, tuple(obstacles), replaced_in_us)
 
@@ -290,7 +290,7 @@ def next_step_without(
     desired = replace(desired, hosts={**desired.hosts, name: host})
     hosts = _Hosts(desired, observed, now)
     for shard, desired_shard in desired.shards.items():
-        if desired_shard.copies and any(each.name == name for each in _members(observed, shard)):
+        if desired_shard.replica_count and any(each.name == name for each in _members(observed, shard)):
             for step in _ReplicaPlanner(shard, desired, observed, hosts).steps():
                 if step not in observed.failed:
                     return step
@@ -356,14 +356,14 @@ def _steps(desired: DesiredState, observed: ObservedState, now: int) -> Iterator
         if shard not in observed.created:
             if observed.can_create and not desired_shard.is_deleted:
                 yield from _creations(shard, desired, observed, hosts)
-        elif shard in observed.others and not desired_shard.copies and not desired_shard.is_deleted:
+        elif shard in observed.others and not desired_shard.replica_count and not desired_shard.is_deleted:
             yield from _align(shard, observed.others[shard], observed, votes)
     yield from votes.steps()
     for shard, strays in observed.strays.items():
         for name, node in strays.items():
             yield EndReplica(shard, name, node)
     for shard, desired_shard in desired.shards.items():
-        if shard in observed.others and desired_shard.copies:
+        if shard in observed.others and desired_shard.replica_count:
             yield from _ReplicaPlanner(shard, desired, observed, hosts).steps()
 
 
@@ -375,13 +375,13 @@ def _creations(
     If too few hosts are eligible, the shard starts with fewer replicas than desired.
     """
     desired_shard = desired.shards[shard]
-    if not desired_shard.copies:
+    if not desired_shard.replica_count:
         yield CreateShard(shard)
         return
     with_empty_shard = replace(observed, others={**observed.others, shard: Membership(frozenset())})
-    copies, names = _ReplicaPlanner(shard, desired, with_empty_shard, hosts), set[str]()
-    while len(names) < desired_shard.copies and (left := copies.candidates - names):
-        names.add(copies.ranked(left, names)[0])
+    planner, names = _ReplicaPlanner(shard, desired, with_empty_shard, hosts), set[str]()
+    while len(names) < desired_shard.replica_count and (left := planner.candidates - names):
+        names.add(planner.ranked(left, names)[0])
     if names:
         yield CreateShard(shard, tuple(sorted(names)))
 
@@ -536,7 +536,7 @@ class _ReplicaPlanner:
         self._counts = Counter(
             member.name
             for other, each in observed.others.items()
-            if other != shard and other in desired.shards and desired.shards[other].copies
+            if other != shard and other in desired.shards and desired.shards[other].replica_count
             for member in each.members
         )
         """The number of other shards on each host. Shards that are replicated on every host do not count."""
@@ -546,9 +546,9 @@ class _ReplicaPlanner:
             if name in desired_shard.voters
             or (READER not in hosts.desired[name].tags and desired_shard.tags <= hosts.desired[name].tags)
         }
-        if len(self._eligible - desired_shard.avoided) >= desired_shard.copies:
+        if len(self._eligible - desired_shard.avoided) >= desired_shard.replica_count:
             self._eligible -= desired_shard.avoided
-        is_short = len(self._voting & self._eligible) < desired_shard.copies
+        is_short = len(self._voting & self._eligible) < desired_shard.replica_count
         available = hosts.present & desired.hosts.keys()
         self.candidates = {
             name
@@ -575,7 +575,7 @@ class _ReplicaPlanner:
         if self._leader not in self._eligible:
             for name in sorted(voting & self._eligible & hosts.present):
                 yield MoveLeader(name, shard)
-        if len(voting) > self._desired.copies:
+        if len(voting) > self._desired.replica_count:
             spare = voting - self._eligible or voting - self._desired.voters or voting
             if spare == {self._leader}:
                 for name in sorted((voting - spare) & hosts.present):
@@ -594,9 +594,9 @@ class _ReplicaPlanner:
         name, desired_shard = self._desired.name, self._desired
         for host in sorted(self._voting - self._eligible):
             yield f"cannot move the replica of {name} from {host}: no other peer is eligible"
-        if len(self._voting) < desired_shard.copies:
+        if len(self._voting) < desired_shard.replica_count:
             yield (
-                f"{name} has only {len(self._voting)} of {desired_shard.copies} replicas: "
+                f"{name} has only {len(self._voting)} of {desired_shard.replica_count} replicas: "
                 "no other peer is eligible"
             )
         pending = desired_shard.voters - self._voting | desired_shard.readers - self._voting - self._learners

@@ -38,16 +38,16 @@ from raftcore import (
     ShardId,
     Unreachable,
 )
-from raftcore.cluster.copies import (
+from raftcore.cluster.partial_shards import (
     MAX_LAG_ENTRIES,
     STEP_TIMEOUT_S,
     TRANSFER_TIMEOUT_S,
     PartialShards,
     RemoteHosts,
     ShardPlacement,
+    describe_placement,
     execute_step,
     merge_reports,
-    placement_of,
     unready,
 )
 from raftcore.cluster.placement import (
@@ -416,18 +416,21 @@ class Reconciler:
         present = [member for member in first.members if self._host.is_reachable(member.id)]
         reports = await self._others.replicas([created.shard for created in partial], present)
         deleted = {shard for shard, desired_shard in desired.shards.items() if desired_shard.is_deleted}
-        self._partial_shards = copies = merge_reports(reports, partial, deleted, first)
+        self._partial_shards = partial_shards = merge_reports(reports, partial, deleted, first)
         now_s = time.monotonic()
         for created in partial:
             shard = created.shard
             if shard in deleted:
                 self._placements.pop(shard, None)
-            elif (led := copies.led.get(shard)) is not None:
-                self._placements[shard] = placement_of(led.membership, copies.leaders[shard]), now_s
+            elif (led := partial_shards.led.get(shard)) is not None:
+                self._placements[shard] = (
+                    describe_placement(led.membership, partial_shards.leaders[shard]),
+                    now_s,
+                )
             elif shard not in self._placements:
                 # Prefer the recorded placement, because the initial members may have left long ago.
                 self._placements[shard] = (
-                    self._records.placements().get(shard, placement_of(created.membership)),
+                    self._records.placements().get(shard, describe_placement(created.membership)),
                     now_s,
                 )
 
@@ -443,7 +446,7 @@ class Reconciler:
         first, now_s = status.membership, time.monotonic()
         created = {each.shard for each in host.created_shards()}
         others = [shard for shard in self._global_shards if shard in created and self._is_leader(shard)]
-        copies = self._partial_shards
+        partial_shards = self._partial_shards
         self._failed = {
             step: each for step, each in self._failed.items() if now_s - each[0] < _FAILURE_REPORT_S
         }
@@ -458,14 +461,14 @@ class Reconciler:
             can_create=self._leader.is_ready_leader,
             others={
                 **{shard: self._membership(shard) for shard in others},
-                **{shard: led.membership for shard, led in copies.led.items()},
+                **{shard: led.membership for shard, led in partial_shards.led.items()},
             },
-            leaders=copies.leaders,
-            strays=copies.strays,
-            lost=copies.lost,
+            leaders=partial_shards.leaders,
+            strays=partial_shards.strays,
+            lost=partial_shards.lost,
             unready={
                 **{shard: unready(host, shard) for shard in (FIRST_SHARD, *others)},
-                **{shard: led.unready for shard, led in copies.led.items()},
+                **{shard: led.unready for shard, led in partial_shards.led.items()},
             },
             failed={step for step, (at_s, _) in self._failed.items() if now_s - at_s < _RETRY_S},
         )

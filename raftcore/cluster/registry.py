@@ -23,7 +23,7 @@ import structlog
 
 from raftcore import FIRST_SHARD, Host, NotAccepted, NotLeader, ReadFailed, Role, ShardId
 from raftcore.cluster.bus import Bus
-from raftcore.cluster.copies import ShardPlacement, placement_of
+from raftcore.cluster.partial_shards import ShardPlacement, describe_placement
 from raftcore.cluster.placement import (
     READER,
     REPLACE_AFTER_US,
@@ -152,7 +152,7 @@ class Registry:
                 created = self._host.created_shards()
             except NotLeader:
                 return []
-            initial = (placement_of(each.membership) for each in created if each.shard == shard)
+            initial = (describe_placement(each.membership) for each in created if each.shard == shard)
             placement = next(initial, ShardPlacement())
         names = (placement.leader, *placement.voters, *placement.learners)
         return list(dict.fromkeys(name for name in names if name))
@@ -359,7 +359,7 @@ def build_delete_hosts_command(machine: KvMachine) -> bytes:
 def _encode_shard(shard: ShardId, desired_shard: DesiredShard) -> bytes:
     sets = {name: sorted(getattr(desired_shard, name)) for name in _SETS}
     return json.dumps(
-        {"id": shard, "copies": desired_shard.copies, "spread": desired_shard.spread, **sets}
+        {"id": shard, "copies": desired_shard.replica_count, "spread": desired_shard.spread, **sets}
     ).encode()
 
 

@@ -73,7 +73,7 @@ class BatchDelay:
 class OpenBatch:
     """A timer that decides when a batch of commands is complete and should be proposed.
 
-    The caller stores the commands. It calls `add` for each new command, and `answered` when a command has its
+    The caller stores the commands. It calls `add` for each new command, and `complete` when a command has its
     result. The batch is complete when its delay expires. It completes earlier if the number of outstanding
     commands reaches its recent peak, because no more commands are expected then. Up to half of the
     outstanding commands may belong to earlier batches, so that two batches can alternate.
@@ -129,7 +129,7 @@ class OpenBatch:
             self._wait_s = 0.0
             self._schedule_end(0.0)
 
-    def answered(self, count: int = 1) -> None:
+    def complete(self, count: int = 1) -> None:
         """Record that commands counted by `add` have succeeded or failed.
 
         Args:
@@ -174,7 +174,7 @@ class CommandBatcher:
         self._propose = propose
         self._batch = OpenBatch(self._propose_all, delay)
         self._waiting: list[tuple[bytes, Done, ShardId]] = []
-        self.answered = self._batch.answered
+        self.complete = self._batch.complete
         """A function that reports a command as no longer outstanding.
 
         Call it once per command, when the command's sender stops waiting for the result.

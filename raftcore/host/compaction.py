@@ -152,7 +152,7 @@ class Compactor:
             self._log_stall("compaction_postponed", error, shard=runner.shard)
             return
         replica.compacted(first)
-        sizes.forget(first)
+        sizes.discard_before(first)
         self._dropped_bytes += dropped_bytes
         log.info("log_compacted", shard=runner.shard, first_index=first, dropped=first - previous)
 

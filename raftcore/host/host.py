@@ -183,7 +183,7 @@ class Host:
                 raise NotLeader
             runner.replica.propose(command, done, runner.estimate_cost_us(command))
         except NotAccepted as error:
-            self._context.saturation.refused[type(error).__name__] += 1
+            self._context.saturation.rejected[type(error).__name__] += 1
             raise
         self._loop.wake(runner)
 
@@ -217,7 +217,7 @@ class Host:
                 f"the command was not applied within {timeout_s} s; it may still be applied later"
             ) from None
         finally:
-            self._batcher.answered()
+            self._batcher.complete()
 
     async def create_shard(
         self, command: Callable[[Membership], bytes], shard: ShardId = FIRST_SHARD
@@ -926,7 +926,7 @@ class _Receiver:
         self.called = context.called
         self._context = context
 
-    def name_of(self, address: str) -> str:
+    def find_member_name(self, address: str) -> str:
         members = (
             member
             for runner in self._context.runners.values()

@@ -184,12 +184,12 @@ class HostLoop:
             return
         started_s = time.perf_counter()
         try:
-            self._turn()
+            self._run_replicas()
         except Exception as error:
             self._context.fail(error)
-        self._context.saturation.turns_s += time.perf_counter() - started_s
+        self._context.saturation.raft_loop_s += time.perf_counter() - started_s
 
-    def _turn(self) -> None:
+    def _run_replicas(self) -> None:
         time_us = now()
         context, writer = self._context, self.writer
         runners = [each for each in context.runners.values() if each.is_awake or each.due_at <= time_us]
@@ -207,28 +207,28 @@ class HostLoop:
             if runner.suspended:
                 continue
             runner.replica.expire()
-            turn = runner.replica.turn()
+            actions = runner.replica.take_actions()
             runner.due_at = runner.replica.deadline()
             if runner.is_repairing != runner.replica.state.is_repairing:
                 self._log_repair_change(runner)
-            if turn is None:
+            if actions is None:
                 continue
             # There may be more to do.
             runner.is_awake = True
-            if turn.membership_changed:
+            if actions.membership_changed:
                 self.follow_membership(runner)
-            self._send(runner, turn.messages)
-            if turn.write is not None or turn.after_persist:
-                writer.add(runner, turn.write, turn.after_persist)
-            if turn.apply:
-                runner.enqueue(turn.apply)
-            for request in turn.loads:
+            self._send(runner, actions.messages)
+            if actions.write is not None or actions.after_persist:
+                writer.add(runner, actions.write, actions.after_persist)
+            if actions.apply:
+                runner.enqueue(actions.apply)
+            for request in actions.loads:
                 self._load(runner, request)
-            if turn.snapshot is not None:
-                self.on_snapshot_request(runner, turn.snapshot)
+            if actions.snapshot is not None:
+                self.on_snapshot_request(runner, actions.snapshot)
                 # A turn carries only one snapshot request, and there may be more.
                 self.wake()
-            if turn.role_changed:
+            if actions.role_changed:
                 self._notify_role_change(runner)
         writer.write()
         context.transport.flush()
@@ -264,7 +264,7 @@ class HostLoop:
     def _send(self, runner: ReplicaRunner, messages: Sequence[Message]) -> None:
         transport = self._context.transport
         for message in messages:
-            address = runner.address_of(message.dst)
+            address = runner.get_address(message.dst)
             if address is None:
                 transport.counts.messages_dropped += 1
             else:

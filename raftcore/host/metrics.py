@@ -27,12 +27,12 @@ class HostUtilization:
     """A host's utilization and event counts since the previous call of `Host.shares`.
 
     Attributes:
-        turns: The fraction of the elapsed time (0 to 1) spent processing Raft messages and timers.
+        raft_loop: The fraction of the elapsed time (0 to 1) spent processing Raft messages and timers.
         applying: The fraction spent applying entries.
         flushing: The fraction spent syncing the log.
     """
 
-    turns: float
+    raft_loop: float
     applying: float
     flushing: float
     stalls: int
@@ -45,7 +45,7 @@ class HostUtilization:
     """The duration of each fsync of the log, in seconds."""
     snapshots_s: tuple[float, ...]
     """The time that it took to create each outgoing snapshot, in seconds."""
-    refused: Mapping[str, int]
+    rejected: Mapping[str, int]
     """The number of rejected commands, by the class name of the error."""
     restores: int = 0
     """The number of times that a corrupt state machine was restored from another replica."""
@@ -154,20 +154,20 @@ class Saturation:
         "applying_s",
         "contact_gap_us",
         "contact_gaps",
-        "refused",
+        "raft_loop_s",
+        "rejected",
         "restores",
         "snapshots_s",
         "stalls",
-        "turns_s",
     )
 
     def __init__(self) -> None:
-        self.turns_s = 0.0
+        self.raft_loop_s = 0.0
         self.applying_s = 0.0
         self.stalls = 0
         self.contact_gaps = 0
         self.restores = 0
-        self.refused: Counter[str] = Counter()
+        self.rejected: Counter[str] = Counter()
         self.snapshots_s: deque[float] = deque(maxlen=_MAX_SNAPSHOT_SAMPLES)
         self.contact_gap_us = 0
         self._missed_since = Instant(0)
@@ -201,7 +201,7 @@ class Saturation:
         now_s = time.perf_counter()
         wall_s = max(now_s - self._since_s, 1e-9)
         shares = HostUtilization(
-            turns=self.turns_s / wall_s,
+            raft_loop=self.raft_loop_s / wall_s,
             applying=self.applying_s / wall_s,
             flushing=sum(syncs_s) / wall_s,
             stalls=self.stalls,
@@ -209,12 +209,12 @@ class Saturation:
             contact_gap_us=self.contact_gap_us,
             syncs_s=syncs_s,
             snapshots_s=tuple(self.snapshots_s),
-            refused=self.refused,
+            rejected=self.rejected,
             restores=self.restores,
         )
-        self.refused = Counter()
+        self.rejected = Counter()
         self.snapshots_s.clear()
-        self.turns_s = self.applying_s = 0.0
+        self.raft_loop_s = self.applying_s = 0.0
         self.stalls = self.contact_gaps = self.contact_gap_us = self.restores = 0
         self._since_s = now_s
         return shares

@@ -212,7 +212,7 @@ class Repairer:
 
     async def _call(self, runner: ReplicaRunner, source: Member, method: str, **fields: int) -> Any:
         request = {"shard": runner.shard, "source": source.id, "node": runner.node, **fields}
-        address = runner.address_of(source.id) or source.address
+        address = runner.get_address(source.id) or source.address
         transport = self._context.transport
         return json.loads(
             await transport.call(address, method, json.dumps(request).encode(), _CALL_TIMEOUT_S)

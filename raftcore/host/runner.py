@@ -98,7 +98,7 @@ class LogSizes:
             floor = index
         return floor
 
-    def forget(self, below: Index) -> None:
+    def discard_before(self, below: Index) -> None:
         """Discard the size samples for indexes before ``below``, because these entries have been
         compacted.
         """
@@ -339,7 +339,7 @@ class ReplicaRunner:
             self.deferred.append(message)
         return is_queued
 
-    def address_of(self, node: NodeId) -> str | None:
+    def get_address(self, node: NodeId) -> str | None:
         """Return the address of the replica ``node``, or None if it is unknown."""
         return self.routes.get(node) or self._learned.get(node)
 

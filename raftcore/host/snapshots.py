@@ -646,7 +646,7 @@ class _Pull:
         await asyncio.to_thread(_remove_others, self._replica_directory, self._meta.id)
         retry_s = _INITIAL_RETRY_S
         while self._is_needed:
-            address = self._runner.address_of(self._source)
+            address = self._runner.get_address(self._source)
             received_bytes = self._received_bytes
             try:
                 if address is None:
@@ -778,7 +778,7 @@ class _Pull:
 
         Failures are ignored, because the replica's Raft response also notifies the leader.
         """
-        address = self._runner.address_of(self._source)
+        address = self._runner.get_address(self._source)
         if address is None:
             return
         try:

@@ -34,18 +34,18 @@ from google.protobuf.message import Message
 import raftcore as raft
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.client import KvClient
-from raftcore.kv.errors import BadRequest, Full, NotTheLeader, Refused, Unavailable
+from raftcore.kv.errors import BadRequest, Full, MembershipRejected, NotTheLeader, Unavailable
 from raftcore.kv.node import KvNode
 
-DONE, ABSENT, USAGE, UNAVAILABLE, UNKNOWN, REFUSED, FAILED = range(7)
+DONE, ABSENT, USAGE, UNAVAILABLE, UNKNOWN, REJECTED, FAILED = range(7)
 _CODES: dict[type[Exception], int] = {
     BadRequest: USAGE,
     ValueError: USAGE,
     Unavailable: UNAVAILABLE,
     NotTheLeader: UNAVAILABLE,
     raft.OutcomeUnknown: UNKNOWN,
-    Refused: REFUSED,
-    Full: REFUSED,
+    MembershipRejected: REJECTED,
+    Full: REJECTED,
 }
 
 

@@ -11,7 +11,7 @@ import grpc
 
 from raftcore import OutcomeUnknown
 from raftcore.kv._pb import kv_pb2 as pb
-from raftcore.kv.errors import NotTheLeader, Unavailable, error_of
+from raftcore.kv.errors import NotTheLeader, Unavailable, decode_failure
 from raftcore.kv.node import CALL, WATCH
 
 _OPTIONS = (
@@ -174,7 +174,7 @@ class KvClient:
         """
         while True:
             call = self._channel(self._address).unary_stream(
-                WATCH, pb.WatchRequest.SerializeToString, pb.Answer.FromString
+                WATCH, pb.WatchRequest.SerializeToString, pb.Response.FromString
             )
             try:
                 async for response in call(
@@ -198,7 +198,7 @@ class KvClient:
             command.request_id = command.request_id or secrets.token_bytes(16)
         return (await self._call(pb.Request(write=command))).result
 
-    async def _call(self, request: pb.Request) -> pb.Answer:
+    async def _call(self, request: pb.Request) -> pb.Response:
         """Send a request to one node after another until one responds or the timeout expires."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._timeout_s
@@ -231,18 +231,18 @@ class KvClient:
             raise OutcomeUnknown(problem)
         raise Unavailable(problem)
 
-    async def _attempt(self, address: str, request: pb.Request, timeout_s: float) -> pb.Answer:
-        call = self._channel(address).unary_unary(CALL, pb.Request.SerializeToString, pb.Answer.FromString)
+    async def _attempt(self, address: str, request: pb.Request, timeout_s: float) -> pb.Response:
+        call = self._channel(address).unary_unary(CALL, pb.Request.SerializeToString, pb.Response.FromString)
         return self._check_response(await call(request, timeout=timeout_s))
 
-    def _check_response(self, response: pb.Answer) -> pb.Answer:
+    def _check_response(self, response: pb.Response) -> pb.Response:
         """Return ``response``, or raise the error that it reports.
 
         The first response also determines the cluster ID that the client sends from then on.
         """
         self._cluster_id = self._cluster_id or response.cluster_id
         if response.HasField("failure"):
-            raise error_of(response.failure)
+            raise decode_failure(response.failure)
         return response
 
     def _channel(self, address: str) -> Any:

@@ -4,12 +4,12 @@
 
     RaftError
     ├── KvError
-    │   ├── BadRequest    the named field is invalid; a retry cannot succeed
-    │   ├── NotTheLeader  nothing was changed; retry at `address` (empty if no leader is known)
-    │   ├── Unavailable   nothing was changed; it is safe to retry
-    │   ├── Full          nothing was changed; the store accepts only deletions
-    │   └── Refused       the membership was not changed; the message gives the reason
-    └── OutcomeUnknown    (raftcore.core.errors) may have been applied; retry with the same request ID
+    │   ├── BadRequest          the named field is invalid; a retry cannot succeed
+    │   ├── NotTheLeader        nothing was changed; retry at `address` (empty if no leader is known)
+    │   ├── Unavailable         nothing was changed; it is safe to retry
+    │   ├── Full                nothing was changed; the store accepts only deletions
+    │   └── MembershipRejected  the membership was not changed; the message gives the reason
+    └── OutcomeUnknown          may have been applied; retry with the same request ID
 """
 
 from __future__ import annotations
@@ -44,23 +44,30 @@ class Full(KvError):
     pass
 
 
-class Refused(KvError):
+class MembershipRejected(KvError):
     pass
 
 
-_SENT = {
-    kind.__name__: kind for kind in (BadRequest, NotTheLeader, Unavailable, Full, Refused, OutcomeUnknown)
+_SENT: dict[str, type[RaftError]] = {
+    "BadRequest": BadRequest,
+    "NotTheLeader": NotTheLeader,
+    "Unavailable": Unavailable,
+    "Full": Full,
+    "Refused": MembershipRejected,
+    "OutcomeUnknown": OutcomeUnknown,
 }
+"""The error types by `Failure.kind`. The keys are part of the wire protocol and must not change."""
+_KINDS = {error_type: kind for kind, error_type in _SENT.items()}
 
 
 def failure(error: RaftError) -> pb.Failure:
     """Convert an exception to a `Failure` message. Unrecognized types are sent as `OutcomeUnknown`."""
-    kind = type(error).__name__
-    if kind not in _SENT:
-        return pb.Failure(kind=OutcomeUnknown.__name__, detail=str(error))
+    kind = _KINDS.get(type(error))
+    if kind is None:
+        return pb.Failure(kind=_KINDS[OutcomeUnknown], detail=str(error))
     return pb.Failure(kind=kind, detail=str(error.args[0]))
 
 
-def error_of(sent: pb.Failure) -> RaftError:
+def decode_failure(sent: pb.Failure) -> RaftError:
     """Convert a received `Failure` message back to an exception."""
     return _SENT.get(sent.kind, KvError)(sent.detail)

@@ -62,7 +62,7 @@ class KvNode:
                 f"{self.host.cluster_id!r}"
             )
 
-    async def answer(self, request: pb.Request, timeout_s: float) -> pb.Answer:
+    async def execute(self, request: pb.Request, timeout_s: float) -> pb.Response:
         """Execute a client's request and return the response.
 
         Raises:
@@ -71,21 +71,21 @@ class KvNode:
         """
         match request.WhichOneof("request"):
             case "write":
-                return pb.Answer(result=await self.store.write(request.write, timeout_s))
+                return pb.Response(result=await self.store.write(request.write, timeout_s))
             case "get":
                 item = await self.store.get(request.get.key, timeout_s, stale=request.get.stale)
-                return pb.Answer(items=pb.Items(items=() if item is None else (item,)))
+                return pb.Response(items=pb.Items(items=() if item is None else (item,)))
             case "scan":
                 scan = request.scan
                 found = await self.store.scan(
                     scan.prefix, scan.limit, scan.after, timeout_s, stale=scan.stale
                 )
-                return pb.Answer(items=found)
+                return pb.Response(items=found)
             case "change":
                 await self._change(request.change, timeout_s)
-                return pb.Answer(done=pb.Done())
+                return pb.Response(done=pb.Done())
             case "info":
-                return pb.Answer(info=self._info())
+                return pb.Response(info=self._info())
             case _:
                 raise BadRequest("the request is empty or has an unknown type")
 
@@ -133,28 +133,28 @@ def service(node: KvNode) -> Any:
     Errors are returned in the response message instead of as a gRPC status.
     """
 
-    async def call(request: pb.Request, context: Any) -> pb.Answer:
+    async def call(request: pb.Request, context: Any) -> pb.Response:
         remaining_s = context.time_remaining()
         # Time out early, so that the error response arrives before the client's deadline.
         timeout_s = _TIMEOUT_S if remaining_s is None else 0.9 * remaining_s
         try:
             node.check_cluster(request.cluster_id)
-            response = await node.answer(request, timeout_s)
+            response = await node.execute(request, timeout_s)
         except RaftError as error:
-            response = pb.Answer(failure=failure(error))
+            response = pb.Response(failure=failure(error))
         response.cluster_id = node.host.cluster_id
         return response
 
-    async def watch(request: pb.WatchRequest, _context: Any) -> AsyncIterator[pb.Answer]:
+    async def watch(request: pb.WatchRequest, _context: Any) -> AsyncIterator[pb.Response]:
         try:
             node.check_cluster(request.cluster_id)
             async with aclosing(node.store.watch(request.prefix, request.from_index, _TIMEOUT_S)) as watching:
                 async for changes in watching:
-                    yield pb.Answer(changes=changes, cluster_id=node.host.cluster_id)
+                    yield pb.Response(changes=changes, cluster_id=node.host.cluster_id)
         except RaftError as error:
-            yield pb.Answer(failure=failure(error))
+            yield pb.Response(failure=failure(error))
 
-    to_bytes = pb.Answer.SerializeToString
+    to_bytes = pb.Response.SerializeToString
     handlers = {
         "Call": grpc.unary_unary_rpc_method_handler(call, pb.Request.FromString, to_bytes),
         "Watch": grpc.unary_stream_rpc_method_handler(watch, pb.WatchRequest.FromString, to_bytes),

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 import raftcore as raft
 from raftcore.kv._pb import kv_pb2 as pb
-from raftcore.kv.errors import BadRequest, Full, NotTheLeader, Refused, Unavailable
+from raftcore.kv.errors import BadRequest, Full, MembershipRejected, NotTheLeader, Unavailable
 from raftcore.kv.machine import MAX_READ_BYTES, SWEEP_LIMIT, KvMachine
 from raftcore.kv.watches import Watches
 
@@ -269,7 +269,7 @@ class KvShard:
                 leader = self._host.leader(self._shard)
                 return NotTheLeader("" if leader is None else leader.address)
             case raft.MembershipError():
-                return Refused(str(error))
+                return MembershipRejected(str(error))
             case raft.PayloadTooLarge():
                 return BadRequest(f"the request is too large for one command: {error}")
             case raft.NotAccepted() | raft.ReadFailed():

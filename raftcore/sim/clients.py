@@ -43,7 +43,7 @@ def read(host: SimHost, oracle: Oracle) -> int:
     try:
         replica.read(
             lambda outcome: oracle.on_read_done(
-                call, outcome, host.machine.applied, host.machine.register(oracle.key_of(call))
+                call, outcome, host.machine.applied, host.machine.register(oracle.get_key(call))
             )
         )
     except RaftError:
@@ -79,7 +79,7 @@ class Clients:
         With 80% probability the choice is restricted to leaders, if there are any.
         """
         up = [host for host in hosts if host.replica is not None and not host.paused]
-        leaders = [host for host in up if host.leads]
+        leaders = [host for host in up if host.is_leader]
         if leaders and self._rng.random() < 0.8:
             return self._rng.choice(leaders)
         return self._rng.choice(up) if up else None
@@ -95,7 +95,7 @@ class Clients:
         else:
             for _ in range(rng.randint(1, _MAX_BURST) if rng.random() < 0.3 else 1):
                 propose(host, self._oracle, rng.choice((0, 10, 200)))
-        host.need_turn()
+        host.schedule_iteration()
 
     def operate(self, hosts: list[SimHost]) -> tuple[NodeId, str] | None:
         """Propose a random, possibly invalid membership change on a randomly chosen host.
@@ -121,9 +121,9 @@ class Clients:
         else:
             self._added_count += 1
             change = AddLearner(f"added{self._added_count}", f"added{self._added_count}:6356")
-        how = change_membership(host, self._oracle, change, based_on)
-        host.need_turn()
-        return host.node, how
+        description = change_membership(host, self._oracle, change, based_on)
+        host.schedule_iteration()
+        return host.node, description
 
     def transfer(self, hosts: list[SimHost]) -> tuple[NodeId, str] | None:
         """Ask a randomly chosen host to transfer leadership to a random voter.
@@ -142,7 +142,7 @@ class Clients:
             host.replica.transfer_leadership(target)
         except RaftError as error:
             return host.node, f"to {target}: {type(error).__name__}"
-        host.need_turn()
+        host.schedule_iteration()
         return host.node, f"to {target}"
 
 
@@ -197,12 +197,12 @@ class Oracle:
         return len(self._calls) - 1
 
     @staticmethod
-    def key_of(call: int) -> int:
+    def get_key(call: int) -> int:
         """Return the key of the register that a call reads or writes."""
         return call % _KEYS
 
     def command(self, call: int, padding: int) -> bytes:
-        return encode_command(call, self.key_of(call), padding)
+        return encode_command(call, self.get_key(call), padding)
 
     def committed(self, index: Index, entry: Entry) -> None:
         """Record the commands of a committed entry, and check that none is a duplicate or was rejected."""
@@ -342,7 +342,7 @@ class Oracle:
                 Operation(
                     process=f"peer {call.node}",
                     kind=call.kind,
-                    key=self.key_of(number),
+                    key=self.get_key(number),
                     value=None if is_read else number,
                     invoked_at=call.invoked_at,
                     returned_at=call.returned_at if is_known else None,

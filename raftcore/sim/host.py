@@ -26,7 +26,7 @@ from raftcore.core.types import (
     Term,
     Token,
 )
-from raftcore.replica import Replica, Turn
+from raftcore.replica import Actions, Replica
 from raftcore.sim.invariants import Invariants
 from raftcore.sim.machine import MachineState, SimMachine
 from raftcore.sim.network import SimNetwork
@@ -70,7 +70,7 @@ class Environment(Protocol):
 
     def kill(self, host: SimHost) -> None: ...
 
-    def snapshot_of(self, source: NodeId, id: str) -> MachineState | None: ...
+    def find_snapshot(self, source: NodeId, id: str) -> MachineState | None: ...
 
     def delete_snapshot(self, source: NodeId, id: str) -> None: ...
 
@@ -137,7 +137,7 @@ class SimHost:
         self._apply_queue: deque[Entry] = deque()
         self._needed_batches = self.store.written_count
         self._is_syncing = False
-        self._is_turn_scheduled = False
+        self._is_iteration_scheduled = False
         self._is_applying = False
         self._wake_at = 0
         self._pulling: SnapshotMeta | None = None
@@ -159,7 +159,7 @@ class SimHost:
         self.replica.observe(self.local_time())
         world.invariants.started(self, core.state)
         world.trace.note(world.now, "start", self.node)
-        self._finish_turn()
+        self._finish_iteration()
 
     def open_log(self) -> None:
         """Check the log for lost synced writes and start their repair, as a real host does at startup."""
@@ -221,8 +221,8 @@ class SimHost:
         if self.paused:
             self.paused = False
             self._world.trace.note(self._world.now, "resume", self.node)
-            self._is_turn_scheduled = False
-            self.need_turn()
+            self._is_iteration_scheduled = False
+            self.schedule_iteration()
 
     # The host's clock
 
@@ -238,22 +238,22 @@ class SimHost:
     def receive(self, frame: bytes) -> None:
         if self.replica is not None:
             self._inbox.append(frame)
-            self.need_turn()
+            self.schedule_iteration()
 
     def peer_is_down(self, peer: NodeId) -> None:
         """Notify the replica that a message to ``peer`` could not be delivered."""
         if self.replica is not None and not self.paused:
             self.replica.unreachable(peer)
-            self.need_turn()
+            self.schedule_iteration()
 
-    def need_turn(self) -> None:
+    def schedule_iteration(self) -> None:
         """Schedule an iteration of the host's loop, which handles all input that has arrived by then."""
-        if not self._is_turn_scheduled and not self.paused:
-            self._is_turn_scheduled = True
-            self._schedule_unless_crashed(self._world.rng.randint(0, 200), self._turn)
+        if not self._is_iteration_scheduled and not self.paused:
+            self._is_iteration_scheduled = True
+            self._schedule_unless_crashed(self._world.rng.randint(0, 200), self._run_iteration)
 
-    def _turn(self) -> None:
-        self._is_turn_scheduled = False
+    def _run_iteration(self) -> None:
+        self._is_iteration_scheduled = False
         replica = self.replica
         if replica is None or self.paused:
             return
@@ -267,17 +267,17 @@ class SimHost:
                 except RemoteError as error:
                     self._world.trace.note(self._world.now, "refused", self.node, str(error))
         replica.expire()
-        self._finish_turn()
+        self._finish_iteration()
 
-    def _finish_turn(self) -> None:
+    def _finish_iteration(self) -> None:
         """Perform the replica's pending actions, check the invariants and schedule the next timer."""
         replica = self.replica
         if replica is None:
             return
-        while (turn := replica.turn()) is not None:
-            self.execute_actions(turn)
-            if self._world.swarm.faults.single_turns:
-                self.need_turn()
+        while (actions := replica.take_actions()) is not None:
+            self.execute_actions(actions)
+            if self._world.swarm.faults.single_iterations:
+                self.schedule_iteration()
                 break
             self._release_persisted(replica)
         raft, log = replica.state, replica.state.log
@@ -304,29 +304,29 @@ class SimHost:
         if self._true_time(replica.deadline()) > self._world.now:
             self._set_alarm(replica)
         else:
-            self.need_turn()
+            self.schedule_iteration()
 
-    # Performing the actions of a turn
+    # Performing the actions of an iteration
 
-    def execute_actions(self, turn: Turn) -> None:
-        """Perform the actions in ``turn`` in the required order: send, write, sync, apply, load, snapshot."""
-        self.send(turn.messages)
-        if turn.write is not None:
+    def execute_actions(self, actions: Actions) -> None:
+        """Perform ``actions`` in the required order: send, write, sync, apply, load, snapshot."""
+        self.send(actions.messages)
+        if actions.write is not None:
             store = self.store
-            self._world.invariants.writing(self, store.image(self.shard, self.node), turn.write)
-            store.write([(self.shard, self.node, turn.write)])
-            if turn.write.must_sync:
+            self._world.invariants.writing(self, store.image(self.shard, self.node), actions.write)
+            store.write([(self.shard, self.node, actions.write)])
+            if actions.write.must_sync:
                 self._needed_batches = store.written_count
-        if turn.write is not None or turn.after_persist:
-            token = turn.write.token if turn.write is not None else None
-            self.await_sync(AwaitedSync(self._needed_batches, token, turn.after_persist))
-        if turn.apply:
-            self._apply_queue.extend(turn.apply)
+        if actions.write is not None or actions.after_persist:
+            token = actions.write.token if actions.write is not None else None
+            self.await_sync(AwaitedSync(self._needed_batches, token, actions.after_persist))
+        if actions.apply:
+            self._apply_queue.extend(actions.apply)
             self._apply_soon()
-        for load in turn.loads:
+        for load in actions.loads:
             self._load_soon(load)
-        if turn.snapshot is not None:
-            self._snapshot_soon(turn.snapshot)
+        if actions.snapshot is not None:
+            self._snapshot_soon(actions.snapshot)
 
     def send(self, messages: list[Message]) -> None:
         if messages:
@@ -358,7 +358,7 @@ class SimHost:
         self.store.sync_to(batch_count)
         self.record_watermarks(batch_count, watermarks)
         self._sync_soon()
-        self.need_turn()
+        self.schedule_iteration()
 
     def _sync_failed(self) -> None:
         """Kill the process without sending anything, because the disk's contents are now unknown."""
@@ -397,7 +397,7 @@ class SimHost:
         replica.observe(self.local_time())
         replica.applied(entries[-1].index, results)
         self._apply_soon()
-        self._finish_turn()
+        self._finish_iteration()
 
     # Log reads and compaction
 
@@ -414,7 +414,7 @@ class SimHost:
         replica.observe(self.local_time())
         entries = self.store.entries(self.shard, self.node, load.lo, load.hi, load.max_bytes)
         replica.loaded(load, entries)
-        self._finish_turn()
+        self._finish_iteration()
 
     def compact(self) -> None:
         """Flush part of the state machine to disk, and compact the log entries that the flush covers.
@@ -431,7 +431,7 @@ class SimHost:
             self._world.trace.note(self._world.now, "compact", self.node, f"below {first}")
             self.store.compact(self.shard, self.node, first)
             replica.compacted(first)
-            self._finish_turn()
+            self._finish_iteration()
 
     # Snapshots
 
@@ -458,7 +458,7 @@ class SimHost:
             self.snapshots[id] = self.machine.state()
         self._world.trace.note(self._world.now, "snapshot", self.node, f"for {peer} at {index}")
         replica.snapshot_ready(peer, meta)
-        self.need_turn()
+        self.schedule_iteration()
 
     def _loses_snapshot(self) -> bool:
         return self._world.rng.random() < self._world.swarm.faults.snapshot_loss
@@ -476,7 +476,7 @@ class SimHost:
             return
         state = None
         if not self.paused and self._world.network.connected(self.node, wanted.source):
-            state = self._world.snapshot_of(wanted.source, wanted.meta.id)
+            state = self._world.find_snapshot(wanted.source, wanted.meta.id)
             if state is not None and self._loses_snapshot():
                 self._world.delete_snapshot(wanted.source, wanted.meta.id)
                 state = None
@@ -490,7 +490,7 @@ class SimHost:
         replica.observe(self.local_time())
         if self._install(replica, wanted.meta, state):
             self._world.snapshot_pulled(wanted.source, self.node, ok=True)
-            self._finish_turn()
+            self._finish_iteration()
 
     def _install(self, replica: Replica, meta: SnapshotMeta, state: MachineState) -> bool:
         """Install a snapshot with the same crash-safe steps as a real host.
@@ -548,7 +548,7 @@ class SimHost:
         self._world.schedule(delay_us, act)
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.replica is not None and self.replica.state.role is Role.LEADER
 
 

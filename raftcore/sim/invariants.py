@@ -447,7 +447,7 @@ class Invariants:
 
         A new replica with that id would be credited with the old replica's data. Thesis §4.1.
         """
-        membership = membership_of(entry)
+        membership = get_membership(entry)
         if membership is None:
             return
         members = frozenset(member.id for member in membership.members)
@@ -530,7 +530,7 @@ class Invariants:
         )
 
 
-def membership_of(entry: Entry) -> Membership | None:
+def get_membership(entry: Entry) -> Membership | None:
     """Return the membership in a CONFIG entry, or None for any other kind of entry."""
     return decode_membership(entry.data) if entry.kind == EntryKind.CONFIG else None
 

@@ -264,13 +264,13 @@ class _Search:
                     first_return = operation.returned_at
             done >>= 1
             index += 1
-        may_come = [index for index in candidates if completed[index].invoked_at <= first_return]
+        next_candidates = [index for index in candidates if completed[index].invoked_at <= first_return]
         unknown = [
             index
             for index, operation in enumerate(self._unknown)
             if not at.taken >> index & 1 and operation.invoked_at <= first_return
         ]
-        return may_come, unknown
+        return next_candidates, unknown
 
     def _next(self, at: _Configuration) -> list[_Configuration]:
         """Return the successors of a search state, with the most promising one last.

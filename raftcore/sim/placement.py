@@ -61,11 +61,11 @@ class PlacementWorld(ParentWorld):
     def choose(self, duration_us: int) -> Swarm:
         self.steps: list[Step] = []
         swarm = super().choose(duration_us)
-        self.copies = _REPLICA_COUNTS[self.seed % len(_REPLICA_COUNTS)]
+        self.replica_count = _REPLICA_COUNTS[self.seed % len(_REPLICA_COUNTS)]
         self.desired = DesiredState(
             hosts={f"peer{node}": DesiredHost() for node in range(1, swarm.voter_count + 1)},
             replace_after_us=_REPLACE_AFTER_US,
-            shards={NEW_SHARD: DesiredShard("second", self.copies)},
+            shards={NEW_SHARD: DesiredShard("second", self.replica_count)},
         )
         return swarm
 
@@ -78,7 +78,7 @@ class PlacementWorld(ParentWorld):
         assert host.replica is not None
         first = host.replica.state.membership
         observed = self._observe(host)
-        if not self.copies or observed is None:
+        if not self.replica_count or observed is None:
             return first
         step = next_step(self.desired, replace(observed, created=(), can_create=True), host.replica.state.now)
         if not isinstance(step, CreateShard):
@@ -86,9 +86,11 @@ class PlacementWorld(ParentWorld):
         return founders(step, first)
 
     def has_valid_founders(self, members: Membership) -> bool:
-        if not self.copies:
+        if not self.replica_count:
             return super().has_valid_founders(members)
-        return members.voters <= all_members(self._membership) and 0 < len(members.voters) <= self.copies
+        return (
+            members.voters <= all_members(self._membership) and 0 < len(members.voters) <= self.replica_count
+        )
 
     def _child_world(self, created: CreatedShard) -> ChildWorld:
         return _ChildPlacementWorld(self, created)
@@ -148,7 +150,7 @@ class PlacementWorld(ParentWorld):
             for host in self._all_hosts()
             if isinstance(host, ParentHost)
             and host.replica is not None
-            and host.leads
+            and host.is_leader
             and not host.paused
             and not host.is_creating
             and host.replica.state.log.term(host.replica.state.applied) == host.replica.state.term
@@ -163,7 +165,7 @@ class PlacementWorld(ParentWorld):
             return None
         last_contact_us = {names[node]: each.contact for node, each in raft.progress.items() if node in names}
         last_contact_us[names[host.node]] = raft.now
-        other = self._partial_shard_leader() if self.copies else self._other(names[host.node])
+        other = self._partial_shard_leader() if self.replica_count else self._other(names[host.node])
         return ObservedState(
             first=raft.membership,
             leader=names[host.node],
@@ -183,7 +185,7 @@ class PlacementWorld(ParentWorld):
         leaders = [
             (host.replica.state.term, host.node, host)
             for host in hosts
-            if host.replica is not None and not host.paused and host.leads and _name(host)
+            if host.replica is not None and not host.paused and host.is_leader and _name(host)
         ]
         return max(leaders)[2] if leaders else None
 
@@ -194,7 +196,7 @@ class PlacementWorld(ParentWorld):
         the replica, promoting it, or transferring leadership to it.
         """
         for host in () if self.child is None else self.child.hosts.values():
-            if host.replica is None or host.paused or not host.leads:
+            if host.replica is None or host.paused or not host.is_leader:
                 continue
             membership = host.replica.state.membership
             node = next((member.id for member in membership.members if member.name == name), None)
@@ -212,14 +214,14 @@ class PlacementWorld(ParentWorld):
         assert host.replica is not None
         try:
             host.replica.transfer_leadership(node)
-            host.need_turn()
+            host.schedule_iteration()
         except RaftError as error:
             self.trace.note(self.now, "refused", host.node, str(error))
 
     def _take(self, host: SimHost, step: Step) -> None:
         assert host.replica is not None
         if step.shard != FIRST_SHARD:
-            other = self._partial_shard_leader() if self.copies else self._other(_name(host))
+            other = self._partial_shard_leader() if self.replica_count else self._other(_name(host))
             if other is None or other.replica is None:
                 return
             host = other
@@ -235,7 +237,7 @@ class PlacementWorld(ParentWorld):
         world = self if host.shard == FIRST_SHARD else self.child
         assert world is not None
         change_membership(host, world.oracle, change, host.replica.state.membership_index)
-        host.need_turn()
+        host.schedule_iteration()
 
     def _finish(self) -> None:
         """Reconcile until no more steps are needed, then check the placement and run the usual final checks.
@@ -257,9 +259,9 @@ class PlacementWorld(ParentWorld):
 
     def _check_placement(self) -> None:
         assert self.child is not None
-        if self.copies:
+        if self.replica_count:
             self._check_replicas(self.child._membership)
-        for membership in (self._membership, *(() if self.copies else (self.child._membership,))):
+        for membership in (self._membership, *(() if self.replica_count else (self.child._membership,))):
             voting = {member.name for member in membership.members if member.id in membership.voters}
             demand(
                 not any(name.startswith(READER) for name in voting), "a reader must not vote", voting=voting
@@ -288,14 +290,14 @@ class PlacementWorld(ParentWorld):
             if not member.name.startswith(READER) and not self._is_draining(member.name)
         }
         demand(
-            len(voting & fit) == min(self.copies, len(fit))
-            and len(voting) <= max(self.copies, 1)
+            len(voting & fit) == min(self.replica_count, len(fit))
+            and len(voting) <= max(self.replica_count, 1)
             and not membership.learners,
             "the number of replicas must match the desired state, and drained hosts must be replaced "
             "if possible",
             voting=sorted(voting),
             fit=sorted(fit),
-            copies=self.copies,
+            replica_count=self.replica_count,
         )
 
     def _is_draining(self, name: str) -> bool:

@@ -139,7 +139,7 @@ class ParentWorld(World):
         """
         for host in hosts:
             replica = host.replica
-            if replica is None or host.paused or not host.leads or not isinstance(host, ParentHost):
+            if replica is None or host.paused or not host.is_leader or not isinstance(host, ParentHost):
                 continue
             if host.is_creating or replica.state.membership_index > replica.state.commit:
                 continue
@@ -151,7 +151,7 @@ class ParentWorld(World):
             except RaftError:
                 host.is_creating = False
                 self.oracle.on_rejected(call)
-            host.need_turn()
+            host.schedule_iteration()
 
     def founders(self, host: SimHost) -> Membership:
         """Return the initial membership of the child shard, which is the parent's membership on ``host``."""

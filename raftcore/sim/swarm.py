@@ -50,8 +50,8 @@ class Faults:
     """The probability that a sync fails, which kills the process."""
     install_crash: float = 0.0
     """The probability that the process crashes at each step of a snapshot installation."""
-    single_turns: bool = False
-    """Whether a host handles other events between consecutive calls of `Replica.turn`."""
+    single_iterations: bool = False
+    """Whether a host handles other events between consecutive calls of `Replica.take_actions`."""
     bit_flip_interval_us: int = 0
     truncation_interval_us: int = 0
     lost_file_interval_us: int = 0
@@ -141,7 +141,7 @@ def choose(rng: Random, duration_us: int, *, damages_logs: bool = False) -> Swar
         slow_apply=maybe(0.3),
         sync_failure=rng.uniform(0.0005, 0.01) if maybe(0.3) else 0.0,
         install_crash=0.3 if maybe(0.5) else 0.0,
-        single_turns=maybe(0.3),
+        single_iterations=maybe(0.3),
     )
     if damages_logs:
         faults.bit_flip_interval_us = rng.choice((0, 300_000, 1_500_000))

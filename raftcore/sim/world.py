@@ -25,7 +25,7 @@ from raftcore.core.membership import all_members
 from raftcore.core.types import NO_LOG, Entry, Index, Member, Membership, NodeId
 from raftcore.sim.clients import Clients, Oracle, propose, read
 from raftcore.sim.host import Damage, SimHost
-from raftcore.sim.invariants import Invariants, membership_of
+from raftcore.sim.invariants import Invariants, get_membership
 from raftcore.sim.machine import MachineState
 from raftcore.sim.network import SimNetwork
 from raftcore.sim.swarm import ELECTION_TIMEOUT_US, FAULT_NAMES, Swarm, choose
@@ -199,7 +199,7 @@ class World:
     def _committed(self, index: Index, entry: Entry) -> None:
         """Report a newly committed entry to the oracle, and create hosts for any members that it adds."""
         self.oracle.committed(index, entry)
-        membership = membership_of(entry)
+        membership = get_membership(entry)
         if membership is None:
             return
         self._membership = membership
@@ -215,7 +215,7 @@ class World:
     def host_died(self, host: SimHost) -> None:
         self.oracle.crashed(host.node, host.life - 1)
 
-    def snapshot_of(self, source: NodeId, id: str) -> MachineState | None:
+    def find_snapshot(self, source: NodeId, id: str) -> MachineState | None:
         """Return the snapshot ``id`` of host ``source``, or None if it is missing or the host is down."""
         host = self.hosts.get(source)
         return host.snapshots.get(id) if host is not None and host.replica is not None else None
@@ -235,7 +235,7 @@ class World:
         def report() -> None:
             if host.life == life and host.replica is not None:
                 host.replica.snapshot_sent(peer, ok)
-                host.need_turn()
+                host.schedule_iteration()
 
         if self.rng.random() < 0.9:
             self.schedule(self.rng.randint(1, 5_000), report)
@@ -408,8 +408,8 @@ class World:
                 written = propose(leader, self.oracle, 10)
                 reader = self.hosts[self.rng.choice(sorted(self._membership.voters - dead))]
                 seen = read(reader, self.oracle)
-                leader.need_turn()
-                reader.need_turn()
+                leader.schedule_iteration()
+                reader.schedule_iteration()
 
     def _backlog(self) -> int:
         """Return the amount of pending work, which determines how much extra time the cluster gets to
@@ -429,7 +429,7 @@ class World:
         None.
         """
         voters = self._membership.voters
-        leaders = [host for host in self.hosts.values() if host.leads and host.node in voters]
+        leaders = [host for host in self.hosts.values() if host.is_leader and host.node in voters]
         if len(leaders) != 1 or leaders[0].replica is None:
             return None
         last = leaders[0].replica.state.last_index

@@ -161,7 +161,7 @@ class Receiver(Protocol):
         """Return this host's description, for the response to a ``Hello`` request."""
         ...
 
-    def name_of(self, address: str) -> str:
+    def find_member_name(self, address: str) -> str:
         """Return the name of the member at ``address``, or an empty string if no known member is there."""
         ...
 

@@ -33,7 +33,7 @@ from h2rpc.engine import Headers
 from h2rpc.grpc_app import GrpcApp
 from h2rpc.grpc_client import Channel, ClientCall, Tls
 from h2rpc.grpc_direct import SinkCall
-from h2rpc.grpc_messages import CallEnded, metadata_of
+from h2rpc.grpc_messages import CallEnded, decode_metadata
 from h2rpc.listener import Listener, ListenerConfig
 from raftcore.core.codec import ENTRY_HEADER_BYTES
 from raftcore.core.errors import BadFrame, OutcomeUnknown
@@ -390,7 +390,7 @@ class GrpcTransport:
             (_CLUSTER, self._receiver.hello().cluster_id.encode()),
             (_NAME, self._config.name.encode()),
             (_ADDRESS, self._config.address.encode()),
-            (_EXPECTED, self._receiver.name_of(address).encode()),
+            (_EXPECTED, self._receiver.find_member_name(address).encode()),
             (_VERSION, str(VERSION)),
         )
 
@@ -477,7 +477,7 @@ class GrpcTransport:
         own = self._receiver.hello().cluster_id.encode()
         cluster_headers = (each for each in headers if each[0] == _CLUSTER.encode())
         with suppress(ValueError):
-            return own != b"" and metadata_of(cluster_headers) == ((_CLUSTER, own),)
+            return own != b"" and decode_metadata(cluster_headers) == ((_CLUSTER, own),)
         return False
 
     def _source(self, handshake: dict[str, Any]) -> str:

@@ -38,7 +38,7 @@ async def log_in_sql(stack: AsyncExitStack, port: int, user: bytes, password: by
 async def test_sql_connections_are_shared_among_users(
     tmp_path: Path, names: list[str], expected: list[int]
 ) -> None:
-    users, settings = create_book(tmp_path, *names).by_name, WireSettings(connections_max=16)
+    users, settings = create_book(tmp_path, *names).by_name, WireSettings(max_connections=16)
     async with serving(users=users, settings=settings) as (port, _), AsyncExitStack() as stack:
         for name, count in zip(names, expected, strict=True):
             for _ in range(count):
@@ -49,7 +49,7 @@ async def test_sql_connections_are_shared_among_users(
 
 async def test_sql_flood_does_not_displace_a_login_from_another_address() -> None:
     async with (
-        serving(settings=WireSettings(connections_max=8)) as (port, _),
+        serving(settings=WireSettings(max_connections=8)) as (port, _),
         raw(port) as client,
         AsyncExitStack() as stack,
     ):
@@ -62,7 +62,7 @@ async def test_sql_flood_does_not_displace_a_login_from_another_address() -> Non
         assert (await client.payload())[0] == 0
 
 
-async def listen(stack: AsyncExitStack, guard: Guard, connections_max: int = 100) -> int:
+async def listen(stack: AsyncExitStack, guard: Guard, max_connections: int = 100) -> int:
     """Serve a watch that responds once and then stays open. Return the port."""
 
     async def watch(context: Context) -> None:
@@ -74,7 +74,7 @@ async def listen(stack: AsyncExitStack, guard: Guard, connections_max: int = 100
     application = GrpcApp(admit=make_admission_check(methods))
     application.add_generic_rpc_handlers((methods,))
     config = ListenerConfig(
-        connections_max, guard.has_valid_token, UserConnections(guard), client_timeout_s=3_600
+        max_connections, guard.has_valid_token, UserConnections(guard), client_timeout_s=3_600
     )
     listener = Listener(application, "127.0.0.1", 0, config=config)
     await listener.start()
@@ -93,7 +93,7 @@ async def open_watch(stack: AsyncExitStack, port: int, user: str) -> grpc.aio.St
 
 async def test_user_cannot_take_all_service_connections(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
-        port = await listen(stack, Guard(create_book(tmp_path, "ann", "bob")), connections_max=8)
+        port = await listen(stack, Guard(create_book(tmp_path, "ann", "bob")), max_connections=8)
         greedy = [await open_watch(stack, port, "ann") for _ in range(12)]
         modest = await open_watch(stack, port, "bob")
         for _ in range(20):

@@ -51,22 +51,20 @@ def test_replaced_certificate_is_presented_to_next_connection(tmp_path: Path) ->
     create_certificates(tmp_path, ["first", "second", "third"], ["localhost"])
     files = TlsFiles(tmp_path / "first.crt", tmp_path / "first.key", tmp_path / "ca.crt")
     context, calling = server_context(files), client_contexts(files, alpn=ALPN)
-    assert get_presented_name(context, files.authority) == "first"
+    assert get_presented_name(context, files.ca) == "first"
     previous = calling()
     os.replace(tmp_path / "second.crt", files.certificate)
-    assert get_presented_name(context, files.authority) == "first", (
-        "a certificate without its key is not loaded"
-    )
+    assert get_presented_name(context, files.ca) == "first", "a certificate without its key is not loaded"
     assert calling() is previous
     os.replace(tmp_path / "second.key", files.key)
-    assert get_presented_name(context, files.authority) == "second"
+    assert get_presented_name(context, files.ca) == "second"
     assert calling() is not previous
     os.replace(tmp_path / "third.crt", files.certificate)
     key = (tmp_path / "third.key").read_text()
     files.key.write_text("x" * len(key))
-    assert get_presented_name(context, files.authority) == "second"
+    assert get_presented_name(context, files.ca) == "second"
     _rewrite_in_place(files.key, key)
-    assert get_presented_name(context, files.authority) == "third", "a key that could not be read at first"
+    assert get_presented_name(context, files.ca) == "third", "a key that could not be read at first"
 
 
 @pytest.mark.parametrize(
@@ -82,7 +80,7 @@ def test_client_certificates_are_checked_as_configured(
     server = server_context(files, clients=clients)
 
     def is_accepted(certificate_dir: str | None) -> bool:
-        client = ssl.create_default_context(cafile=files.authority)
+        client = ssl.create_default_context(cafile=files.ca)
         if certificate_dir is not None:
             client.load_cert_chain(
                 tmp_path / certificate_dir / "peer.crt", tmp_path / certificate_dir / "peer.key"
@@ -107,14 +105,14 @@ def test_session_is_not_resumed_after_its_ca_is_removed(tmp_path: Path, version:
         create_certificates(tmp_path / name, ["peer"], ["localhost"])
     own, previous = ((tmp_path / name / "ca.crt").read_text() for name in ("own", "former"))
     files = TlsFiles(*(tmp_path / "own" / name for name in ("peer.crt", "peer.key", "ca.crt")))
-    files.authority.write_text(own + previous)
+    files.ca.write_text(own + previous)
     server = server_context(files, clients="required")
     client = ssl.create_default_context(cadata=own)
     client.load_cert_chain(tmp_path / "former" / "peer.crt", tmp_path / "former" / "peer.key")
     client.maximum_version = version
     caller, _, _ = connect(client, server)
     assert connect(client, server, caller.session)[0].session_reused
-    files.authority.write_text(own)
+    files.ca.write_text(own)
     with pytest.raises(ssl.SSLError):
         connect(client, server, caller.session)
 
@@ -127,7 +125,7 @@ def test_client_is_disconnected_when_it_floods_key_updates(tmp_path: Path) -> No
     """
     create_certificates(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
-    client = ssl.create_default_context(cafile=files.authority)
+    client = ssl.create_default_context(cafile=files.ca)
     client.keylog_filename = str(tmp_path / "keys")
     _, accepted, to_server = connect(client, server_context(files))
     secret = next(
@@ -157,7 +155,7 @@ def test_only_flooding_client_is_disconnected_for_tiny_records(
     monkeypatch.setattr(tls, "_WINDOW_S", 60.0)
     create_certificates(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
-    client, server = ssl.create_default_context(cafile=files.authority), server_context(files)
+    client, server = ssl.create_default_context(cafile=files.ca), server_context(files)
     modest = connect(client, server)
     for _ in range(3):
         caller, accepted, to_server = connect(client, server)
@@ -176,7 +174,7 @@ def test_only_flooding_client_is_disconnected_for_tiny_records(
 def test_clean_shutdown_delivers_pending_data_and_completes(tmp_path: Path) -> None:
     create_certificates(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
-    client = ssl.create_default_context(cafile=files.authority)
+    client = ssl.create_default_context(cafile=files.ca)
     caller, accepted, _ = connect(client, server_context(files))
     caller.write(b"and what came before")
     with pytest.raises(ssl.SSLWantReadError):
@@ -226,14 +224,14 @@ async def test_calls_to_other_peers_use_replaced_ca(tmp_path: Path) -> None:
     for name in ("former", "new"):
         create_certificates(tmp_path / name, ["peer"], ["localhost"])
     own = TlsFiles(*(tmp_path / name for name in ("peer.crt", "peer.key", "ca.crt")))
-    for file in (own.certificate, own.key, own.authority):
+    for file in (own.certificate, own.key, own.ca):
         shutil.copy(tmp_path / "former" / file.name, file)
     host = SimpleNamespace(cluster_id="", on_role_change=lambda _: None)
     leadership = Leadership(host, PeerState(tmp_path), Dialer(own))
     theirs = TlsFiles(*(tmp_path / "new" / name for name in ("peer.crt", "peer.key", "ca.crt")))
     server = grpc.aio.server()
     pair = (theirs.key.read_bytes(), theirs.certificate.read_bytes())
-    credentials = grpc.ssl_server_credentials([pair], theirs.authority.read_bytes(), require_client_auth=True)
+    credentials = grpc.ssl_server_credentials([pair], theirs.ca.read_bytes(), require_client_auth=True)
     port = server.add_secure_port("localhost:0", credentials)
     await server.start()
     address = f"localhost:{port}"
@@ -244,7 +242,7 @@ async def test_calls_to_other_peers_use_replaced_ca(tmp_path: Path) -> None:
         return ended.value.code()
 
     assert await outcome() is StatusCode.UNAVAILABLE, "its certificate is not trusted"
-    for file in (own.certificate, own.key, own.authority):
+    for file in (own.certificate, own.key, own.ca):
         os.replace(tmp_path / "new" / file.name, file)
     assert await outcome() is StatusCode.UNIMPLEMENTED, "the server was reached"
     shutil.copy(tmp_path / "former" / "ca.key", own.key)
@@ -253,11 +251,11 @@ async def test_calls_to_other_peers_use_replaced_ca(tmp_path: Path) -> None:
     await server.stop(0)
 
 
-def get_presented_name(context: ssl.SSLContext, authority: Path) -> str:
+def get_presented_name(context: ssl.SSLContext, ca: Path) -> str:
     """Return the common name of the certificate that the server ``context`` presents to a client."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = context.wrap_bio(to_server, to_client, server_side=True)
-    trusting = ssl.create_default_context(cafile=authority)
+    trusting = ssl.create_default_context(cafile=ca)
     client = trusting.wrap_bio(to_client, to_server, server_hostname="localhost")
     for _ in range(4):
         for side in (client, server):

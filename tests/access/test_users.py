@@ -33,11 +33,11 @@ def file(tmp_path: Path) -> Path:
 def test_access_file_defines_roles_and_namespaces(file: Path) -> None:
     users = read_directory(file).users
     mailer = users["mailer"]
-    assert mailer.may(UserRole.PRODUCE, "welcome_emails")
-    assert mailer.may(UserRole.CONSUME, "billing")
-    assert not mailer.may(UserRole.PRODUCE, "billing2")
-    assert not mailer.may(UserRole.READ, "billing")
-    assert users["grafana"].may(UserRole.READ, "anything")
+    assert mailer.can_access(UserRole.PRODUCE, "welcome_emails")
+    assert mailer.can_access(UserRole.CONSUME, "billing")
+    assert not mailer.can_access(UserRole.PRODUCE, "billing2")
+    assert not mailer.can_access(UserRole.READ, "billing")
+    assert users["grafana"].can_access(UserRole.READ, "anything")
     assert users["grafana"].max_connections == 3
 
 

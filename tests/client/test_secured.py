@@ -27,7 +27,7 @@ TOKENS = {name: new_token() for name in ("root", "producer", "consumer", "renewe
 @dataclass
 class Secured:
     address: str
-    authority: Path
+    ca: Path
     users: Path
 
 
@@ -51,33 +51,31 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
         ]
     lines.append('namespaces = ["shop.*"]')
     users.write_text("\n".join(lines))
-    authority = certificates / "ca.crt"
+    ca = certificates / "ca.crt"
     with LocalCluster(directory, free_ports(1)) as cluster:
         peer = cluster.peers[0]
         peer.environment = {
             "Z4_ACCESS_FILE": str(users),
             "Z4_TLS_CERT_FILE": str(certificates / "peer1.crt"),
             "Z4_TLS_KEY_FILE": str(certificates / "peer1.key"),
-            "Z4_TLS_CA_FILE": str(authority),
+            "Z4_TLS_CA_FILE": str(ca),
         }
         peer.start()
         deadline = time.monotonic() + 60
         while True:
             try:
-                with Client(
-                    peer.service_address, timeout_s=1, token=TOKENS["root"], tls=Tls(authority)
-                ) as client:
+                with Client(peer.service_address, timeout_s=1, token=TOKENS["root"], tls=Tls(ca)) as client:
                     if client.cluster_info().leader_service_address:
                         break
             except Unavailable:
                 pass
             assert time.monotonic() < deadline, f"not healthy: see {peer.log}"
             time.sleep(0.05)
-        yield Secured(peer.service_address, authority, users)
+        yield Secured(peer.service_address, ca, users)
 
 
 def create_client(secured: Secured, name: str) -> Client:
-    return Client(secured.address, token=TOKENS[name], tls=Tls(secured.authority))
+    return Client(secured.address, token=TOKENS[name], tls=Tls(secured.ca))
 
 
 def _lacks_role(error: AccessDenied) -> bool:
@@ -89,7 +87,7 @@ async def test_clients_read_the_environment_unless_arguments_override_it(
 ) -> None:
     (tmp_path / "token").write_text(TOKENS["producer"])
     monkeypatch.setenv("Z4_ENDPOINT", f"127.0.0.1:1, {secured.address}")
-    monkeypatch.setenv("Z4_TLS_CA_FILE", str(secured.authority))
+    monkeypatch.setenv("Z4_TLS_CA_FILE", str(secured.ca))
     monkeypatch.setenv("Z4_TOKEN_FILE", str(tmp_path / "token"))
     async with AsyncClient(timeout_s=60) as async_client:
         await async_client.create("environment")
@@ -114,12 +112,12 @@ def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured
 
 async def test_client_reloads_a_replaced_ca_certificate(secured: Secured, tmp_path: Path) -> None:
     create_certificates(tmp_path, ["another"], ["localhost"])
-    authority = tmp_path / "ca.crt"
-    async with AsyncClient(secured.address, timeout_s=60, token=TOKENS["root"], tls=Tls(authority)) as client:
+    ca = tmp_path / "ca.crt"
+    async with AsyncClient(secured.address, timeout_s=60, token=TOKENS["root"], tls=Tls(ca)) as client:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.5):
                 await client.cluster_info()
-        shutil.copy(secured.authority, authority)
+        shutil.copy(secured.ca, ca)
         assert (await client.cluster_info()).server_id == "peer1"
 
 
@@ -135,7 +133,7 @@ async def test_consumer_reconnects_with_the_new_token_from_its_file(
 
     monkeypatch.setattr(ClusterConnection, "on_call_failed", record_failure)
     file.write_text(f"{former}\n")
-    tls = Tls(secured.authority)
+    tls = Tls(secured.ca)
     async with (
         AsyncClient(secured.address, timeout_s=60, token=TokenFile(file), tls=tls) as client,
         client.consume("renewed", limit=1) as deliveries,
@@ -161,7 +159,7 @@ def test_denied_task_does_not_fail_the_rest_of_its_batch(secured: Secured) -> No
             shop.create_many([NewTask("mail")])
 
     async def create_concurrently() -> list[str | BaseException]:
-        tls = Tls(secured.authority)
+        tls = Tls(secured.ca)
         async with AsyncClient(secured.address, token=TOKENS["shop"], tls=tls) as client:
             # These creates are batched together.
             return await asyncio.gather(*map(client.create, names * 5), return_exceptions=True)
@@ -170,7 +168,7 @@ def test_denied_task_does_not_fail_the_rest_of_its_batch(secured: Secured) -> No
 
 
 def test_unknown_token_is_rejected_immediately(secured: Secured) -> None:
-    tls = Tls(secured.authority)
+    tls = Tls(secured.ca)
     with (
         within(5),
         Client(secured.address, token="wrong", tls=tls) as client,
@@ -193,10 +191,10 @@ def test_z4t_accepts_a_token_and_ca_from_flags_or_the_environment(
     file = tmp_path / "token"
     file.write_text(TOKENS["root"] + "\n")
     monkeypatch.setenv("Z4_ENDPOINT", secured.address)
-    flags = ["--token-file", str(file), "--ca", str(secured.authority)]
+    flags = ["--token-file", str(file), "--ca", str(secured.ca)]
     assert z4t.main([*flags, "task", "create", "cli", "--in", "3h"]) == 0
     task_id = capsys.readouterr().out.strip()
-    monkeypatch.setenv("Z4_TLS_CA_FILE", str(secured.authority))
+    monkeypatch.setenv("Z4_TLS_CA_FILE", str(secured.ca))
     monkeypatch.setenv("Z4_TOKEN", TOKENS["root"])
     assert z4t.main(["task", "get", "cli", task_id, "-o", "json"]) == 0
     assert json.loads(capsys.readouterr().out)["id"] == task_id

@@ -47,7 +47,7 @@ class Follower:
     def hold_log(self, *, held: bool) -> None:
         self.is_held = held
 
-    async def ask(self, *_: object, **__: object) -> Any:
+    async def call_leader(self, *_: object, **__: object) -> Any:
         return SimpleNamespace(data=pb.MemberReportResponse(others_have_disk_space=True).SerializeToString())
 
 

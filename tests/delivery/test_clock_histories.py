@@ -179,7 +179,7 @@ class History:
         )
         state = SimpleNamespace(machine=machine)
         self.watch = ClockSynchronizer(host, state, self.leadership, self.builder, lambda: None)  # type: ignore[arg-type]
-        self.watch.look()
+        self.watch.check_leadership()
         # A single peer has no other clocks to query.
         self.is_compared = len(self.peers) == 1 and self.leadership.is_ready_leader
 

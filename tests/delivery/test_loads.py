@@ -71,7 +71,7 @@ class Heartbeats:
         return sum(metrics(peer)["z4_raft_missed_heartbeats_total"] for peer in self._cluster.peers)
 
     def _fresh(self, peer: PeerProcess) -> dict[str, float]:
-        read = 'z4_host_busy_ratio{worker="turns"}'
+        read = 'z4_host_busy_ratio{worker="raft_loop"}'
         previous = metrics(peer)[read]
         return wait_for(lambda: (now := metrics(peer))[read] != previous and now, 10, "a reading")
 

@@ -172,7 +172,7 @@ WELL = {
     'z4_state_background_errors{job="z4",instance="a"}': "0x60",
     'z4_raft_log_fsync_duration_seconds_bucket{job="z4",instance="a",le="0.01"}': "0+1000x60",
     'z4_raft_log_fsync_duration_seconds_bucket{job="z4",instance="a",le="+Inf"}': "0+1000x60",
-    'z4_raft_rejected_commands_total{job="z4",reason="Busy"}': "7x60",
+    'z4_raft_rejected_commands_total{job="z4",reason="BUSY"}': "7x60",
     'z4_task_lateness_seconds_bucket{job="z4",le="0.1"}': "0+1000x60",
     'z4_task_lateness_seconds_bucket{job="z4",le="+Inf"}': "0+1000x60",
     'z4_oldest_due_age_seconds{job="z4",task_namespace="mail"}': "1x60",

@@ -419,7 +419,7 @@ async def test_client_is_disconnected_when_it_reads_none_of_a_response(secured: 
         create_certificates(tmp_path, ["server"], ["localhost", "127.0.0.1"])
         files = TlsFiles(tmp_path / "server.crt", tmp_path / "server.key", tmp_path / "ca.crt")
         server_tls = server_context(files, alpn=ALPN)
-        client_tls = ssl.create_default_context(cafile=files.authority)
+        client_tls = ssl.create_default_context(cafile=files.ca)
 
     async def application(scope: Scope, _receive: Receive, send: Send) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": []})
@@ -792,7 +792,7 @@ async def test_client_certificate_reaches_the_application(tmp_path: Path) -> Non
         )
         await listener.start()
         for with_certificate in (False, True):
-            context = ssl.create_default_context(cafile=files.authority)
+            context = ssl.create_default_context(cafile=files.ca)
             if with_certificate:
                 context.load_cert_chain(tmp_path / "client.crt", tmp_path / "client.key")
             name = await certified_name(listener.port, context)

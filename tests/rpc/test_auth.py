@@ -300,7 +300,7 @@ def test_guard_checks_the_namespace_that_subscription_uses(data: bytes) -> None:
     seen: list[str] = []
 
     class RecordingUser(User):
-        def may(self, role: UserRole, namespace: str) -> bool:
+        def can_access(self, role: UserRole, namespace: str) -> bool:
             seen.append(namespace)
             return True
 

@@ -11,7 +11,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_deliveries, encode_settled, encode_task, task_message
 from z4sql.tasks.keys import encode_suffix, namespace_prefix
 from z4sql.tasks.model import Task
-from z4sql.tasks.record import task_id_of
+from z4sql.tasks.record import decode_task_id
 
 NAMESPACES = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=60)
 SEQUENCES = st.integers(0, (1 << 64) - 1)
@@ -21,7 +21,7 @@ SEQUENCES = st.integers(0, (1 << 64) - 1)
 def deliveries(draw: st.DrawFn) -> Delivery:
     data, payload = draw(records())
     where = namespace_prefix(draw(NAMESPACES).encode()) + encode_suffix(draw(INSTANTS), draw(SEQUENCES))
-    return Delivery(task_id_of(where, data), where, data, payload, draw(TOKENS))
+    return Delivery(decode_task_id(where, data), where, data, payload, draw(TOKENS))
 
 
 @given(st.lists(deliveries(), max_size=4), st.lists(TOKENS, max_size=4))

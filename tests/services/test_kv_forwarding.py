@@ -51,7 +51,7 @@ class Cluster:
             contact_gap_us=lambda _shard: contact_gap_us if is_cut_off else 0,
         )
         leadership: Any = SimpleNamespace(channel_to=lambda to: self._open_channel(name, to))
-        stores = _Stores(cast("Any", host), cast("Any", None), leadership, bus=cast("Any", None), bytes_max=1)
+        stores = _Stores(cast("Any", host), cast("Any", None), leadership, bus=cast("Any", None), max_bytes=1)
         stores.copy = SimpleNamespace(write=self._write if name == NAMES[1] else _reject)
         return KeyValue(build_context(builder=SimpleNamespace(cluster_version=lambda: NEWEST)), stores)
 

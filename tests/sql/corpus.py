@@ -37,7 +37,7 @@ from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.scan import record_columns
 from z4sql.sql.scan.builder import QueryActivity
-from z4sql.sql.scan.column_cache import CopyView, SegmentCache
+from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache
 from z4sql.sql.scan.record_columns import Rows, SmallRowBatch
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.sql.statements.server import Front
@@ -181,14 +181,14 @@ class _Copy:
     """A stand-in for the SQL process's copy of the tasks, over a store that never changes."""
 
     def __init__(self, store: Store) -> None:
-        self._view = CopyView(store, SegmentCache())
+        self._view = ReplicaView(store, SegmentCache())
         self.activity = QueryActivity()
 
     async def wake(self, timeout_s: float) -> None:
         return
 
     @contextmanager
-    def acquire(self) -> Iterator[CopyView]:
+    def acquire(self) -> Iterator[ReplicaView]:
         yield self._view
 
     async def wait_for(self, index: int, timeout_s: float) -> None:
@@ -197,18 +197,18 @@ class _Copy:
     async def read_index(self, timeout_s: float) -> int:
         return 0
 
-    async def ask(self, table: str, timeout_s: float) -> list[dict[str, object]]:
+    async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]:
         return []
 
 
-async def _serve(store: Store, now_us: int, ask: Callable[[int], list[Verdict]]) -> list[Verdict]:
-    """Start a SQL server over ``store``, call ``ask`` with its port in a thread and return the result."""
+async def _serve(store: Store, now_us: int, run: Callable[[int], list[Verdict]]) -> list[Verdict]:
+    """Start a SQL server over ``store``, call ``run`` with its port in a thread and return the result."""
     engine, catalog, connections = Engine(), _RecordedCatalog(), ConnectionRegistry()
     queries = QueryService(_Copy(store), engine, catalog)
     front = Front(queries, catalog, connections, lambda: now_us)
     server = WireServer(front, None, WireSettings(), connections)
     try:
-        return await asyncio.to_thread(ask, await server.start("127.0.0.1", 0))
+        return await asyncio.to_thread(run, await server.start("127.0.0.1", 0))
     finally:
         await server.stop(0)
         queries.close()

@@ -28,19 +28,19 @@ class FeedingPeer:
     def identity(self) -> tuple[str, int]:
         return "cluster", 1
 
-    def absence(self) -> str:
+    def not_member_reason(self) -> str:
         return ""
 
     def applied(self) -> int:
         return self.machine.applied_index
 
-    def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
+    def entries(self, lo: Index, max_bytes: int) -> list[Entry] | None:
         return self.log[lo - 1 :]
 
     async def checkpoint(self, path: Path, *, verify: bool) -> Index:
         return self.machine.checkpoint(path)
 
-    def silence_ms(self) -> int:
+    def since_contact_ms(self) -> int:
         return 0
 
     async def barrier(self, timeout_s: float) -> Index:

@@ -15,12 +15,12 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import TABLES
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.errors import CopyUnavailable, SqlError, mysql_error
+from z4sql.sql.errors import ReplicaUnavailable, SqlError, mysql_error
 from z4sql.sql.executor.executor import QueryService, SystemRows
 from z4sql.sql.executor.result import Ok, Result, ResultSet, SmallResult
 from z4sql.sql.executor.statement_cache import CachedShape
 from z4sql.sql.scan.builder import QueryActivity
-from z4sql.sql.scan.column_cache import CopyView, Dependencies
+from z4sql.sql.scan.column_cache import Dependencies, ReplicaView
 from z4sql.sql.statements.prepared import Parameter
 from z4sql.sql.statements.process_list import ConnectionInfo
 from z4sql.sql.statements.server import Front
@@ -47,18 +47,18 @@ class NoCopy:
         return
 
     @contextmanager
-    def acquire(self) -> Iterator[CopyView]:
-        raise CopyUnavailable("there is no copy")
+    def acquire(self) -> Iterator[ReplicaView]:
+        raise ReplicaUnavailable("there is no copy")
         yield
 
     async def wait_for(self, index: int, timeout_s: float) -> None:
-        raise CopyUnavailable("there is no copy")
+        raise ReplicaUnavailable("there is no copy")
 
     async def read_index(self, timeout_s: float) -> int:
-        raise CopyUnavailable("there is no copy")
+        raise ReplicaUnavailable("there is no copy")
 
-    async def ask(self, table: str, timeout_s: float) -> list[dict[str, object]]:
-        raise CopyUnavailable("there is no copy")
+    async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]:
+        raise ReplicaUnavailable("there is no copy")
 
 
 @cache

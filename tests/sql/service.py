@@ -16,7 +16,7 @@ from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.scan.builder import QueryActivity
-from z4sql.sql.scan.column_cache import CopyView, SegmentCache
+from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache
 from z4sql.tasks.machine import TaskMachine
 
 
@@ -38,7 +38,7 @@ class DirectCopy:
         return
 
     @contextmanager
-    def acquire(self) -> Iterator[CopyView]:
+    def acquire(self) -> Iterator[ReplicaView]:
         self.readers += 1
         try:
             observer = self.machine.observer
@@ -46,7 +46,7 @@ class DirectCopy:
             if segments is not observer:
                 # This cache is not notified of changes, so it must not cache anything.
                 segments.retire()
-            yield CopyView(self.machine.store, segments)
+            yield ReplicaView(self.machine.store, segments)
         finally:
             self.readers -= 1
 
@@ -57,7 +57,7 @@ class DirectCopy:
     async def wait_for(self, index: int, timeout_s: float) -> None:
         self.waited_for = index
 
-    async def ask(self, table: str, timeout_s: float) -> list[dict[str, object]]:
+    async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]:
         return self.told.get(table, [])
 
 

@@ -251,9 +251,9 @@ class Actors:
                 token=delivery.token,
                 attempt=task.attempts,
                 received_us=now_us() - int(waited_s * 1e6),
-                leased_us=instant_us(task.last_attempt_at),
-                lease_until_us=instant_us(task.lease_until),
-                task_due_us=instant_us(task.deliver_at),
+                leased_us=timestamp_us(task.last_attempt_at),
+                lease_until_us=timestamp_us(task.lease_until),
+                task_due_us=timestamp_us(task.deliver_at),
                 progress=task.progress,
             )
         )
@@ -358,7 +358,7 @@ class Actors:
             lease_request.ended_us = now_us()
 
 
-def instant_us(at: datetime) -> int:
+def timestamp_us(at: datetime) -> int:
     return (at - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(microseconds=1)
 
 

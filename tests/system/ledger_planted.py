@@ -28,7 +28,7 @@ from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import Order
 from z4sql.tasks.requests import KnownRequest, RequestTable
-from z4sql.tasks.schedules import ScheduleTable, schedule_of
+from z4sql.tasks.schedules import ScheduleTable, load_schedule
 from z4sql.tasks.unique_keys import KeyHolder, UniqueKeys
 
 _AHEAD_US = 200_000
@@ -165,7 +165,7 @@ def occurrences_are_duplicated() -> None:
     original = Scheduler._propose
 
     def propose(self: Scheduler, due: _DueSchedule, now_us: int) -> None:
-        schedule = schedule_of(self._context.store, due.key)
+        schedule = load_schedule(self._context.store, due.key)
         if schedule is not None and schedule.is_due(now_us):
             self._context.propose(self._commands.create_due_tasks(schedule), lambda _: None)
         original(self, due, now_us)

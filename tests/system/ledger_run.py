@@ -35,7 +35,7 @@ from tests.system.ledger import (
     digest_result,
     now_us,
 )
-from tests.system.ledger_actors import Actors, instant_us
+from tests.system.ledger_actors import Actors, timestamp_us
 from tests.system.ledger_checks import Limits, violations
 from tests.system.network import NetworkCluster
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of, wait_for
@@ -194,7 +194,7 @@ async def run(
         await client.namespaces.set("ledger", max_concurrency_per_key=MAX_RUNNING_PER_KEY)
         every = timedelta(microseconds=OCCURRENCE_US)
         schedule = await client.schedule(_SCHEDULED, every=every, overlap="all", catch_up="all")
-        history.first_occurrence_us = instant_us(schedule.next_times[0])
+        history.first_occurrence_us = timestamp_us(schedule.next_times[0])
         producing = [actors.produce(f"producer{n}") for n in range(3)] + [actors.cancel("canceler")]
         if actors.has_version_4:
             await _configure_version_4(client, history)
@@ -235,7 +235,7 @@ async def _configure_version_4(client: AsyncClient, history: History) -> None:
     await client.namespaces.set("retains_dead", retention=short, dead_retention=long)
     await client.namespaces.set("retains_done", retention=long, dead_retention=short)
     schedule = await client.schedule(_SKIPPING, every=timedelta(microseconds=OCCURRENCE_US), overlap="skip")
-    history.first_skippable_us = instant_us(schedule.next_times[0])
+    history.first_skippable_us = timestamp_us(schedule.next_times[0])
 
 
 def _inject_fault(cluster: FaultyCluster, name: str, history: History) -> None:
@@ -318,9 +318,9 @@ def _final(task: Task) -> Final:
         payload=task.payload.decode(),
         state=task.state,
         attempts=task.attempts,
-        due_us=instant_us(task.deliver_at),
-        next_attempt_us=None if task.next_attempt_at is None else instant_us(task.next_attempt_at),
-        steps=[Step(one.kind, instant_us(one.at), one.attempt, one.detail) for one in task.events],
+        due_us=timestamp_us(task.deliver_at),
+        next_attempt_us=None if task.next_attempt_at is None else timestamp_us(task.next_attempt_at),
+        steps=[Step(one.kind, timestamp_us(one.at), one.attempt, one.detail) for one in task.events],
         unique_key=task.unique_key,
         progress=task.progress,
         result=digest_result(task.result),

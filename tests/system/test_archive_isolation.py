@@ -13,7 +13,7 @@ import pytest
 
 from tests.system.releases import ROOT, run_source, source_of
 from z4sql.archive import archiver as archive
-from z4sql.archive.paths import folder_of
+from z4sql.archive.paths import format_folder_name
 from z4sql.cli import z4
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
@@ -50,7 +50,7 @@ def run_archiver(peer: PeerProcess, root: Path, *arguments: str) -> int:
 
 
 def foreign_names(namespace: str, outside: Path) -> list[str]:
-    own = folder_of(namespace)
+    own = format_folder_name(namespace)
     return [
         "namespace=victim",
         f"namespace=victim/{DAY}/_a.part",

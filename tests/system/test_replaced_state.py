@@ -20,7 +20,7 @@ from tests.system.idle_process import within
 from z4sql.changefeed import ChangeFeed
 from z4sql.cluster.peer_state import PeerState
 from z4sql.server.feed_source import FeedSource
-from z4sql.sql.scan.follower import FollowerCopy
+from z4sql.sql.scan.follower import SqlReplica
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
@@ -130,7 +130,7 @@ async def test_sql_copy_follows_its_peer_across_compaction_and_snapshot_install(
     await leader.create(50)
     await leader.create(50)
     follower = TaskPeer("peer2", tmp_path / "peer2")
-    copy = FollowerCopy(follower.socket_path)
+    copy = SqlReplica(follower.socket_path)
     following = asyncio.create_task(copy.run())
     # With three voters, the leader keeps its quorum while the follower is down.
     async with running(follower), running(TaskPeer("peer3", tmp_path / "peer3")) as third:
@@ -223,12 +223,12 @@ async def test_leader_reports_time_since_last_contact_when_it_loses_quorum(
     leader: TaskPeer, tmp_path: Path
 ) -> None:
     source = FeedSource(leader.host, leader.state, NoLive())
-    assert source.silence_ms() == 0
+    assert source.since_contact_ms() == 0
     async with running(TaskPeer("peer2", tmp_path / "peer2")) as follower:
         await leader.host.add_member(follower.name, follower.address, WAIT_S)
         heard = FeedSource(follower.host, follower.state, NoLive())
-        await eventually(lambda: heard.silence_ms() == 0)
-        await eventually(lambda: source.silence_ms() == 0)
+        await eventually(lambda: heard.since_contact_ms() == 0)
+        await eventually(lambda: source.since_contact_ms() == 0)
     # The leader steps down after the election timeout, but retains its time of last contact.
     await eventually(lambda: (status := leader.host.status()) and status.role is not Role.LEADER)
-    assert source.silence_ms() >= 2_500
+    assert source.since_contact_ms() >= 2_500

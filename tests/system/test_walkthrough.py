@@ -143,7 +143,7 @@ def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
         assert member.last_contact_ms < 5000
     with urllib.request.urlopen(f"http://127.0.0.1:{leader.ports.metrics}/metrics", timeout=60) as answered:
         page = answered.read().decode()
-    for worker in ("turns", "applying", "flushing"):
+    for worker in ("raft_loop", "applying", "flushing"):
         assert f'z4_host_busy_ratio{{worker="{worker}"}}' in page
     behind = {
         line.split('"')[1] for line in page.splitlines() if line.startswith("z4_raft_member_lag_entries{")

@@ -43,7 +43,7 @@ from z4sql.tasks.lanes import EXPIRING, Lane, all_lanes, batch_lane
 from z4sql.tasks.quotas import quotas_in, task_size
 from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Extra, Record, State, due_value
 from z4sql.tasks.schedules import scan_histories, scan_occurrences, schedule_key, schedules_in
-from z4sql.tasks.table import decoded_counts, get_id_key, index_of
+from z4sql.tasks.table import decoded_counts, get_id_key, get_index_prefix
 
 MAX_DIFFERENCES: Final = 1_000
 
@@ -109,7 +109,9 @@ def _audit_task(
         if store.get(index_key(FINISH, task_key, record.finished_at_us)) is None:
             yield "the task is finished but not in the finish index"
     else:
-        value = store.get(index_key(index_of(record.state, record.flags), task_key, record.index_time_us))
+        value = store.get(
+            index_key(get_index_prefix(record.state, record.flags), task_key, record.index_time_us)
+        )
         if value is None:
             yield "the task is unfinished but not in the due-time index"
         elif value != due_value(data):
@@ -123,7 +125,7 @@ def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bo
     of due times is checked only if ``indexed`` is true.
     """
     ns_prefix, suffix, at_us = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:], record.next_attempt_at_us
-    index, by_clock = index_of(record.state, record.flags), bool(record.flags & FLAG_BY_CLOCK)
+    index, by_clock = get_index_prefix(record.state, record.flags), bool(record.flags & FLAG_BY_CLOCK)
     if record.lane:
         lane = Lane(ns_prefix, record.lane, None)
         if (
@@ -230,7 +232,11 @@ def _audit_indexes(store: Store, indexed: bool) -> Iterator[str]:
                 if not _is_indexed(store, task_key, record, (level, kind, time_us)):
                     yield f"{_describe_task(task_key)}: second entry at {time_us} in level {level}"
                 continue
-            if level or index_of(record.state, record.flags) != kind or record.index_time_us != time_us:
+            if (
+                level
+                or get_index_prefix(record.state, record.flags) != kind
+                or record.index_time_us != time_us
+            ):
                 yield f"{_describe_task(task_key)}: second entry at {time_us} in the {name} index"
 
 
@@ -244,7 +250,7 @@ def _is_indexed(store: Store, task_key: bytes, record: Record, index_entry: tupl
     if index_entry[0] == EXPIRING:
         return index_entry[1:] == (AT_TIME, record.expire_at_us)
     if not record.lane:
-        index = index_of(record.state, record.flags)
+        index = get_index_prefix(record.state, record.flags)
         return index_entry == (2 * record.priority, index, record.next_attempt_at_us)
     ns_prefix, suffix = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:]
     heads = Lane(ns_prefix, record.lane, store.get(LANE + ns_prefix + record.lane)).heads.values()

@@ -25,7 +25,7 @@ from z4sql.tasks.commands import CREATED, CommandBuilder, CreateOutcome
 from z4sql.tasks.events import EventKind
 from z4sql.tasks.keys import format_id
 from z4sql.tasks.model import MAX_DELIVER_AT_US
-from z4sql.tasks.record import NONE, Extra, Record, apply_ack, apply_lease, task_id_of
+from z4sql.tasks.record import NONE, Extra, Record, apply_ack, apply_lease, decode_task_id
 from z4sql.versions import NEWEST, OLDEST
 
 T = TypeVar("T")
@@ -204,7 +204,7 @@ class Comparison:
         if not {until_us, stamp_us}.isdisjoint(_ODD_TIMES):
             clock = NEVER_SET
         payload = self._pick((Record(record).payload,), (b"p" * 30_000,))
-        delivery = Delivery(task_id_of(task_key, record), task_key, record, payload, token, clock)
+        delivery = Delivery(decode_task_id(task_key, record), task_key, record, payload, token, clock)
         with using(None):
             expected = encode_deliveries([delivery])
         with using(loops):

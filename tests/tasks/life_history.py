@@ -15,7 +15,7 @@ from tests.tasks.life_model import LifecycleModel, ModelTask
 from tests.tasks.task_log import START_US, TaskLog
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.due import Due
-from z4sql.tasks.keys import encode_suffix, format_id, namespace_prefix, sequence_of
+from z4sql.tasks.keys import encode_suffix, format_id, make_sequence, namespace_prefix
 from z4sql.tasks.lifecycle import (
     ALLOWED_STATES,
     ChangeKind,
@@ -118,7 +118,7 @@ class History:
         return self.log.now_us + self.random.choice((-2, 0, 1, 3, 8, 500)) * SECOND_US
 
     def _token(self, count: int) -> int:
-        first = sequence_of(len(self.log.entries) + 1, self._created_count)
+        first = make_sequence(len(self.log.entries) + 1, self._created_count)
         self._created_count += count
         return first
 

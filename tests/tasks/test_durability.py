@@ -19,7 +19,7 @@ from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.due import Due
-from z4sql.tasks.keys import encode_suffix, namespace_prefix, sequence_of
+from z4sql.tasks.keys import encode_suffix, make_sequence, namespace_prefix
 from z4sql.tasks.lifecycle import ChangeKind, SettleKind, Settlement, TaskChange
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
@@ -43,7 +43,7 @@ def entries() -> list[Entry]:
         assert data is not None
         commands = [data]
         task_keys.append(
-            namespace_prefix(namespace.encode()) + encode_suffix(log.now_us, sequence_of(number + 1, 0))
+            namespace_prefix(namespace.encode()) + encode_suffix(log.now_us, make_sequence(number + 1, 0))
         )
         if number >= 30:
             commands += _life(life, log.now_us, number, task_keys)
@@ -57,7 +57,7 @@ def _life(life: LifecycleCommands, now_us: int, number: int, task_keys: list[byt
     # The lease was granted ten entries ago, by the second command of its entry.
     kind = (SettleKind.ACK, SettleKind.NACK, SettleKind.DEAD)[number % 3]
     settlement = Settlement(
-        task_keys[number - 20], sequence_of(number - 9, 1), kind, now_us + 60_000_000, "no"
+        task_keys[number - 20], make_sequence(number - 9, 1), kind, now_us + 60_000_000, "no"
     )
     reschedule = TaskChange(task_keys[number - 5], ChangeKind.RESCHEDULE, deliver_at_us=now_us + number)
     return [

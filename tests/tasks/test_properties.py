@@ -20,7 +20,7 @@ from tests.samples import examples
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks.commands import Conflict, CreateCommand, CreateResult, settings_outcome
 from z4sql.tasks.errors import InvalidTask, RequestIdReused, TaskError
-from z4sql.tasks.keys import AT_TIME, DUE, PAYLOAD, format_id, format_ids, parse_id, sequence_of
+from z4sql.tasks.keys import AT_TIME, DUE, PAYLOAD, format_id, format_ids, make_sequence, parse_id
 from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask
 from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange, merge_settings
 from z4sql.tasks.reader import TaskReader
@@ -105,7 +105,7 @@ class Model:
     def changed(self, name: str, change: SettingsChange, now_us: int) -> NamespaceSettings | InvalidTask:
         try:
             before = self.settings.get(name, NamespaceSettings(created_at_us=now_us))
-            after = merge_settings(before, change.given(), now_us)
+            after = merge_settings(before, change.to_dict(), now_us)
         except InvalidTask as problem:
             return problem
         self.settings[name] = after
@@ -156,7 +156,7 @@ def test_machine_matches_model_for_any_batching_of_the_log(
             repeated = model.find(frozenset(task.namespace for task in what), how, log.now_us) is not None
             data.append(command.data)
             outcomes.append(command)
-            responses.append(model.create(what, how, log.now_us, sequence_of(index, count)))
+            responses.append(model.create(what, how, log.now_us, make_sequence(index, count)))
             count += 0 if repeated else len(what)
         log.add(*data)
         made.append(outcomes)

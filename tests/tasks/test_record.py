@@ -23,11 +23,11 @@ from z4sql.tasks.record import (
     Header,
     Record,
     State,
+    decode_task_id,
     inline_payload,
     metadata_json,
     new_record,
     read_header,
-    task_id_of,
 )
 
 TASK_KEY = b"\1n" + encode_suffix(7, 9)
@@ -104,7 +104,7 @@ def test_every_part_of_an_attempted_and_moved_task_is_read() -> None:
     )
     assert task.deliver_at_us == 7
     assert Record(record).encode() == record
-    assert task.id == task_id_of(TASK_KEY, record) == format_id(-8, 9)
+    assert task.id == decode_task_id(TASK_KEY, record) == format_id(-8, 9)
 
 
 def test_missing_or_truncated_payload_raises_error(tmp_path: Path) -> None:

@@ -42,15 +42,15 @@ def create_certificates(
     stem, purposes = "client-ca", [ExtendedKeyUsageOID.CLIENT_AUTH]
     if not for_clients:
         stem, purposes = "ca", [ExtendedKeyUsageOID.SERVER_AUTH, *purposes]
-    authority = directory / f"{stem}.crt", directory / f"{stem}.key"
-    is_new = not all(file.exists() for file in authority)
+    ca_files = directory / f"{stem}.crt", directory / f"{stem}.key"
+    is_new = not all(file.exists() for file in ca_files)
     own = [directory / f"{name}.{kind}" for name in names for kind in ("crt", "key")]
-    for file in (*own, *(authority if is_new else ())):
+    for file in (*own, *(ca_files if is_new else ())):
         if file.exists():
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(file))
     ca_name = "z4 development client CA" if for_clients else "z4 development authority"
-    written = _create_ca(*authority, ca_name) if is_new else []
-    subject, ca_key = _load_ca(*authority)
+    written = _create_ca(*ca_files, ca_name) if is_new else []
+    subject, ca_key = _load_ca(*ca_files)
     for name in names:
         key = ec.generate_private_key(ec.SECP256R1())
         certificate = (

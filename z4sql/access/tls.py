@@ -42,8 +42,8 @@ class TlsFiles:
 
     certificate: Path
     key: Path
-    authority: Path
-    client_authority: Path | None = None
+    ca: Path
+    client_ca: Path | None = None
 
     def fingerprint(self) -> tuple[tuple[int, int, int], ...]:
         """Return a fingerprint that changes when a file's content or permissions change.
@@ -51,7 +51,7 @@ class TlsFiles:
         Raises:
             OSError: If a file is missing.
         """
-        files = (self.certificate, self.key, self.authority, self.client_authority)
+        files = (self.certificate, self.key, self.ca, self.client_ca)
         found = [path.stat() for path in files if path is not None]
         return tuple((one.st_ino, one.st_ctime_ns, one.st_size) for one in found)
 
@@ -80,12 +80,12 @@ class TlsFiles:
             OSError: A file cannot be read.
             ValueError: A file contains no certificate.
         """
-        if self.client_authority is None:
+        if self.client_ca is None:
             return False
         from cryptography import x509
 
-        peer_cas = {ca.subject for ca in x509.load_pem_x509_certificates(self.authority.read_bytes())}
-        client_cas = x509.load_pem_x509_certificates(self.client_authority.read_bytes())
+        peer_cas = {ca.subject for ca in x509.load_pem_x509_certificates(self.ca.read_bytes())}
+        client_cas = x509.load_pem_x509_certificates(self.client_ca.read_bytes())
         return all(peer_cas.isdisjoint((ca.subject, ca.issuer)) for ca in client_cas)
 
     def check(self) -> None:
@@ -93,8 +93,8 @@ class TlsFiles:
         try:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(self.certificate, self.key)
-            for authority in filter(None, (self.authority, self.client_authority)):
-                context.load_verify_locations(authority)
+            for ca in filter(None, (self.ca, self.client_ca)):
+                context.load_verify_locations(ca)
             _log.info("certificates_checked", certificate=str(self.certificate))
         except (OSError, ssl.SSLError) as problem:
             _log.error("certificates_load_failed", reason=str(problem))
@@ -130,8 +130,8 @@ def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str
         context.load_cert_chain(files.certificate, files.key)
         if alpn:
             context.set_alpn_protocols(alpn)
-        for authority in filter(None, (files.authority, files.client_authority)):
-            context.load_verify_locations(authority)
+        for ca in filter(None, (files.ca, files.client_ca)):
+            context.load_verify_locations(ca)
         context.verify_mode = CLIENT_AUTH_MODES[clients]
         return context
 
@@ -148,7 +148,7 @@ def client_contexts(files: TlsFiles, *, alpn: Sequence[str]) -> Callable[[], ssl
     """
 
     def read() -> ssl.SSLContext:
-        context = ssl.create_default_context(cafile=files.authority)
+        context = ssl.create_default_context(cafile=files.ca)
         context.load_cert_chain(files.certificate, files.key)
         context.set_alpn_protocols(alpn)
         return context
@@ -316,7 +316,7 @@ def channel_credentials(files: TlsFiles, pinned: frozenset[bytes] | None = None)
     ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(files.certificate, files.key)
     chain = files.certificate.read_bytes()
     if pinned is None:
-        trusted = files.authority.read_bytes()
+        trusted = files.ca.read_bytes()
     else:
         # The rest of the file may be a CA, which would make all of its certificates trusted.
         own, end, _ = chain.partition(b"-----END CERTIFICATE-----")

@@ -113,7 +113,7 @@ class User:
         """Return True if the user has `role` or a role that includes it, regardless of namespace."""
         return role in self.roles or not self.roles.isdisjoint(_IMPLIED_BY[role])
 
-    def may(self, role: UserRole, namespace: str) -> bool:
+    def can_access(self, role: UserRole, namespace: str) -> bool:
         """Return True if the user has the permissions of `role` in `namespace`."""
         return UserRole.ADMIN in self.roles or (self.has(role) and self.grant.allows(namespace))
 

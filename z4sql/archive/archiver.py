@@ -33,7 +33,7 @@ from typing import Final
 
 from z4sql.archive.destination import AFTER_KEY, CLUSTER_KEY, ArchiveError, Destination
 from z4sql.archive.parquet import ParquetWriter
-from z4sql.archive.paths import DAY_PREFIX, PART_SUFFIX, folder_of, is_partial_file
+from z4sql.archive.paths import DAY_PREFIX, PART_SUFFIX, format_folder_name, is_partial_file
 from z4sql.client import Task
 from z4sql.client.connection import ClusterConnection
 from z4sql.proto import z4_pb2 as pb
@@ -229,7 +229,7 @@ class Archiver:
         """
         finished_at = first.finished_at.ToDatetime(UTC)
         name = f"{finished_at:%H%M%S.%f}-{first.id}-{self._run}"
-        return f"{folder_of(namespace)}/{DAY_PREFIX}{finished_at:%Y-%m-%d}/_{name}{PART_SUFFIX}"
+        return f"{format_folder_name(namespace)}/{DAY_PREFIX}{finished_at:%Y-%m-%d}/_{name}{PART_SUFFIX}"
 
     async def _get(self, namespace: str) -> pb.Archive:
         request = pb.GetArchiveRequest(namespace=namespace)

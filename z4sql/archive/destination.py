@@ -16,7 +16,7 @@ import pyarrow.fs
 import pyarrow.parquet
 
 from z4sql.archive.parquet import SCHEMA
-from z4sql.archive.paths import DAY_PREFIX, DELTA_LOG, PART_SUFFIX, folder_of, name_of
+from z4sql.archive.paths import DAY_PREFIX, DELTA_LOG, PART_SUFFIX, format_folder_name, get_final_name
 from z4sql.proto import z4_pb2 as pb
 from z4sql.urls import Redactor, is_ambiguous, strip_credentials
 
@@ -119,19 +119,19 @@ class Destination:
             ArchiveError: If the file exists under neither name or is not a regular file.
         """
         part = archive.file
-        source, target = str(self._resolve(part)), str(self._resolve(name_of(part)))
+        source, target = str(self._resolve(part)), str(self._resolve(get_final_name(part)))
         found, published = self.files.get_file_info([source, target])
         if found.type is pyarrow.fs.FileType.NotFound:
             if published.type is pyarrow.fs.FileType.NotFound:
                 raise ArchiveError(
                     f"{target} not found, but the cluster records it as archived; restore the file"
                 )
-            return name_of(part)
+            return get_final_name(part)
         if not found.is_file:
             raise ArchiveError(f"cannot rename {source}: it is not a regular file")
         self.files.move(source, target)
-        self.sync(name_of(part))
-        return name_of(part)
+        self.sync(get_final_name(part))
+        return get_final_name(part)
 
     def compact(self) -> list[date]:
         """Merge the small files of each past day, and return the days whose files were merged.
@@ -145,7 +145,7 @@ class Destination:
         """Return the paths of a namespace's temporary (``_*.part``) files for the days from `since` on."""
         return [
             os.path.relpath(entry.path, self.root / self._parts_folder)
-            for entry, _ in self._list_files(self._resolve(folder_of(namespace)), since)
+            for entry, _ in self._list_files(self._resolve(format_folder_name(namespace)), since)
             if entry.base_name.startswith("_") and entry.base_name.endswith(PART_SUFFIX)
         ]
 
@@ -180,7 +180,7 @@ class Destination:
             ArchiveError: If a file is not valid Parquet.
         """
         after = None
-        for entry, _ in self._list_files(self.root / folder_of(namespace), since):
+        for entry, _ in self._list_files(self.root / format_folder_name(namespace), since):
             if entry.extension == "parquet":
                 after = after or b""
                 metadata = self._open(entry.path).metadata.metadata or {}
@@ -198,7 +198,7 @@ class Destination:
             ArchiveError: If a file is not valid Parquet.
         """
         found: set[tuple[str, int]] = set()
-        for entry, file_day in self._list_files(self.root / folder_of(namespace), day):
+        for entry, file_day in self._list_files(self.root / format_folder_name(namespace), day):
             if entry.extension == "parquet" and file_day in ("", str(day)):
                 found |= collect_finishes(self._open(entry.path).read(["id", "finished_at"]))
         return found

@@ -42,7 +42,7 @@ ROW_GROUP_ROWS: Final = 20_000
 ROW_GROUP_BYTES: Final = 64 << 20
 
 
-def rows_of(tasks: Sequence[Task], schema: pa.Schema = SCHEMA) -> pa.RecordBatch:
+def to_record_batch(tasks: Sequence[Task], schema: pa.Schema = SCHEMA) -> pa.RecordBatch:
     """Convert tasks to an Arrow record batch with `schema`. Metadata is encoded as a JSON object."""
     columns = []
     for field in schema:
@@ -73,7 +73,7 @@ class ParquetWriter:
         """Buffer `tasks`, and write a row group once enough rows or bytes have accumulated."""
         if not tasks:
             return
-        self._waiting.append(rows_of(tasks, self._schema))
+        self._waiting.append(to_record_batch(tasks, self._schema))
         if (
             sum(batch.num_rows for batch in self._waiting) >= ROW_GROUP_ROWS
             or sum(batch.nbytes for batch in self._waiting) >= ROW_GROUP_BYTES

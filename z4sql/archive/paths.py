@@ -17,7 +17,7 @@ _MAX_NAME_BYTES: Final = 255
 _PART_IN_FOLDER: Final = re.compile(r"day=\d{4}-\d\d-\d\d/_[\w.-]{1,200}\.part", re.ASCII)
 
 
-def folder_of(namespace: str) -> str:
+def format_folder_name(namespace: str) -> str:
     """Return the name of a namespace's archive folder, in the Hive partition format ``namespace=NAME``.
 
     ASCII characters that are not safe in a URL are percent-encoded, and non-ASCII characters are left as they
@@ -37,10 +37,10 @@ def is_partial_file(namespace: str, path: str) -> bool:
     ``path`` is relative to the archive's root directory.
     """
     folder, _, rest = path.partition("/")
-    return folder == folder_of(namespace) and _PART_IN_FOLDER.fullmatch(rest) is not None
+    return folder == format_folder_name(namespace) and _PART_IN_FOLDER.fullmatch(rest) is not None
 
 
-def name_of(part: str) -> str:
+def get_final_name(part: str) -> str:
     """Return the final name of a temporary archive file: ``a/_b.part`` becomes ``a/b.parquet``."""
     path = PurePosixPath(part)
     return str(path.with_name(f"{path.name.removeprefix('_').removesuffix(PART_SUFFIX)}.parquet"))

@@ -50,7 +50,7 @@ from raftcore.storage.verification import verify_checkpoint
 from raftcore.storage.watermark_file import WatermarkFile, open_log_store
 from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig
 from z4sql.backup.format import BackupInfo, InvalidBackup, read_backup
-from z4sql.cluster.shards import REGISTRY, TASKS, create_kv_machine, shard_of
+from z4sql.cluster.shards import REGISTRY, TASKS, create_kv_machine, parse_backup_name
 from z4sql.tasks._pb import command_pb2 as command_pb
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.due import DueReader
@@ -360,7 +360,7 @@ def _split_by_shard(staging: Path) -> list[ShardId]:
     """
     found = set()
     for path in [path for path in staging.iterdir() if path.is_file()]:
-        shard, name = shard_of(path.name)
+        shard, name = parse_backup_name(path.name)
         found.add(shard)
         (staging / str(shard)).mkdir(exist_ok=True)
         path.rename(staging / str(shard) / name)

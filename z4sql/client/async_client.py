@@ -27,7 +27,7 @@ from z4sql.client.errors import (
 from z4sql.client.http_connection import AdaptiveConnection
 from z4sql.client.keys import AsyncKeys
 from z4sql.client.model import (
-    UINT32_MAX,
+    MAX_UINT32,
     NewTask,
     Task,
     build_message,
@@ -655,7 +655,7 @@ class AsyncClient:
             consumer=name,
             lease_ms=0 if lease is None else to_lease_ms(lease),
             report_start=report_start,
-            timeout_ms=0 if timeout is None else max(1, to_ms(timeout, "timeout", UINT32_MAX)),
+            timeout_ms=0 if timeout is None else max(1, to_ms(timeout, "timeout", MAX_UINT32)),
         )
         return Consumer(self._connection, start, Credit(prefetch, limit), self._timeout_s)
 

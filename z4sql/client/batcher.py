@@ -285,7 +285,7 @@ class ThreadBatcher:
         if (size_error := _find_size_error(request, task.size)) is not None:
             raise size_error
         queue = self._get_queue()
-        if batch := _wait_for_turn(queue, task):
+        if batch := _wait_until_sent_or_sender(queue, task):
             results: Created = []
             try:
                 results = await self._sender.send([item.request for item in batch])
@@ -319,7 +319,7 @@ class ThreadBatcher:
         return self._queues.get(pid) or self._queues.setdefault(pid, _SendQueue())
 
 
-def _wait_for_turn(queue: _SendQueue, task: _WaitingTask) -> list[_WaitingTask]:
+def _wait_until_sent_or_sender(queue: _SendQueue, task: _WaitingTask) -> list[_WaitingTask]:
     """Queue `task`, and block until it has been sent or the calling thread must send it.
 
     Returns:

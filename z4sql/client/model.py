@@ -18,7 +18,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from z4sql.client.errors import invalid
 from z4sql.proto import z4_pb2 as pb
 
-UINT32_MAX = (1 << 32) - 1
+MAX_UINT32 = (1 << 32) - 1
 LIMITS: Final[tuple[Any, ...]] = (
     *("max_concurrency", "rate_limit"),
     *("max_concurrency_per_key", "rate_limit_per_key"),
@@ -424,7 +424,7 @@ def to_lease_ms(duration: timedelta) -> int:
     Raises:
         InvalidArgument: `duration` is negative or does not fit into 32 bits.
     """
-    return max(1, to_ms(duration, "lease", UINT32_MAX))
+    return max(1, to_ms(duration, "lease", MAX_UINT32))
 
 
 def to_ms(duration: timedelta, field_name: str, limit_ms: int = _MAX_MS) -> int:

@@ -63,7 +63,7 @@ class ClockSynchronizer:
         If the voters change, clocks are compared again.
         """
 
-    def look(self) -> None:
+    def check_leadership(self) -> None:
         """Let a newly elected leader start accepting writes, if it does not need to compare clocks first.
 
         Call this when the peer's Raft role or state changes. No comparison is needed if the leader is certain

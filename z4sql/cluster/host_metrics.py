@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from dataclasses import dataclass
 from typing import Final
@@ -56,7 +57,7 @@ class HostMonitor:
         self._snapshot_durations = BatchHistogram(
             "z4_raft_snapshot_duration_seconds", "Time taken to create a snapshot.", _SNAPSHOT_BUCKETS_S
         )
-        self._silences = Counter(
+        self._missed_heartbeats = Counter(
             "z4_raft_missed_heartbeats_total",
             ("Number of times that this follower received no leader message for two heartbeat intervals."),
         )
@@ -107,17 +108,17 @@ class HostMonitor:
         """Take a sample of the host, and update `latest` and the metrics."""
         host = self._host
         shares = host.shares()
-        for worker in ("turns", "applying", "flushing"):
+        for worker in ("raft_loop", "applying", "flushing"):
             self._busy.labels(worker).set(getattr(shares, worker))
         self._stalls.inc(shares.stalls)
         self._damaged.set(len(host.damage()))
         self._restores.inc(shares.restores)
-        for reason, count in shares.refused.items():
-            self._rejected.labels(reason).inc(count)
+        for error_name, count in shares.rejected.items():
+            self._rejected.labels(_to_upper_snake_case(error_name)).inc(count)
         self._syncs.add(shares.syncs_s)
         self._syncs_s.append(shares.syncs_s)
         self._snapshot_durations.add(shares.snapshots_s)
-        self._silences.inc(shares.contact_gaps)
+        self._missed_heartbeats.inc(shares.contact_gaps)
         self._contact_gaps_us.append(shares.contact_gap_us)
         self._contact_gap.set(max(self._contact_gaps_us) / 1e6)
         self._repairing.set(bool(host.log_damage))
@@ -160,3 +161,8 @@ class HostMonitor:
         for transfer in report.snapshots:
             direction = "out" if transfer.outgoing else "in"
             self._transfers.labels(direction, names.get(transfer.node, "")).set(transfer.done_bytes)
+
+
+def _to_upper_snake_case(class_name: str) -> str:
+    """Convert a name such as ``NotLeader`` to ``NOT_LEADER``, the format of all error reasons."""
+    return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", class_name).upper()

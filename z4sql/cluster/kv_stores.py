@@ -39,14 +39,14 @@ class KvStores:
         leadership: Leadership,
         *,
         bus: Bus,
-        bytes_max: int,
+        max_bytes: int,
     ) -> None:
-        """Initialize the collection of stores. `bytes_max` is the size limit of each store; see `KvShard`."""
+        """Initialize the collection of stores. `max_bytes` is the size limit of each store; see `KvShard`."""
         self._host = host
         self._registry = registry
         self._leadership = leadership
         self._bus = bus
-        self._max_bytes = bytes_max
+        self._max_bytes = max_bytes
         self._stores: dict[ShardId, KvShard] = {}
 
     def open(self, shard: ShardId) -> None:

@@ -24,7 +24,7 @@ import structlog
 from grpc import StatusCode
 
 from raftcore import Host, RaftError, ReplicaStatus, Role, ShardId
-from raftcore.cluster.copies import ShardPlacement, placement_of
+from raftcore.cluster.partial_shards import ShardPlacement, describe_placement
 from raftcore.cluster.registry import Registry
 from z4sql.cluster.disks import Disks, DiskSpace
 from z4sql.cluster.host_metrics import HostMonitor
@@ -182,7 +182,7 @@ class MemberReports:
             return ""
         status = self._host.status(shard)
         known = self._registry.placements().get(shard, ShardPlacement())
-        voters = (known if status is None else placement_of(status.membership)).voters
+        voters = (known if status is None else describe_placement(status.membership)).voters
         low = [item for item in low if item.member_id in voters]
         if 2 * (len(voters) - len(low)) > len(voters):
             return ""
@@ -284,7 +284,7 @@ class MemberReports:
             self._dispensable_at_s = -math.inf
             return
         try:
-            reply = await self._forwarding.ask(
+            reply = await self._forwarding.call_leader(
                 Rpc.REPORT_MEMBER, report.SerializeToString(), _TIMEOUT_S, wait_s=_POLL_S
             )
         except CallError as error:
@@ -325,7 +325,7 @@ class MemberReports:
         majority.
         """
         low = {report.member_id for report in self._low()}
-        successors = set(placement_of(store.membership).voters) - low - {self._name}
+        successors = set(describe_placement(store.membership).voters) - low - {self._name}
         return successors if self._is_majority(store, successors) else set()
 
     async def _transfer_store_leadership(self) -> None:

@@ -100,7 +100,7 @@ class PeerState:
         """Return when the last snapshot was created or installed, or 0 if there was none."""
         return 0.0 if self.machine is None else self.machine.snapshot_at_s
 
-    def service_address_of(self, name: str) -> str:
+    def get_service_address(self, name: str) -> str:
         """Return the registered service address of peer `name`, or an empty string if it is unknown."""
         reader = self.reader()
         addresses = reader.member(name) if reader else None

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from raftcore import FIRST_SHARD, Host, NodeId, ReplicaStatus, ShardId
-from raftcore.cluster.copies import ShardPlacement, placement_of
+from raftcore.cluster.partial_shards import ShardPlacement, describe_placement
 from raftcore.cluster.registry import Registry
 from raftcore.kv.machine import KvMachine
 from raftcore.kv.shard import KvShard
@@ -35,10 +35,10 @@ class KnownShard:
     """The name, placement and replication progress of a shard, as seen by this peer."""
 
     name: str
-    place: ShardPlacement
+    placement: ShardPlacement
     applied: int = 0
     """The last log index of the shard that this peer has applied, or 0 if this peer has no replica."""
-    copies: int = 0
+    replica_count: int = 0
     """The desired number of voters, or 0 to use the same voters as the task shard."""
 
 
@@ -57,36 +57,39 @@ def known_shards(host: Host, registry: Registry) -> Iterator[KnownShard]:
     for shard, wanted in registry.shards().items():
         status = host.status(shard)
         if status is not None or shard in placements:
-            yield _known(wanted.name, status, placements.get(shard, ShardPlacement()), wanted.copies)
+            yield _known(wanted.name, status, placements.get(shard, ShardPlacement()), wanted.replica_count)
 
 
-def _known(name: str, status: ReplicaStatus | None, placement: ShardPlacement, copies: int = 0) -> KnownShard:
+def _known(
+    name: str, status: ReplicaStatus | None, placement: ShardPlacement, replica_count: int = 0
+) -> KnownShard:
     """Build the `KnownShard` that describes the shard `name`.
 
     Args:
         name: The name of the shard.
         status: The status of the local replica, or None if this peer has no replica.
         placement: The placement that the cluster registry records. It is used only if `status` is None.
-        copies: The desired number of voters, or 0 to use the same voters as the task shard.
+        replica_count: The desired number of voters, or 0 to use the same voters as the task shard.
     """
     if status is None:
-        return KnownShard(name, placement, copies=copies)
+        return KnownShard(name, placement, replica_count=replica_count)
     leader = status.leader_member
-    placement = placement_of(status.membership, "" if leader is None else leader.name)
-    return KnownShard(name, placement, status.applied, copies)
+    placement = describe_placement(status.membership, "" if leader is None else leader.name)
+    return KnownShard(name, placement, status.applied, replica_count)
 
 
 def shard_names(registry: Registry) -> dict[ShardId, str]:
     return NAMES | {shard: wanted.name for shard, wanted in registry.desired_state().shards.items()}
 
 
-def file_of(shard: ShardId, name: str) -> str:
+def format_backup_name(shard: ShardId, name: str) -> str:
     """Return the name under which the state file `name` of `shard` is stored in a backup."""
     return name if shard == TASKS else f"{_OTHERS}{shard}.{name}"
 
 
-def shard_of(file: str) -> tuple[ShardId, str]:
-    """Split the name of a backup file into its shard and original name. This is the inverse of `file_of`."""
+def parse_backup_name(file: str) -> tuple[ShardId, str]:
+    """Split the name of a backup file into its shard and original name. This is the inverse of
+    `format_backup_name`."""
     if not file.startswith(_OTHERS):
         return TASKS, file
     shard, _, name = file.removeprefix(_OTHERS).partition(".")

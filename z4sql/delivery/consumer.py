@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple, Protocol
 
-from z4sql.delivery.context import DeliveryContext, namespace_of
+from z4sql.delivery.context import DeliveryContext, decode_namespace
 from z4sql.delivery.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES, LeaseTable, SettleResult, TaskLease
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
-from z4sql.tasks.record import FLAG_EXTRAS, Interruptions, State, inline_payload, read_header, task_id_of
+from z4sql.tasks.record import FLAG_EXTRAS, Interruptions, State, decode_task_id, inline_payload, read_header
 
 MIN_LEASE_MS: Final = 100
 MAX_LEASE_MS: Final = 7 * 86_400_000
@@ -112,7 +112,7 @@ class Delivery(NamedTuple):
 
     @property
     def namespace(self) -> str:
-        return namespace_of(self.task_key)
+        return decode_namespace(self.task_key)
 
 
 class Subscription:
@@ -250,7 +250,7 @@ class Consumer:
         self._renewal_timer: asyncio.TimerHandle | None = None
         """The timer that next checks whether the consumer's leases need automatic renewal."""
         self.held: dict[int, TaskLease] = {}
-        self.turn = 0
+        self.last_round = 0
         """A sequence number that shows how recently the consumer received tasks, for round-robin delivery."""
         self.served = dict.fromkeys(self.namespaces, 0)
         """The number of tasks received from each namespace, used to serve all namespaces equally."""
@@ -311,7 +311,7 @@ class Consumer:
         for lease in self.held.values():
             age_us = now_us - lease.started_us
             if lease.is_running and age_us > min(_LONG_LEASES * lease.length_us, _LONG_US):
-                namespace = namespace_of(lease.task_key)
+                namespace = decode_namespace(lease.task_key)
                 ages_s[namespace] = max(ages_s.get(namespace, 0.0), age_us / 1e6)
         return ages_s
 
@@ -324,7 +324,7 @@ class Consumer:
         # The streams of the Go API never take their revocations.
         self._revoked = {token: None for token in self._revoked if token in revoked}
         for token in sorted(token for token in tokens if token in revoked):
-            if namespace_of(revoked[token].task_key) in self.namespaces:
+            if decode_namespace(revoked[token].task_key) in self.namespaces:
                 self._revoked[token] = None
                 # Otherwise, the polls of a unary caller would not wait while its handler is stopping.
                 is_repeated = self.claim.is_unary and token in self._leases.reported_revocations
@@ -368,7 +368,7 @@ class Consumer:
             returned += len(batch) - len(active)
             for lease, delivery in zip(active, read, strict=False):
                 if delivery is None:
-                    self.forget(lease)
+                    self.remove_lease(lease)
                     returned += 1
                 elif lease.sent:
                     taken.append(delivery)
@@ -431,14 +431,14 @@ class Consumer:
             if lease.is_suspect:
                 # The task may have been withheld, but the client counts the lease from the delivery.
                 self._extend(lease)
-        lease.sent, lease.attempts, lease.task_id = True, header.attempts, task_id_of(task_key, record)
+        lease.sent, lease.attempts, lease.task_id = True, header.attempts, decode_task_id(task_key, record)
         lease.sent_s, lease.started_us = self._loop.time(), now_us
         if self.claim.report_start:
             lease.started = False
             self._schedule_renewal(self._context.builder.stamp_us() + int(_UNREAD_S * 1e6))
         payload = inline_payload(record, header)
         if payload is None:
-            payload = self._context.reader.payload_of(task_key, record)
+            payload = self._context.reader.read_payload(task_key, record)
         return Delivery(lease.task_id, task_key, record, payload, lease.token, self._context.state.clock())
 
     def _is_running_suspect(self) -> bool:
@@ -601,7 +601,7 @@ class Consumer:
         if self._renewal_timer is not None:
             self._renewal_timer.cancel()
 
-    def forget(self, lease: TaskLease) -> None:
+    def remove_lease(self, lease: TaskLease) -> None:
         """Remove ``lease`` from the leases that this consumer holds."""
         self.held.pop(lease.token, None)
         lease.consumer = None

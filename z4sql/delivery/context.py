@@ -171,6 +171,6 @@ class DeliveryContext:
         return self.reader.settings(namespace) or NamespaceSettings()
 
 
-def namespace_of(task_key: bytes) -> str:
+def decode_namespace(task_key: bytes) -> str:
     """Return the name of the namespace that is encoded in a task's storage key."""
     return task_key[1:-SUFFIX_BYTES].decode()

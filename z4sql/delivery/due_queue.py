@@ -322,7 +322,7 @@ class DueQueues:
             queue.on_insert(missed[0].cursor[:-1], ())
         return len(missed)
 
-    def cursor_of(self, namespace: str) -> bytes | None:
+    def get_cursor(self, namespace: str) -> bytes | None:
         """Return how far a namespace's queue has scanned the due-time index, or None if that is unknown.
 
         All due tasks before the returned position have been handled.
@@ -646,9 +646,11 @@ class DueQueue:
         """
         self._round_number += 1
         if count < len(eligible):
-            idlest = nsmallest(count, eligible, key=lambda consumer: (len(consumer.held), consumer.turn))
+            idlest = nsmallest(
+                count, eligible, key=lambda consumer: (len(consumer.held), consumer.last_round)
+            )
             return [(consumer, 1) for consumer in idlest]
-        order = sorted(eligible, key=lambda consumer: (eligible[consumer], consumer.turn))
+        order = sorted(eligible, key=lambda consumer: (eligible[consumer], consumer.last_round))
         shares = []
         for left, consumer in zip(range(len(order), 0, -1), order, strict=True):
             share = min(eligible[consumer], -(-count // left))
@@ -702,7 +704,7 @@ class DueQueue:
         self.latest_round = self._queues.round_count
         consumer.leasing += 1
         consumer.credit -= len(selected)
-        consumer.turn = self._round_number
+        consumer.last_round = self._round_number
         consumer.served[self.namespace] += len(selected)
         return True
 

@@ -23,7 +23,7 @@ from z4sql.delivery.context import (
     DeliveryObserver,
     ReplicatedLog,
     ReplicatedState,
-    namespace_of,
+    decode_namespace,
 )
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
@@ -46,8 +46,8 @@ from z4sql.tasks.record import (
     Interruptions,
     Record,
     State,
-    task_id_of,
-    token_of,
+    decode_task_id,
+    decode_token,
 )
 
 _EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"
@@ -112,7 +112,7 @@ class LeaseHolder(Protocol):
         """The namespaces in which this consumer may ack, nack or extend leases."""
         ...
 
-    def forget(self, lease: TaskLease) -> None:
+    def remove_lease(self, lease: TaskLease) -> None:
         """Remove a lease that has ended."""
         ...
 
@@ -286,7 +286,7 @@ class LeaseTable:
             if lease is not None and lease.sent and outcome is SettleOutcome.DONE:
                 self._acked_s.append(self._loop.time() - lease.sent_s)
             if lease is not None and lease.consumer is not None:
-                lease.consumer.forget(lease)
+                lease.consumer.remove_lease(lease)
             done(item.token, outcome)
 
         for token in tokens:
@@ -325,7 +325,7 @@ class LeaseTable:
         """
         lease = self._leases.get(token) or self._find_revoked(token) or self._log.find(token)
         is_finished = lease is not None and lease.acknowledged and kind is not SettleKind.ACK
-        if lease is None or is_finished or namespace_of(lease.task_key) not in namespaces:
+        if lease is None or is_finished or decode_namespace(lease.task_key) not in namespaces:
             self._context.observer.record_settled(kind.name.lower(), SettleOutcome.STALE, "", 1)
             self._loop.call_soon(done, SettleResult(token, SettleOutcome.STALE))
             return
@@ -366,7 +366,7 @@ class LeaseTable:
 
         Return a copy of ``item`` that contains the decision.
         """
-        settings = self._context.settings(namespace_of(lease.task_key))
+        settings = self._context.settings(decode_namespace(lease.task_key))
         kind, error, end = item.kind, item.error, None
         if self._context.builder.cluster_version() >= 4:
             tail = traceback.encode()[-MAX_TRACEBACK_BYTES:].decode(errors="ignore").encode()
@@ -461,7 +461,7 @@ class LeaseTable:
                 else _V3_DISCONNECTED_ERROR
             )
             end = self._count_loss(lease)
-            is_last = lease.attempts >= self._context.settings(namespace_of(lease.task_key)).max_attempts
+            is_last = lease.attempts >= self._context.settings(decode_namespace(lease.task_key)).max_attempts
             if is_last and not (end is not None and end.is_refunded):
                 kind = SettleKind.DEAD
         ended = self._mark_ending(lease.task_key, lease.until_us)
@@ -510,7 +510,7 @@ class LeaseTable:
         """Remove a lease from the table and from its consumer, and return True if it was in the table."""
         known = self._leases.pop(lease.token, None) is not None
         if lease.consumer is not None:
-            lease.consumer.forget(lease)
+            lease.consumer.remove_lease(lease)
         return known
 
     def _mark_ending(self, task_key: bytes, due_us: int) -> SettleCallback:
@@ -596,7 +596,7 @@ class LeaseTable:
                 self._ending.pop(key, None)
             if isinstance(result, bytes):
                 context.observer.record_removed(
-                    "expired", namespace_of(batch[0][0]), retire_outcome(result).expired
+                    "expired", decode_namespace(batch[0][0]), retire_outcome(result).expired
                 )
 
         context.propose(context.commands.retire((), [task_key for task_key, _ in batch]), retired)
@@ -706,7 +706,7 @@ class SettlementBatcher:
             for (item, done), outcome in zip(batch, outcomes, strict=True):
                 done(item, outcome)
             counts = Counter(
-                (item.kind, outcome, namespace_of(item.task_key))
+                (item.kind, outcome, decode_namespace(item.task_key))
                 for (item, _), outcome in zip(batch, outcomes, strict=True)
             )
             for (kind, outcome, namespace), count in counts.items():
@@ -762,7 +762,7 @@ class LeaseLog:
         if logged is None:
             return None
         (record,) = self._reader.records_at([logged.task_key])
-        return None if record is None or token_of(record) != token else _lease(logged, record)
+        return None if record is None or decode_token(record) != token else _lease(logged, record)
 
     def _acquire_read_permit(self) -> bool:
         now_s = self._loop.time()
@@ -785,7 +785,7 @@ class LeaseLog:
         for data in decode_group(entries[0].data):
             command = pb.Command.FromString(bytes(data)).lease
             for task_key, record in _tasks_leased_by(command, index, self._reader):
-                found[token_of(record)] = _LoggedLease(task_key, command.lease_until_us)
+                found[decode_token(record)] = _LoggedLease(task_key, command.lease_until_us)
         return found
 
 
@@ -815,7 +815,7 @@ def _tasks_leased_by(command: pb.Lease, index: Index, reader: TaskReader) -> Ite
     ``index`` is the index of the log entry that contains the command.
     """
     for task_key, record in zip(command.task_keys, reader.records_at(command.task_keys), strict=True):
-        if record is not None and token_of(record) >> SEQUENCE_BITS == index:
+        if record is not None and decode_token(record) >> SEQUENCE_BITS == index:
             yield task_key, record
 
 
@@ -830,7 +830,7 @@ def _lease(logged: _LoggedLease, record: bytes) -> TaskLease:
         None,
         at_time_us=fields.next_attempt_at_us if fields.flags & FLAG_BY_CLOCK else None,
         attempts=fields.attempts,
-        task_id=task_id_of(logged.task_key, record),
+        task_id=decode_task_id(logged.task_key, record),
         sent=True,
         acknowledged=fields.state == State.DONE,
         started_us=fields.last_attempt_at_us,

@@ -24,7 +24,7 @@ from z4sql.tasks.keys import BIAS, LANE, SUFFIX_BYTES, TIME_BYTES, level_prefix,
 from z4sql.tasks.lanes import LEVELS, LIMIT_KEY, Lane
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import NONE, STATE_AT, State, order_of, read_wait_times
+from z4sql.tasks.record import NONE, STATE_AT, State, decode_order, read_wait_times
 
 NEVER_US: Final = (1 << 63) - 2
 LOW_PRIORITY_INTERVAL: Final = 10
@@ -236,7 +236,7 @@ class Levels:
         """
         lanes: defaultdict[bytes, dict[bytes, _Candidate]] = defaultdict(dict)
         for due, record in heads:
-            if (order := order_of(record))[1:].startswith(LIMIT_KEY):
+            if (order := decode_order(record))[1:].startswith(LIMIT_KEY):
                 lanes[order[1:]][due.task_key] = (order[0], due)
         for left, (name, indexed) in zip(range(len(lanes), 0, -1), lanes.items(), strict=True):
             known = [*indexed.values()]
@@ -254,7 +254,7 @@ class Levels:
                 for task_key, data in zip(task_keys, self._reader.records_at(task_keys), strict=True):
                     if data is not None:
                         additional.append(
-                            (order_of(data)[0], _due(task_key, data, known[0][1].index_entry, now))
+                            (decode_order(data)[0], _due(task_key, data, known[0][1].index_entry, now))
                         )
                 count -= len(additional)
             yield [

@@ -20,7 +20,7 @@ from z4sql.delivery.due_counter import DueCounter
 from z4sql.delivery.due_queue import DueQueues, IndexInsertions
 from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.levels import Level
-from z4sql.tasks.archives import archive_of, position_us
+from z4sql.tasks.archives import position_us, read_archive_progress
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.due import Due, cursor_before
 from z4sql.tasks.keys import NAMESPACE, SUFFIX_BYTES, level_prefix, namespace_of_level, namespace_prefix
@@ -137,7 +137,7 @@ class Retention:
 
     def _scan_start(self, name: str) -> bytes | None:
         """Return a cursor before all due tasks of a namespace, or None to scan from the start."""
-        return self._queues.cursor_of(name) or self._floors.get(namespace_prefix(name.encode()))
+        return self._queues.get_cursor(name) or self._floors.get(namespace_prefix(name.encode()))
 
     async def _sweep(self) -> None:
         ahead_s = self._context.builder.monotonic_us() / 1e6 - self._loop.time()
@@ -302,7 +302,7 @@ class Retention:
     def _check_archive(self, name: str, settings: NamespaceSettings) -> None:
         """Log a warning if a namespace's old tasks cannot be deleted because archiving has fallen behind."""
         context, ns_prefix = self._context, namespace_prefix(name.encode())
-        if (archive := archive_of(context.store, ns_prefix)) is None:
+        if (archive := read_archive_progress(context.store, ns_prefix)) is None:
             return
         late_s = (context.builder.stamp_us() - position_us(archive.after)) // 1_000_000
         if archive.after and late_s < settings.retention_seconds + _ARCHIVE_LATE_S:
@@ -324,7 +324,7 @@ class Retention:
         from_us = until_us - _RECENT_US
         edges = [*range(from_us, until_us, _CHECK_SPAN_US), until_us]
         for after_us, to_us in zip([None, *edges[:-1]], edges, strict=True):
-            if self._queues.cursor_of(name) is None:
+            if self._queues.get_cursor(name) is None:
                 return
             started_s = self._loop.time()
             after = None if after_us is None else cursor_before(name.encode(), after_us)
@@ -380,7 +380,7 @@ class Retention:
         now_us = context.builder.stamp_us()
         others_us = now_us - settings.retention_seconds * 1_000_000
         dead_us = now_us - settings.effective_dead_retention_seconds * 1_000_000
-        if (archive := archive_of(context.store, namespace_prefix(namespace))) is not None:
+        if (archive := read_archive_progress(context.store, namespace_prefix(namespace))) is not None:
             others_us, dead_us = (min(us, position_us(archive.after)) for us in (others_us, dead_us))
         if not context.reader.counts(name)[State.DEAD]:
             dead_us = others_us

@@ -29,9 +29,9 @@ from z4sql.tasks.schedules import (
     Schedule,
     ScheduleCommands,
     find_due_occurrences,
+    load_schedule,
     scan_occurrences,
     schedule_names,
-    schedule_of,
 )
 
 _POLL_S: Final = 0.5
@@ -184,7 +184,7 @@ class Scheduler:
     def _propose(self, due: _DueSchedule, now_us: int) -> None:
         """Propose the creation of a schedule's due tasks, or stop tracking the schedule if nothing is due."""
         context = self._context
-        schedule = schedule_of(context.store, due.key)
+        schedule = load_schedule(context.store, due.key)
         if schedule is None or not self._needs_command(schedule, now_us):
             self._remove_due(due)
             return
@@ -198,7 +198,7 @@ class Scheduler:
             if isinstance(result, PayloadTooLarge):
                 self._retry_later(due, result)
                 return
-            advanced = schedule_of(context.store, due.key)
+            advanced = load_schedule(context.store, due.key)
             if advanced is not None:
                 for cause, count in (Counter(advanced.skipped) - Counter(schedule.skipped)).items():
                     context.observer.record_skipped(due.namespace, cause, count)

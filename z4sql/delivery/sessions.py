@@ -22,7 +22,7 @@ import structlog
 
 from raftcore import Entry, Index, RaftError, require
 from z4sql.delivery.consumer import Consumer
-from z4sql.delivery.context import DeliveryContext, namespace_of
+from z4sql.delivery.context import DeliveryContext, decode_namespace
 from z4sql.delivery.leases import LeaseTable, TaskLease, read_session_leases
 
 RECONNECT_TIMEOUT_S: Final = 3.0
@@ -126,7 +126,7 @@ class Sessions:
         for lease in leases:
             if lease.consumer is not None:
                 # The lease still belongs to the session's previous unary call.
-                lease.consumer.forget(lease)
+                lease.consumer.remove_lease(lease)
             if lease.token in claim.held:
                 consumer.adopt(lease)
             else:
@@ -193,7 +193,7 @@ class Sessions:
     def _inherit(self, entry: Entry) -> None:
         for command, leases in read_session_leases(entry, self._context.reader):
             # A command leases tasks of one namespace.
-            scope = frozenset(map(namespace_of, command.task_keys[:1]))
+            scope = frozenset(map(decode_namespace, command.task_keys[:1]))
             sessions = self._sessions.setdefault(command.session, {})
             session = sessions.setdefault(scope, _Session(command.session_stream))
             session.is_unary = command.is_unary

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from grpc import StatusCode
 from starlette.requests import Request
 
-from h2rpc.sockets import address_text, host_of
+from h2rpc.sockets import address_text, parse_host
 from raftcore.kv.shard import MAX_KEY_BYTES
 from z4sql.access.access_log import AccessLog
 from z4sql.access.throttle import LoginThrottle, Throttled
@@ -204,9 +204,9 @@ class AuthorizedCall:
             ) from None
         self._check(self._scopes)
 
-    def may(self, namespace: str) -> bool:
+    def can_access(self, namespace: str) -> bool:
         """Return True if the caller has the role that this RPC requires in `namespace`."""
-        return self._user.may(self._role, namespace)
+        return self._user.can_access(self._role, namespace)
 
     def redact(self, request: bytes, response: bytes) -> bytes:
         """Return `response` without the data that the caller is not permitted to read."""
@@ -225,7 +225,7 @@ class AuthorizedCall:
         for key, value in metadata:
             if key == FORWARDED:
                 raise self._deny(user, UserRole.ADMIN, "to forward calls, which only peers may do")
-            if key in NAMESPACE_KEYS and not user.may(role, value):
+            if key in NAMESPACE_KEYS and not user.can_access(role, value):
                 raise self._deny(user, role, f"in namespace {value!r}", value)
         return user
 
@@ -233,7 +233,7 @@ class AuthorizedCall:
         """Record in the audit log that `user` lacks `role`, and return the PERMISSION_DENIED error to
         raise.
         """
-        self._guard.log.record_denial(user.name, host_of(self._call.address), self._call.path, namespace)
+        self._guard.log.record_denial(user.name, parse_host(self._call.address), self._call.path, namespace)
         return CallError(
             StatusCode.PERMISSION_DENIED,
             f"user {user.name!r} lacks the role {role.value!r} {where}",
@@ -244,7 +244,7 @@ class AuthorizedCall:
         for namespace in named:
             # If the name is empty, the handler either rejects it or uses the one in the metadata, which has
             # already been checked.
-            if namespace and not self.may(namespace):
+            if namespace and not self.can_access(namespace):
                 of_keys = bool(self._declaration.keys or self._declaration.key_prefix)
                 logged = None if of_keys or namespace == _ALL else namespace
                 raise self._deny(self._user, self._role, _describe_scope(namespace, of_keys=of_keys), logged)
@@ -303,7 +303,7 @@ class Guard:
         token = _bearer_token(metadata)
         user = None if token is None else self._users.by_token(token)
         if user is None:
-            host = host_of(address)
+            host = parse_host(address)
             if token is not None:
                 self._wrong_tokens.record_failure("", host, is_known=False)
             self.log.record_failure(None, host, "TOKEN_MISSING" if token is None else "WRONG_TOKEN")
@@ -312,7 +312,7 @@ class Guard:
             self._logged[user.name, address] = None
             if len(self._logged) > _MAX_LOGGED_CONNECTIONS:
                 self._logged.popitem(last=False)
-            self.log.record_login(user.name, host_of(address))
+            self.log.record_login(user.name, parse_host(address))
         return user
 
     def identify(self, headers: Iterable[tuple[bytes, bytes]]) -> User | None:
@@ -334,7 +334,7 @@ class Guard:
         token = _bearer_token(metadata)
         if token is None or self._users.by_token(token) is not None:
             return 0.0
-        is_guessing = self._wrong_tokens.count_failures("", host_of(address)) >= _FREE_WRONG_TOKENS
+        is_guessing = self._wrong_tokens.count_failures("", parse_host(address)) >= _FREE_WRONG_TOKENS
         return _WRONG_TOKEN_DELAY_S if is_guessing else 0.0
 
     async def sign_in(self, metadata: Sequence[tuple[str, str]], address: str) -> tuple[User, str | None]:
@@ -354,7 +354,7 @@ class Guard:
             name, password = b64decode(header[len(_BASIC) :], validate=True).decode().split(":", 1)
         except ValueError:
             name = password = ""
-        host, is_known = host_of(address), self._users.by_name(name) is not None
+        host, is_known = parse_host(address), self._users.by_name(name) is not None
         try:
             await self._passwords.wait(name, host)
         except (Throttled, asyncio.CancelledError) as error:

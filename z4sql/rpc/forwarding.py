@@ -1,8 +1,8 @@
 """Tracks the leader and forwards the calls that only the leader can execute.
 
 A follower forwards a call at most once, together with the caller's namespace metadata. The errors of
-`Forwarding.unary` and `Forwarding.ask` distinguish a call that was not executed from one whose outcome is
-unknown.
+`Forwarding.unary` and `Forwarding.call_leader` distinguish a call that was not executed from one whose
+outcome is unknown.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class ReplicatedState(Protocol):
 
     def applied_index(self) -> int: ...
 
-    def service_address_of(self, name: str) -> str:
+    def get_service_address(self, name: str) -> str:
         """Return the registered service address of peer `name`, or an empty string if it is unknown."""
 
 
@@ -125,7 +125,7 @@ class Leadership:
         member = self._host.leader()
         if member is None:
             return None
-        return LeaderAddress(member, self._state.service_address_of(member.name), self.is_ready_leader)
+        return LeaderAddress(member, self._state.get_service_address(member.name), self.is_ready_leader)
 
     async def wait(self, timeout_s: float) -> LeaderAddress | None:
         """Wait until a leader is known and can be called, and return its address.
@@ -150,7 +150,7 @@ class Leadership:
 
     def channel_to(self, name: str) -> grpc.aio.Channel | None:
         """Return the channel to peer `name`, or None if the peer has not registered its address."""
-        address = self._state.service_address_of(name)
+        address = self._state.get_service_address(name)
         return self.channel(address) if address else None
 
     def channel(self, address: str, user_name: str = "") -> grpc.aio.Channel:
@@ -289,11 +289,11 @@ class Forwarding:
         timeout_s = timeout_s if left_s is None else left_s
         user_name = context.admitted.user_name if isinstance(context, AuthorizedContext) else ""
         try:
-            return await self.ask(path, data, timeout_s, _metadata(context), user_name=user_name)
+            return await self.call_leader(path, data, timeout_s, _metadata(context), user_name=user_name)
         except CallError as problem:
             raise change_outcome_unknown() if problem.is_lost else problem from None
 
-    async def ask(
+    async def call_leader(
         self,
         path: str,
         data: bytes,

@@ -60,13 +60,13 @@ _LOW_MASK: Final = (1 << _LOW_BITS) - 1
 _read = JSONDecoder().raw_decode
 
 
-def set_timestamp(stamp: Timestamp, instant_us: int) -> None:
-    """Set `stamp` to `instant_us`, which is in microseconds since the epoch."""
-    stamp.seconds, microseconds = divmod(instant_us, 1_000_000)
+def set_timestamp(stamp: Timestamp, timestamp_us: int) -> None:
+    """Set `stamp` to `timestamp_us`, which is in microseconds since the epoch."""
+    stamp.seconds, microseconds = divmod(timestamp_us, 1_000_000)
     stamp.nanos = microseconds * 1000
 
 
-def instant_us(at: Timestamp) -> int:
+def timestamp_us(at: Timestamp) -> int:
     """Convert a protobuf timestamp to microseconds since the epoch, rounding up.
 
     If the nanoseconds are out of range, return `INVALID_NANOS_US`, which timestamp validation later rejects.
@@ -360,7 +360,7 @@ def _read_wall_clock_header(delivery: Delivery) -> Header:
     header = read_header(delivery.record)
     if clock := delivery.clock:
         attempt_at_us = header.last_attempt_at_us
-        clock.show(header)
+        clock.convert_header(header)
         if header.lease_until_us != NONE:
             # Use the current offset, so that `lease_until` minus the attempt time is the lease duration even
             # if the clock was stepped.

@@ -57,7 +57,7 @@ ResponseCallback = Callable[[bytes | CallError], None]
 DirectHandler = Callable[[bytes, CallHeaders, ResponseCallback], None]
 """The handler of a unary RPC that responds by calling its `ResponseCallback` exactly once, possibly later."""
 
-EVERYBODY: Final = "everybody"
+ANONYMOUS_USER: Final = "everybody"
 MAX_OPEN_CALLS = 10_000
 """Maximum number of concurrent calls and streams on a peer, for all users together.
 
@@ -83,11 +83,11 @@ def peer_starting() -> CallError:
     )
 
 
-def removed(absence: str) -> CallError:
-    """Return the error for a call to a peer that was removed from its cluster. `absence` explains why."""
+def removed(not_member_reason: str) -> CallError:
+    """Return the error for a call to a peer that was removed from its cluster."""
     return CallError(
         StatusCode.UNAVAILABLE,
-        f"{absence}. The request was not executed; use another peer",
+        f"{not_member_reason}. The request was not executed; use another peer",
         reason=REMOVED,
         retry_ms=_REMOVED_RETRY_MS,
     )
@@ -159,7 +159,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         """Authenticate and authorize a call before its request is read.
 
         Returns:
-            The user name, `EVERYBODY` if authentication is disabled, or an empty string if the method
+            The user name, `ANONYMOUS_USER` if authentication is disabled, or an empty string if the method
             requires no authentication.
 
         Raises:
@@ -168,7 +168,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         try:
             self.check_cluster(metadata)
             if self._guard is None:
-                return EVERYBODY
+                return ANONYMOUS_USER
             admitted = self._guard.admit(path, metadata, address)
             return "" if admitted is None else admitted.user_name
         except CallError as rejection:
@@ -424,7 +424,7 @@ class AuthorizedContext:
 
 def can_access(context: Context, namespace: str) -> bool:
     """Return True if the caller has access to `namespace`, or if authentication is disabled."""
-    return not isinstance(context, AuthorizedContext) or context.admitted.may(namespace)
+    return not isinstance(context, AuthorizedContext) or context.admitted.can_access(namespace)
 
 
 def require_open(reader: TaskReader | None) -> TaskReader:

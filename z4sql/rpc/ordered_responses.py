@@ -28,10 +28,10 @@ class Slot:
     ready.
     """
 
-    __slots__ = ("answer", "size")
+    __slots__ = ("response", "size")
 
     def __init__(self, size: int) -> None:
-        self.answer: bytes | None = None
+        self.response: bytes | None = None
         self.size = size
 
 
@@ -98,7 +98,7 @@ class OrderedResponses:
 
         The request then stops counting as in flight.
         """
-        slot.answer = encoded
+        slot.response = encoded
         more_bytes = len(encoded) - slot.size
         slot.size += more_bytes
         self._bytes += more_bytes
@@ -129,7 +129,7 @@ class OrderedResponses:
             while True:
                 if self._failure is not None:
                     raise self._failure
-                encoded = self._slots[0].answer if self._slots else None
+                encoded = self._slots[0].response if self._slots else None
                 if encoded is not None:
                     size = self._slots.popleft().size
                     self._bytes -= size

@@ -13,8 +13,8 @@ from z4sql.rpc.errors import CallError
 class RequestMemory:
     """A memory budget that is shared by requests, streams and their unsent responses."""
 
-    def __init__(self, bytes_max: int) -> None:
-        self._max_bytes = bytes_max
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._held_bytes = 0
         self._evictable: set[Reservation] = set()
 

@@ -24,7 +24,7 @@ class FeedSource:
     def machine(self) -> TaskMachine | None:
         return self._state.machine
 
-    def absence(self) -> str:
+    def not_member_reason(self) -> str:
         if self._host.is_halted():
             return "the state of this peer is damaged and has not been restored yet; query another peer"
         return self._host.not_member_reason
@@ -35,8 +35,8 @@ class FeedSource:
     def applied(self) -> int:
         return self._state.applied_index()
 
-    def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
-        return self._host.entries(lo, bytes_max)
+    def entries(self, lo: Index, max_bytes: int) -> list[Entry] | None:
+        return self._host.entries(lo, max_bytes)
 
     async def checkpoint(self, path: Path, *, verify: bool) -> Index:
         return await self._host.checkpoint(path, verify=verify)
@@ -44,7 +44,7 @@ class FeedSource:
     async def barrier(self, timeout_s: float) -> Index:
         return await self._host.barrier(timeout_s)
 
-    def silence_ms(self) -> int:
+    def since_contact_ms(self) -> int:
         """Return the time since this peer last had contact with the cluster, in milliseconds.
 
         If there has been no contact since startup, return the age of the newest write in the local replica.

@@ -192,12 +192,12 @@ class Peer:
         host.on_apply(self._feed.applied)
         host.on_install(self._feed.replaced)
         host.on_reclaim(self._feed.renew)
-        host.on_apply(lambda _: self._clock_watch.look())
+        host.on_apply(lambda _: self._clock_watch.check_leadership())
         host.on_apply(cluster.dispatcher.applied)
 
     def _on_role_change(self, status: ReplicaStatus) -> None:
         self._cluster.metrics.record_role(status)
-        self._clock_watch.look()
+        self._clock_watch.check_leadership()
         self._cluster.dispatcher.role_changed()
 
     def _start_background_tasks(self) -> None:

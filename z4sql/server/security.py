@@ -87,7 +87,7 @@ class Security:
         The result includes the CA for client certificates, which no other port trusts.
         """
         tls = self._settings.tls
-        return tls and replace(tls, client_authority=self._settings.tls_client_ca_file)
+        return tls and replace(tls, client_ca=self._settings.tls_client_ca_file)
 
     def reload(self) -> None:
         """Reload the access file and check the certificates. New connections use the new certificates."""
@@ -136,7 +136,7 @@ class Security:
         if settings.tls is not None:
             tls = settings.tls
             flags += ["--tls-cert", str(tls.certificate), "--tls-key", str(tls.key)]
-            flags += ["--tls-ca", str(tls.authority)]
+            flags += ["--tls-ca", str(tls.ca)]
         if settings.sql_require_secure_transport:
             flags.append("--tls-required")
         elif settings.sql_require_secure_transport is None and settings.tls is not None:

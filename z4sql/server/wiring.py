@@ -141,7 +141,7 @@ def build_cluster(
     leadership = Leadership(host, state, security.dialer)
     forwarding = Forwarding(host, leadership)
     builder = CommandBuilder(host.time.monotonic_us, state.clock_us, state.cluster_version, state.offset_us)
-    stores = KvStores(host, registry, leadership, bus=bus, bytes_max=settings.kv_max_bytes)
+    stores = KvStores(host, registry, leadership, bus=bus, max_bytes=settings.kv_max_bytes)
     state.on_replica = stores.open
     faults = FaultSwitches(host, state, leadership, is_enabled=settings.fault_injection)
     sql = SqlSupervisor(

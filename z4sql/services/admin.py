@@ -150,11 +150,11 @@ class Admin:
         for shard in known_shards(self._host, self._registry):
             info.shards.add(
                 name=shard.name,
-                leader_id=shard.place.leader,
-                member_ids=shard.place.voters,
-                learner_ids=shard.place.learners,
+                leader_id=shard.placement.leader,
+                member_ids=shard.placement.voters,
+                learner_ids=shard.placement.learners,
                 applied_index=shard.applied,
-                replicas=shard.copies,
+                replicas=shard.replica_count,
             )
         return info.SerializeToString()
 
@@ -275,7 +275,7 @@ def _check_name(name: str) -> None:
 def _host_status(reading: HostSample) -> pb.HostStatus:
     shares, status, report = reading.shares, reading.status, reading.report
     return pb.HostStatus(
-        raft_loop_ratio=shares.turns,
+        raft_loop_ratio=shares.raft_loop,
         applying_ratio=shares.applying,
         flushing_ratio=shares.flushing,
         queued_commands=status.queued_commands,

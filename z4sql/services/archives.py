@@ -6,7 +6,7 @@ from typing import Final
 
 from grpc import StatusCode
 
-from z4sql.archive.paths import folder_of, is_partial_file
+from z4sql.archive.paths import format_folder_name, is_partial_file
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
@@ -60,7 +60,8 @@ class Archives:
         update = parse(pb.SetArchiveRequest, data).archive
         if update.file and not is_partial_file(update.namespace, update.file):
             raise invalid(
-                "file", f"must be empty or match {folder_of(update.namespace)}/day=YYYY-MM-DD/_*.part"
+                "file",
+                f"must be empty or match {format_folder_name(update.namespace)}/day=YYYY-MM-DD/_*.part",
             )
         # Before the call is forwarded, because a leader that runs 0.2.0 would store the credentials.
         update.location = strip_credentials(update.location)

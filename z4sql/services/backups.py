@@ -20,7 +20,7 @@ from grpc import StatusCode
 from raftcore import Host, Index, NotLeader, RaftError, ReadFailed, ShardId, StateDamaged, StateMachine
 from raftcore.kv.machine import KvMachine
 from z4sql.cluster.kv_stores import KvStores
-from z4sql.cluster.shards import NAMES, REGISTRY, TASKS, file_of
+from z4sql.cluster.shards import NAMES, REGISTRY, TASKS, format_backup_name
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import SHARD_MISSING, CallError, from_raft
@@ -228,7 +228,7 @@ def _parts(replicas: Mapping[ShardId, Path]) -> Iterator[bytes]:
     """
     for shard, directory in replicas.items():
         for path in sorted(directory.iterdir()):
-            file = pb.BackupFile(name=file_of(shard, path.name), size_bytes=path.stat().st_size)
+            file = pb.BackupFile(name=format_backup_name(shard, path.name), size_bytes=path.stat().st_size)
             yield pb.BackupPart(file=file).SerializeToString()
             with path.open("rb") as content:
                 while data := content.read(_CHUNK_BYTES):

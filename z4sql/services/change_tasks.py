@@ -22,7 +22,7 @@ from z4sql.rpc.errors import (
     upgrade_incomplete,
 )
 from z4sql.rpc.forwarding import time_left_s
-from z4sql.rpc.messages import instant_us, parse, task_message
+from z4sql.rpc.messages import parse, task_message, timestamp_us
 from z4sql.rpc.methods import Context, Methods, reject_pattern, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.services.read_tasks import RESPONSE_MARGIN_S, lookup_task, parse_states, task_not_found, time_range
@@ -399,7 +399,7 @@ def _change(request: pb.ChangeTaskRequest) -> TaskChange:
             id_key(request.namespace, _NO_TASK_ID if request.unique_key else request.task_id),
             kind,
             request.etag,
-            instant_us(request.reschedule),
+            timestamp_us(request.reschedule),
             dict(update.metadata.pairs) if update.HasField("metadata") else None,
             update.payload if update.HasField("payload") else None,
             request.unique_key.encode(),

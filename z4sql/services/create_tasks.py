@@ -55,9 +55,9 @@ class StreamItems(NamedTuple):
     """
 
     method: str
-    request_of: Callable[[bytes], bytes] = lambda data: data
+    convert_request: Callable[[bytes], bytes] = lambda data: data
     """A function that converts one encoded message of the stream to an encoded CreateTaskRequest."""
-    error_of: Callable[[CallError], CallError] = lambda error: error
+    convert_error: Callable[[CallError], CallError] = lambda error: error
     """A function that rewrites an error so that it uses the field names of the stream's request type."""
 
 
@@ -98,30 +98,30 @@ class TaskCreates:
         methods.unary(Rpc.CREATE_TASKS, self.create_tasks)
         methods.stream(Rpc.CREATE_TASKS_STREAM, self.create_tasks_stream)
 
-    def create_task(self, data: bytes, headers: CallHeaders, answer: ResponseCallback) -> None:
-        self.create_one(data, headers, "CreateTask", answer)
+    def create_task(self, data: bytes, headers: CallHeaders, respond: ResponseCallback) -> None:
+        self.create_one(data, headers, "CreateTask", respond)
 
-    def create_one(self, data: bytes, headers: CallHeaders, method: str, answer: ResponseCallback) -> None:
-        """Create one task, and pass the response or the error to `answer` by the caller's deadline.
+    def create_one(self, data: bytes, headers: CallHeaders, method: str, respond: ResponseCallback) -> None:
+        """Create one task, and pass the response or the error to `respond` by the caller's deadline.
 
         Args:
             data: An encoded CreateTaskRequest.
             headers: The headers of the call, which hold its deadline.
             method: The label under which the task is counted.
-            answer: Called once with an encoded CreateTaskResponse or an error.
+            respond: Called once with an encoded CreateTaskResponse or an error.
 
         Raises:
-            CallError: If the request is rejected immediately. In that case, `answer` is not called.
+            CallError: If the request is rejected immediately. In that case, `respond` is not called.
         """
         request = parse(pb.CreateTaskRequest, data)
         is_finished = False
 
         waiting: QueuedCreate | None = None
 
-        def late() -> None:
+        def on_timeout() -> None:
             nonlocal is_finished
             is_finished = True
-            answer(no_leader() if waiting is not None and waiting.withdraw() else outcome_unknown())
+            respond(no_leader() if waiting is not None and waiting.withdraw() else outcome_unknown())
 
         def done(result: CreateResult | CallError) -> None:
             nonlocal is_finished
@@ -130,16 +130,16 @@ class TaskCreates:
             is_finished = True
             timer.cancel()
             if isinstance(result, CallError):
-                answer(result)
+                respond(result)
                 return
             self._on_created(method, request.namespace, 1)
             task = encode_created_task(data, request, result.task_id, result.etag, clock_us=self._clock_us)
             created = task_field(task)
             if result.forwarded_to:
                 created += pb.CreateTaskResponse(forwarded_to=result.forwarded_to).SerializeToString()
-            answer(created)
+            respond(created)
 
-        timer = asyncio.get_running_loop().call_later(time_left_s(headers), late)
+        timer = asyncio.get_running_loop().call_later(time_left_s(headers), on_timeout)
         try:
             waiting = self._creator.create(data, request, done)
         except CallError:
@@ -202,7 +202,7 @@ class TaskCreates:
 
         def done(result: CreateResult | CallError) -> None:
             if isinstance(result, CallError):
-                result = items.error_of(result)
+                result = items.convert_error(result)
                 encoded_response = pb.TaskStreamResponse(
                     status=result.code.value[0],
                     message=result.message,
@@ -223,7 +223,7 @@ class TaskCreates:
             responses.fill(slot, encoded_response)
 
         try:
-            data = items.request_of(data)
+            data = items.convert_request(data)
             request = parse(pb.CreateTaskRequest, data)
             self._creator.create(data, request, done, pipelined=True)
         except CallError as error:

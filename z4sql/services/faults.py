@@ -128,7 +128,7 @@ class FaultSwitches:
         Raises:
             CallError: The error that the peer returned.
         """
-        address = self._state.service_address_of(name)
+        address = self._state.get_service_address(name)
         call = self._leadership.channel(address).unary_unary(Rpc.SET_FAULTS)
         try:
             await call(request.SerializeToString(), timeout=timeout_s, metadata=((FORWARDED, "1"),))

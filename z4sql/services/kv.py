@@ -47,7 +47,7 @@ _LIMIT: Final = 100
 _PAUSE_S: Final = 0.03
 _FORWARD_PAUSE_S: Final = 0.2
 """Delay before retrying a forwarded call if the other peer does not know the leader either, in seconds."""
-_FOR_HERE: Final = "1"
+_FOR_RECEIVER: Final = "1"
 _FOR_LEADER: Final = "leader"
 """Value of the `FORWARDED` header for a call that is sent to a peer that may not be the leader.
 
@@ -58,7 +58,7 @@ _ATTEMPT_TIMEOUT_S: Final = 2.0
 peer.
 """
 
-Answer = Callable[[KvShard, float], Awaitable[Message]]
+KvHandler = Callable[[KvShard, float], Awaitable[Message]]
 """An operation on a store. It takes the store and a timeout in seconds, and returns the response."""
 
 
@@ -240,7 +240,7 @@ class KeyValue:
         shard_name: str,
         data: bytes,
         context: Context,
-        handler: Answer,
+        handler: KvHandler,
         *,
         sets: bool = False,
     ) -> bytes:
@@ -273,7 +273,7 @@ class KeyValue:
                         raise
                 left_s = min(left_s, _ATTEMPT_TIMEOUT_S)
                 if leader:
-                    return await _forward(leader, rpc, data, left_s, _FOR_HERE)
+                    return await _forward(leader, rpc, data, left_s, _FOR_RECEIVER)
                 pause_s = _FORWARD_PAUSE_S
                 return await _forward(others[next(tries) % len(others)], rpc, data, left_s, _FOR_LEADER)
             except (NotTheLeader, Unavailable) as error:
@@ -294,14 +294,14 @@ class KeyValue:
 
 def _is_forwarded_to_leader(context: Context) -> bool:
     """Return True if another peer forwarded the call because it considers this peer the store's leader."""
-    return (FORWARDED, _FOR_HERE) in (context.invocation_metadata() or ())
+    return (FORWARDED, _FOR_RECEIVER) in (context.invocation_metadata() or ())
 
 
 async def _forward(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: float, target: str) -> bytes:
     """Forward a unary call over the channel `other`, and return the encoded response.
 
-    `target` is `_FOR_HERE` if the receiving peer must execute the call itself, or `_FOR_LEADER` if that peer
-    may forward the call to the leader.
+    `target` is `_FOR_RECEIVER` if the receiving peer must execute the call itself, or `_FOR_LEADER` if that
+    peer may forward the call to the leader.
 
     Raises:
         CallError: The error that the other peer returned.

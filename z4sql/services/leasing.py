@@ -150,7 +150,7 @@ class Leasing:
             raise _settlement_outcome_unknown() from None
         except CallError as problem:
             raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
-        return settlement.answer.SerializeToString()
+        return settlement.response.SerializeToString()
 
 
 def _reject_progress(request: pb.SettleRequest, data: bytes) -> bytes:
@@ -167,11 +167,11 @@ def _reject_progress(request: pb.SettleRequest, data: bytes) -> bytes:
 class _OneMessage:
     """A stand-in for a gRPC stream, which lets the unary Settle RPC reuse the code of the Consume stream.
 
-    It supplies a single request, and collects the responses in `answer`.
+    It supplies a single request, and collects the responses in `response`.
     """
 
     def __init__(self, message: pb.ConsumeRequest, context: Context) -> None:
-        self.answer = pb.SettleResponse()
+        self.response = pb.SettleResponse()
         self._message: object = message.SerializeToString()
         self.invocation_metadata = context.invocation_metadata
         self.time_remaining = context.time_remaining
@@ -183,7 +183,7 @@ class _OneMessage:
         return message
 
     async def write(self, message: bytes) -> None:
-        self.answer.settled.extend(pb.ConsumeResponse.FromString(message).settled)
+        self.response.settled.extend(pb.ConsumeResponse.FromString(message).settled)
 
 
 _POSSIBLY_APPLIED: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"})

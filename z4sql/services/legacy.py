@@ -126,11 +126,11 @@ class LegacyQueue:
             on_sent=lambda count: self._metrics.record_streamed("Pull", namespace, count),
         ).run()
 
-    def push(self, data: bytes, headers: CallHeaders, answer: ResponseCallback) -> None:
+    def push(self, data: bytes, headers: CallHeaders, respond: ResponseCallback) -> None:
         request = to_create_request(parse(pb.PushTaskRequest, data), get_queue(headers))
 
         def pushed(result: bytes | CallError) -> None:
-            answer(_push_error(result) if isinstance(result, CallError) else result)
+            respond(_push_error(result) if isinstance(result, CallError) else result)
 
         # Both responses have the task in field 1 and forwarded_to in field 2.
         try:

@@ -24,7 +24,7 @@ from z4sql.rpc.errors import (
     upgrade_incomplete,
 )
 from z4sql.rpc.forwarding import TIMEOUT_S, time_left_s
-from z4sql.rpc.messages import instant_us, namespace_message, parse, set_timestamp
+from z4sql.rpc.messages import namespace_message, parse, set_timestamp, timestamp_us
 from z4sql.rpc.methods import Context, Methods, can_access, reject_pattern, require_open
 from z4sql.services.change_tasks import RANGE_TIMEOUT_S
 from z4sql.services.context import ServiceContext
@@ -109,7 +109,7 @@ class Namespaces:
         # Check before forwarding, because a leader of the previous release would ignore these settings.
         if change.dead_retention_seconds is not None and self._builder.cluster_version() < 4:
             raise upgrade_incomplete("cannot set dead_retention_seconds")
-        if self._builder.cluster_version() < 4 and (names := change.given().keys() & VERSION_4_DEFAULTS):
+        if self._builder.cluster_version() < 4 and (names := change.to_dict().keys() & VERSION_4_DEFAULTS):
             raise upgrade_incomplete(f"{min(names)} cannot be set")
         is_pattern = name.endswith(ANY)
         timeout_s = RANGE_TIMEOUT_S if is_pattern else TIMEOUT_S
@@ -379,5 +379,5 @@ def _change(request: pb.UpdateNamespaceRequest) -> SettingsChange:
     """
     specified = {name: getattr(request, name) for name in _SETTINGS if request.HasField(name)}
     if request.HasField("paused_until"):
-        specified["paused_until_us"] = instant_us(request.paused_until)
+        specified["paused_until_us"] = timestamp_us(request.paused_until)
     return SettingsChange(**specified)

@@ -15,7 +15,7 @@ from z4sql.rpc.errors import (
     CallError,
     invalid,
 )
-from z4sql.rpc.messages import instant_us, parse, task_message
+from z4sql.rpc.messages import parse, task_message, timestamp_us
 from z4sql.rpc.methods import CallHeaders, Context, Methods, reject_pattern, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
@@ -199,7 +199,7 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
     task.
     """
     settings = reader.settings(task.namespace) or NamespaceSettings()
-    if (lane := reader.lane_of(task)) is not None:
+    if (lane := reader.read_lane(task)) is not None:
         if (progress := lane.progress) is not None and progress.unfinished:
             members = progress.unfinished + sum(progress.result)
             return f"batch {lane.text!r} has unfinished members ({progress.unfinished} of {members})"
@@ -259,9 +259,9 @@ def time_range(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> tuple[in
     """
     from_us, to_us = MIN_DELIVER_AT_US, MAX_DELIVER_AT_US + 1
     if request.HasField("from"):
-        from_us = instant_us(getattr(request, "from"))
+        from_us = timestamp_us(getattr(request, "from"))
     if request.HasField("to"):
-        to_us = instant_us(request.to)
+        to_us = timestamp_us(request.to)
     for field, timestamp in (("from", from_us), ("to", to_us)):
         if not MIN_DELIVER_AT_US <= timestamp <= MAX_DELIVER_AT_US + 1:
             raise invalid(field, out_of_range(field, timestamp).problem)

@@ -30,10 +30,10 @@ from z4sql.tasks.schedules import (
     MAX_CRON_LENGTH,
     Schedule,
     ScheduleCommands,
+    build_manual_task,
     find_error,
     has_same_times,
     next_times,
-    task_of,
     validate_plan,
 )
 
@@ -189,7 +189,7 @@ class Schedules:
     async def _run_now(self, schedule: Schedule, request_id: str, context: Context) -> str:
         """Create one extra task from `schedule`, outside its regular times, and return the task's ID."""
         self._reports.check_disk_space()
-        command = self._builder.create_tasks([task_of(schedule)], request_id)
+        command = self._builder.create_tasks([build_manual_task(schedule)], request_id)
         result = None
         if (data := command.data) is not None:
             result = await self._forwarding.execute(lambda: data, time_left_s(context))

@@ -12,7 +12,7 @@ from grpc import StatusCode
 
 from raftcore import NotLeader, RaftError, ShardId
 from raftcore.cluster.bus import Bus, CommandRejected
-from raftcore.cluster.copies import ShardPlacement
+from raftcore.cluster.partial_shards import ShardPlacement
 from raftcore.cluster.placement import MAX_SHARDS_PER_HOST, READER, ZONE, DesiredHost, DesiredShard
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.kv._pb import kv_pb2 as kv
@@ -126,7 +126,7 @@ class ShardCalls:
             )
         desired = replace(
             previous,
-            copies=request.replicas,
+            replica_count=request.replicas,
             spread=request.spread or previous.spread,
             tags=frozenset() if request.any_tags else frozenset(request.tags) or previous.tags,
         )
@@ -279,10 +279,13 @@ def _add_replica(
         return replace(desired, readers=desired.readers | {name})
     if READER in host.tags:
         raise invalid("member_id", f"{name} is a reader and cannot host a voting replica. Pass --learner")
-    if desired.copies == _MAX_VOTERS:
+    if desired.replica_count == _MAX_VOTERS:
         raise invalid("shard", f"{desired.name} already has the maximum of {_MAX_VOTERS} voting replicas")
     return replace(
-        desired, copies=desired.copies + 1, voters=desired.voters | {name}, avoided=desired.avoided - {name}
+        desired,
+        replica_count=desired.replica_count + 1,
+        voters=desired.voters | {name},
+        avoided=desired.avoided - {name},
     )
 
 
@@ -299,7 +302,7 @@ def _remove_replica(desired: DesiredShard, name: str, placement: ShardPlacement)
         # peer.
         return replace(
             desired,
-            copies=max(1, desired.copies - 1),
+            replica_count=max(1, desired.replica_count - 1),
             voters=desired.voters - {name},
             avoided=desired.avoided | {name},
         )

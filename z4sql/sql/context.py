@@ -40,7 +40,7 @@ class ResourceLimits:
     """Maximum rows returned by a query that has no LIMIT clause. None means no limit, and 0 means no rows."""
 
 
-class CopyPosition(Protocol):
+class ReplicaPosition(Protocol):
     """The replication progress of the SQL process, which holds a copy of the tasks.
 
     It provides the index of the last applied log entry, and the copy's lag behind the cluster.
@@ -54,13 +54,13 @@ class CopyPosition(Protocol):
 
 
 class FixedPosition(NamedTuple):
-    """A constant `CopyPosition`, for statements that run without a copy of the tasks."""
+    """A constant `ReplicaPosition`, for statements that run without a copy of the tasks."""
 
     applied_index: int = 0
     lag_ms: int = 0
 
 
-NO_COPY: Final = FixedPosition()
+NO_REPLICA: Final = FixedPosition()
 
 
 @dataclass(slots=True, frozen=True)
@@ -92,7 +92,7 @@ class StatementContext:
     consistency: Consistency = Consistency.LOCAL
     grant: Grant = EVERYTHING
     """The user's permissions, which determine the namespaces that are visible."""
-    position: CopyPosition = NO_COPY
+    position: ReplicaPosition = NO_REPLICA
 
 
 class Catalog(Protocol):

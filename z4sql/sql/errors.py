@@ -70,9 +70,9 @@ class Unsupported(SqlError):
     code, state = 1235, "42000"
 
 
-def unsupported(what: str, by: str = "z4") -> Unsupported:
-    """Create error 1235, which reports that the product ``by`` does not support the feature ``what``."""
-    return Unsupported(f"This version of {by} doesn't yet support '{what}'")
+def unsupported(feature: str, by: str = "z4") -> Unsupported:
+    """Create error 1235, which reports that the product ``by`` does not support the feature ``feature``."""
+    return Unsupported(f"This version of {by} doesn't yet support '{feature}'")
 
 
 class UnknownColumn(SqlError):
@@ -142,7 +142,7 @@ class TimedOut(SqlError):
     text = "Query execution was interrupted, maximum statement execution time exceeded"
 
 
-class CopyUnavailable(SqlError):
+class ReplicaUnavailable(SqlError):
     """The local copy of the tasks is unavailable or did not catch up in time. Retrying is safe."""
 
     code, state = 1205, "HY000"

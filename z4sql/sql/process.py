@@ -35,7 +35,7 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.memory import process_memory
-from z4sql.sql.scan.follower import FollowerCopy
+from z4sql.sql.scan.follower import SqlReplica
 from z4sql.sql.statements.metering import Meter
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import NO_ACCOUNTS
@@ -115,10 +115,10 @@ async def _serve(options: ProcessOptions) -> int:
     # SIGHUP may be sent to the peer's whole process group. This process does not need to reload, because
     # every login checks the files for changes.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    copy = FollowerCopy(options.feed, options.feed.with_name("copy"), idle_after_s=options.idle_seconds)
+    replica = SqlReplica(options.feed, options.feed.with_name("copy"), idle_after_s=options.idle_seconds)
     engine = Engine(options.memory_limit_mb)
     catalog = Z4Catalog()
-    queries = QueryService(copy, engine, catalog, QuerySettings(max_concurrency=options.max_queries))
+    queries = QueryService(replica, engine, catalog, QuerySettings(max_concurrency=options.max_queries))
     connections = ConnectionRegistry()
     book = UserStore(options.access_file) if options.access_file else None
     facts: dict[str, str | int | float | None] = {"hostname": socket.gethostname()}
@@ -128,7 +128,7 @@ async def _serve(options: ProcessOptions) -> int:
         connections,
         lambda: time.time_ns() // 1000,
         users=book or NO_ACCOUNTS,
-        position=copy,
+        position=replica,
         facts=facts,
     )
     tls = server_context(options.tls) if options.tls else None
@@ -136,7 +136,7 @@ async def _serve(options: ProcessOptions) -> int:
         tls=tls, tls_required=options.tls_required, tls_required_remotely=options.tls_required_remotely
     )
     server = WireServer(front, book.by_name if book else None, settings, connections)
-    json_queries = JsonQueries(front, connections, copy, book)
+    json_queries = JsonQueries(front, connections, replica, book)
     try:
         port = await server.start(options.host, options.port)
         if options.json_socket is not None:
@@ -147,15 +147,15 @@ async def _serve(options: ProcessOptions) -> int:
     facts["port"] = port
     facts["have_ssl"] = facts["have_openssl"] = "YES" if tls else "DISABLED"
     facts["require_secure_transport"] = int(settings.tls_required or settings.tls_required_remotely)
-    facts["max_connections"] = settings.connections_max
+    facts["max_connections"] = settings.max_connections
     queries.start_building()
     _limit_memory(options.memory_limit_mb)
-    following = asyncio.create_task(copy.run(), name="follower copy")
+    following = asyncio.create_task(replica.run(), name="follower copy")
     following.add_done_callback(lambda _: stopping.set())
     parent = asyncio.create_task(_watch_parent(stopping), name="parent watch")
     _notify_parent({"event": "sql_ready", "port": port})
     reporting = (
-        asyncio.create_task(_report(front.meter, connections, copy, port)) if options.reporting else None
+        asyncio.create_task(_report(front.meter, connections, replica, port)) if options.reporting else None
     )
     _log.info("sql_started", port=port)
     await stopping.wait()
@@ -178,7 +178,7 @@ def _notify_parent(event: Mapping[str, object]) -> None:
         os.write(sys.stdout.fileno(), json.dumps(event).encode() + b"\n")
 
 
-async def _report(meter: Meter, connections: ConnectionRegistry, copy: FollowerCopy, port: int) -> None:
+async def _report(meter: Meter, connections: ConnectionRegistry, replica: SqlReplica, port: int) -> None:
     """Report query counts and gauges to the parent once per second, unless nothing changed."""
     reported = {"connections": 0, "idle": 0}
     while True:
@@ -186,7 +186,7 @@ async def _report(meter: Meter, connections: ConnectionRegistry, copy: FollowerC
         counts = meter.take()
         gauges = {
             "connections": sum(connection.user is not None for connection in connections),
-            "idle": int(copy.is_idle),
+            "idle": int(replica.is_idle),
         }
         if counts is not None or gauges != reported:
             reported = gauges

@@ -123,10 +123,10 @@ class ArchiveTable:
                     generation.CopyFrom(usage)
             self._batch.put(ARCHIVE + ns_prefix, archive.SerializeToString())
         else:
-            self.forget(ns_prefix)
+            self.delete_namespace(ns_prefix)
         return SET
 
-    def forget(self, ns_prefix: bytes) -> None:
+    def delete_namespace(self, ns_prefix: bytes) -> None:
         """Delete a namespace's archiving progress, and the task copies that were waiting to be archived."""
         if (archive := self._archives.pop(ns_prefix, None)) is not None:
             self._release_copies(ns_prefix, archive, _AFTER_ALL)
@@ -203,7 +203,7 @@ def archives_in(store: Store) -> Iterator[tuple[bytes, pb.Archive]]:
         yield key[1:], _decode(value)
 
 
-def archive_of(store: Store, ns_prefix: bytes) -> pb.Archive | None:
+def read_archive_progress(store: Store, ns_prefix: bytes) -> pb.Archive | None:
     """Return the archiving progress of the namespace with the key prefix ``ns_prefix``, or None."""
     value = store.get(ARCHIVE + ns_prefix)
     return None if value is None else _decode(value)

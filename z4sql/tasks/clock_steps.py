@@ -101,7 +101,7 @@ class ClockSteps:
             monotonic_times_us + np.array((0, *self._offsets), np.int64)[at],
         )
 
-    def show(self, header: Header) -> None:
+    def convert_header(self, header: Header) -> None:
         """Convert the monotonic timestamps in a record header to wall-clock time, in place."""
         if not self._counts:
             return

@@ -84,11 +84,11 @@ from z4sql.tasks.record import (
     MAX_LEASE_OWNER_BYTES,
     MAX_PAYLOAD_INLINE_BYTES,
     REQUEST_FIELDS_OFFSET,
+    decode_order,
     encode_extras,
     etag,
     metadata_json,
     new_record,
-    order_of,
 )
 from z4sql.tasks.unique_keys import OnExisting
 
@@ -565,7 +565,7 @@ class CommandBuilder:
         validate_new_namespace(namespace, may_be_pattern=True)
         check_change(change)
         scope = _request_scope(self.cluster_version(), [namespace_prefix(namespace.encode())])
-        command = pb.SetNamespace(namespace=namespace, **change.given())  # type: ignore[arg-type]  # by name
+        command = pb.SetNamespace(namespace=namespace, **change.to_dict())  # type: ignore[arg-type]  # by name
         requested = command.SerializeToString(deterministic=True) if request_id else b""
         command.targets.extend(targets)
         return pb.Command(
@@ -720,7 +720,7 @@ def _add_tasks(
     command.task_keys.extend(task_keys)
     command.records.extend(records)
     if has_lanes:
-        command.orders.extend(map(order_of, records))
+        command.orders.extend(map(decode_order, records))
     if occurrence is not None:
         command.occurrence.CopyFrom(occurrence)
 

@@ -155,7 +155,7 @@ def split_index_key(key: bytes) -> tuple[bytes, int]:
     return key[1 : -SUFFIX_BYTES - TIME_BYTES] + key[-SUFFIX_BYTES:], biased - BIAS
 
 
-def buckets_of(task_keys: Iterable[bytes]) -> set[bytes]:
+def get_buckets(task_keys: Iterable[bytes]) -> set[bytes]:
     """Return the distinct key prefixes that identify the tasks' namespaces and 71-minute time intervals."""
     end = BUCKET_BYTES - SUFFIX_BYTES
     return {task_key[:end] for task_key in task_keys}
@@ -170,7 +170,7 @@ def key_range(ns_prefix: bytes, from_us: int, to_us: int) -> tuple[bytes, bytes]
     return ns_prefix + time_bytes(max(from_us, -BIAS)), hi
 
 
-def sequence_of(entry_index: int, ordinal: int) -> int:
+def make_sequence(entry_index: int, ordinal: int) -> int:
     return entry_index << SEQUENCE_BITS | ordinal
 
 

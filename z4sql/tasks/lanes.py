@@ -951,7 +951,7 @@ class LaneTable:
             lane.next_start_us = limits.after_start_us(lane.next_start_us, stamp_us)
         return True
 
-    def batch_of(self, task_key: bytes, member: Record) -> BatchProgress:
+    def get_batch(self, task_key: bytes, member: Record) -> BatchProgress:
         """Return the progress counters of the batch that a task belongs to.
 
         The batch is marked as modified, so any changes that the caller makes to the counters are saved.
@@ -1007,7 +1007,7 @@ class LaneTable:
         if burst is not None:
             lane.burst = burst or None
 
-    def forget(self, ns_prefix: bytes, max_count: int | None) -> bool:
+    def delete_namespace(self, ns_prefix: bytes, max_count: int | None) -> bool:
         """Delete the stored limit keys and batch counters of a namespace that has no tasks.
 
         At most ``max_count`` of them are deleted. If ``max_count`` is None, there is no maximum.

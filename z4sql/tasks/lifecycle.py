@@ -42,11 +42,11 @@ from z4sql.tasks.record import (
     State,
     apply_ack,
     apply_lease,
+    decode_order,
+    decode_token,
     etag,
-    order_of,
-    token_of,
 )
-from z4sql.tasks.table import TaskTable, get_id_key, index_of
+from z4sql.tasks.table import TaskTable, get_id_key, get_index_prefix
 from z4sql.tasks.unique_keys import KeyHolder
 
 MAX_RANGE_LIMIT: Final = 1_000
@@ -373,7 +373,7 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
             clock_us=clock_us,
         )
         flags = data[FLAGS_AT]
-        order = order_of(data) if flags & FLAG_EXTRAS else b""
+        order = decode_order(data) if flags & FLAG_EXTRAS else b""
         if record is None:
             if order and _expire(table, task_key, Record(data), now):
                 expired.add(task_key)
@@ -390,7 +390,9 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
         taken[task_key] = record
         tokens[ordinal] = token + ordinal
         if not order:
-            old_index_entries.append(index_key(index_of(_SCHEDULED, flags), task_key, next_attempt_at_us))
+            old_index_entries.append(
+                index_key(get_index_prefix(_SCHEDULED, flags), task_key, next_attempt_at_us)
+            )
     table.put_encoded(taken, old_index_entries, DUE, until)
     table.count(taken.keys() - counted if counted else taken, State.SCHEDULED, State.LEASED)
     return lease_result(tokens)
@@ -436,7 +438,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
             continue
         if data is None:
             continue
-        if number == _ACK and data[STATE_AT] == _DONE and token_of(data) == token:
+        if number == _ACK and data[STATE_AT] == _DONE and decode_token(data) == token:
             outcomes[position] = SettleOutcome.REPEATED
             continue
         is_plain = position not in errors and position not in results and not data[FLAGS_AT] & FLAG_IN_BATCH
@@ -445,7 +447,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
             if acked is not None:
                 done[task_key] = acked[0]
                 old_index_entries.append(index_key(DUE, task_key, acked[1]))
-                if data[FLAGS_AT] & FLAG_EXTRAS and (order := order_of(data)):
+                if data[FLAGS_AT] & FLAG_EXTRAS and (order := decode_order(data)):
                     table.lanes.ended(task_key, order)
                 outcomes[position] = _OUTCOME_DONE
             continue

@@ -65,8 +65,8 @@ from z4sql.tasks.keys import (
     UNIQUE,
     decode_suffix,
     format_id,
+    make_sequence,
     namespace_prefix,
-    sequence_of,
 )
 from z4sql.tasks.lanes import LaneTable, limit_key_lane
 from z4sql.tasks.lifecycle import (
@@ -455,7 +455,7 @@ class _ApplyBatch:
             self._looked_up = needs_lookup
             self._has_expired = False
             self._used_sequences = 0
-            first = sequence_of(entry.index, 0)
+            first = make_sequence(entry.index, 0)
             for command, kind in zip(commands, kinds, strict=True):
                 results.append(self._command(command, kind, first))
                 if self._lanes.needs_reindex:
@@ -664,11 +664,13 @@ class _ApplyBatch:
             return b"\0"
         if not self._requests.clear(self._batch, UNIQUE + ns_prefix, _MAX_DELETED_KEYS):
             return b"\0"
-        if not self._lanes.forget(ns_prefix, _MAX_DELETED_KEYS if self._cluster_version >= 4 else None):
+        if not self._lanes.delete_namespace(
+            ns_prefix, _MAX_DELETED_KEYS if self._cluster_version >= 4 else None
+        ):
             return b"\0"
-        self._tasks.archives.forget(ns_prefix)
-        self._counters.forget(self._batch, ns_prefix)
-        self._namespaces.forget(self._batch, ns_prefix)
+        self._tasks.archives.delete_namespace(ns_prefix)
+        self._counters.delete_namespace(self._batch, ns_prefix)
+        self._namespaces.delete_namespace(self._batch, ns_prefix)
         return b"\1"
 
     def _set_limit(self, limit: pb.SetLimit) -> bytes:

@@ -356,7 +356,7 @@ class Task:
         ``clock`` converts the record's monotonic timestamps to wall-clock time.
         """
         record = Record(data)
-        clock.show(record)
+        clock.convert_header(record)
         events = decode_events(record.events)
         if clock:
             events = tuple(replace(event, at_us=clock.to_wall_clock(event.at_us)) for event in events)

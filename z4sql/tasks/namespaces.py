@@ -153,7 +153,7 @@ class SettingsChange:
         """The names of the concurrency and rate limits that this change sets or removes."""
         return [name for name in _NO_LIMIT if getattr(self, name) is not None]
 
-    def given(self) -> dict[str, int | float | bool]:
+    def to_dict(self) -> dict[str, int | float | bool]:
         """Return the new values of the settings to change, by name."""
         return {name: value for name in self.__slots__ if (value := getattr(self, name)) is not None}
 
@@ -169,7 +169,7 @@ def check_change(change: SettingsChange) -> None:
         raise out_of_range("paused_until", until_us)
     if until_us and change.paused is False:
         raise InvalidTask("paused_until", "cannot be combined with paused = false")
-    for name, value in change.given().items():
+    for name, value in change.to_dict().items():
         if name not in LIMITS:
             continue
         minimum, maximum = LIMITS[name]
@@ -384,7 +384,7 @@ class NamespaceTable:
             self._put(batch, namespace, settings)
         return self._settings(name) or NamespaceSettings()
 
-    def forget(self, batch: Batch, name: bytes) -> None:
+    def delete_namespace(self, batch: Batch, name: bytes) -> None:
         """Delete the settings of a namespace."""
         batch.delete(NAMESPACE + name)
         self._known.discard(name)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from raftcore import Store, require
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.archives import archive_of, finishes
+from z4sql.tasks.archives import finishes, read_archive_progress
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.keys import (
@@ -42,14 +42,14 @@ from z4sql.tasks.lanes import Lane, lanes_in, limit_key_lane
 from z4sql.tasks.model import MemberAddresses, Task, encode_field, id_key, validate_name, validate_namespace
 from z4sql.tasks.namespaces import NamespaceSettings, decode_settings
 from z4sql.tasks.quotas import Quota, quotas_covering, quotas_in
-from z4sql.tasks.record import Record, State, inline_payload, order_of, read_header
+from z4sql.tasks.record import Record, State, decode_order, inline_payload, read_header
 from z4sql.tasks.schedules import (
     Schedule,
+    load_schedule,
     scan_histories,
     scan_occurrences,
     schedule_key,
     schedule_names,
-    schedule_of,
     schedules_in,
 )
 from z4sql.tasks.table import decoded_counts, get_id_key
@@ -153,7 +153,7 @@ class TaskReader:
         """Return the encoded record for each task key, or None for a task that does not exist."""
         return self._store.get_many([TASK + task_key for task_key in task_keys])
 
-    def payload_of(self, task_key: bytes, record: bytes) -> bytes:
+    def read_payload(self, task_key: bytes, record: bytes) -> bytes:
         """Return a task's payload, reading it from its separate key if it is not in ``record``."""
         inline = inline_payload(record, read_header(record))
         if inline is not None:
@@ -222,7 +222,7 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        return archive_of(self._store, namespace_prefix(validate_namespace(namespace)))
+        return read_archive_progress(self._store, namespace_prefix(validate_namespace(namespace)))
 
     def finishes(self, namespace: str, after: bytes, limit: int) -> tuple[list[FinishedTask], bytes | None]:
         """Return up to ``limit`` tasks that finished after the position ``after``, in the order they
@@ -385,13 +385,13 @@ class TaskReader:
         first = islice(lanes_in(self._store, namespace_prefix(namespace.encode())), 2)
         return any(lane.name for lane in first)
 
-    def lane_of(self, task: Task) -> Lane | None:
+    def read_lane(self, task: Task) -> Lane | None:
         """Return the state of the group, limit key or batch that controls when a task may start.
 
         Return None if the task depends on none of these.
         """
         record = self._store.get(TASK + task.task_key)
-        name = b"" if record is None else order_of(record)[1:]
+        name = b"" if record is None else decode_order(record)[1:]
         return self.lane(task.namespace, name) if name else None
 
     def schedule(self, namespace: str, name: str) -> Schedule | None:
@@ -402,7 +402,7 @@ class TaskReader:
         """
         validate_namespace(namespace)
         encode_field("name", name)
-        return schedule_of(self._store, schedule_key(namespace, name))
+        return load_schedule(self._store, schedule_key(namespace, name))
 
     def schedules(self, namespace: str = "", after: bytes = b"") -> Iterator[Schedule]:
         """Yield the schedules after the key ``after``, in one namespace or, if it is empty, in all.
@@ -465,7 +465,7 @@ class TaskReader:
     def _decode(
         self, task_key: bytes, record: bytes, clock: ClockSteps, *, with_payload: bool = True
     ) -> Task:
-        payload = self.payload_of(task_key, record) if with_payload else b""
+        payload = self.read_payload(task_key, record) if with_payload else b""
         return Task.from_record(task_key, record, payload, clock)
 
 

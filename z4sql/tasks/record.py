@@ -391,7 +391,7 @@ _LANES: Final = (Extra.GROUP.value, Extra.LIMIT_KEY.value)
 """The optional fields that name a task's group or limit key."""
 
 
-def order_of(record: bytes) -> Order:
+def decode_order(record: bytes) -> Order:
     """Extract a task's priority and its group, limit key or awaited batch from its encoded record.
 
     This is a faster equivalent of `Record.order`.
@@ -617,7 +617,7 @@ def due_value(record: bytes) -> bytes:
     return b"" if value == _NEITHER else value
 
 
-def token_of(record: bytes) -> int:
+def decode_token(record: bytes) -> int:
     """Return the lease token in an encoded record, or 0 if it has none. A done task keeps its last token."""
     return _TOKEN.unpack_from(record, DUE_VALUE.start)[0]  # type: ignore[no-any-return]  # struct is untyped
 
@@ -637,7 +637,7 @@ def etag(record: bytes) -> bytes:
     return blake2b(record, digest_size=ETAG_BYTES).digest()
 
 
-def task_id_of(task_key: bytes, record: bytes) -> str:
+def decode_task_id(task_key: bytes, record: bytes) -> str:
     """Return the ID of the task with this key and record, even if the task was rescheduled."""
     deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
     if record[FLAGS_AT] & FLAG_MOVED:

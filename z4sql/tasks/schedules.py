@@ -156,7 +156,7 @@ def schedules_in(store: Store, ns_prefix: bytes = b"", after: bytes = b"") -> It
         yield _decode(store, key, value)
 
 
-def schedule_of(store: Store, key: bytes) -> Schedule | None:
+def load_schedule(store: Store, key: bytes) -> Schedule | None:
     """Return the schedule stored under ``key``, or None."""
     value = store.get(key)
     return None if value is None else _decode(store, key, value)
@@ -490,7 +490,7 @@ def has_same_times(plan: pb.Schedule, other: pb.Schedule) -> bool:
     return all(getattr(plan, name) == getattr(other, name) for name in _TIMES)
 
 
-def validate_plan(given: pb.Schedule, previous: pb.Schedule | None, now_us: int) -> pb.Schedule:
+def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, now_us: int) -> pb.Schedule:
     """Validate a requested schedule definition, fill in its defaults, and return the version to store.
 
     If the interval is unchanged, the run times do not shift. A paused schedule remains paused. A definition
@@ -498,7 +498,7 @@ def validate_plan(given: pb.Schedule, previous: pb.Schedule | None, now_us: int)
     schedules at every startup.
 
     Args:
-        given: The requested definition.
+        requested: The requested definition.
         previous: The stored definition, or None if the schedule is new.
         now_us: The current wall-clock time.
 
@@ -506,7 +506,7 @@ def validate_plan(given: pb.Schedule, previous: pb.Schedule | None, now_us: int)
         InvalidTask: If a field is invalid, or if the timing is new and has no future runs.
     """
     plan = pb.Schedule()
-    plan.CopyFrom(given)
+    plan.CopyFrom(requested)
     if bool(plan.cron) == bool(plan.every_ms):
         raise InvalidTask("cron", "specify exactly one of cron and every_ms")
     if plan.every_ms and not MIN_EVERY_MS <= plan.every_ms <= MAX_EVERY_MS:
@@ -708,7 +708,7 @@ def _task_size(schedule: Schedule) -> int:
     return len(task.payload) + len(metadata_json(task.metadata))
 
 
-def task_of(schedule: Schedule) -> NewTask:
+def build_manual_task(schedule: Schedule) -> NewTask:
     """Return the task to create when a user triggers a schedule manually.
 
     If the overlap policy is "skip", creating the task fails while another task of the schedule is unfinished.

@@ -91,7 +91,7 @@ class CounterTable:
         """Record that one task in this state was deleted."""
         self._get_counts_for_update(name)[state] -= 1
 
-    def forget(self, batch: Batch, name: bytes) -> None:
+    def delete_namespace(self, batch: Batch, name: bytes) -> None:
         """Delete the counters of a namespace, which must have no tasks."""
         require(
             not any(self._counts.pop(name, ())), "cannot delete the counters of a namespace that has tasks"
@@ -138,7 +138,7 @@ _INDEXES: Final = tuple(FINISH if state in FINISHED else DUE for state in State)
 _INDEXES_BY_CLOCK: Final = (AT_TIME, *_INDEXES[1:])
 
 
-def index_of(state: int, flags: int) -> bytes:
+def get_index_prefix(state: int, flags: int) -> bytes:
     """Return the one-byte key prefix of the index that lists tasks with this state and these flags."""
     return (_INDEXES_BY_CLOCK if flags & FLAG_BY_CLOCK else _INDEXES)[state]
 
@@ -337,7 +337,7 @@ class TaskTable:
             if not order and self._indexed:
                 put(initial_index_key(task_key, data), due_value(data))
             if data[FLAGS_AT] & FLAG_IN_BATCH:
-                self.lanes.batch_of(task_key, Record(data)).add_member(self.lanes.now.monotonic_us)
+                self.lanes.get_batch(task_key, Record(data)).add_member(self.lanes.now.monotonic_us)
         self.lanes.wait(task_keys, records, orders)
 
     def release_callback(self, task_key: bytes, data: bytes) -> bytes:
@@ -372,12 +372,15 @@ class TaskTable:
         if state != was_state:
             self._counters.moved(task_key[:-SUFFIX_BYTES], was_state, state)
             if record.flags & FLAG_IN_BATCH and (state in FINISHED) != (was_state in FINISHED):
-                self.lanes.batch_of(task_key, record).update_member(record, self.lanes.now.monotonic_us)
+                self.lanes.get_batch(task_key, record).update_member(record, self.lanes.now.monotonic_us)
         if order := record.order:
             self.lanes.changed(task_key, record, data, previous or task_key, order)
         if self._indexed:
             at_us, was_at_us = record.index_time_us, record.was_at_us
-            index, was_index = index_of(state, record.flags), index_of(was_state, record.was_flags)
+            index, was_index = (
+                get_index_prefix(state, record.flags),
+                get_index_prefix(was_state, record.was_flags),
+            )
             was_indexed, is_indexed = (
                 _is_indexed_directly(record, was_state),
                 _is_indexed_directly(record, state),
@@ -519,7 +522,7 @@ class TaskTable:
         if order := record.order:
             self.lanes.removed(task_key, record, order)
         if record.flags & FLAG_IN_BATCH:
-            progress = self.lanes.batch_of(task_key, record)
+            progress = self.lanes.get_batch(task_key, record)
             progress.remove_member(record, self.lanes.now.monotonic_us, is_replaced=is_replaced)
         if (name := record.extras.get(Extra.UNIQUE_KEY)) is not None:
             keeps_period = is_retired and record.was_state in (State.DONE, State.DEAD)
@@ -535,7 +538,7 @@ class TaskTable:
 def initial_index_key(task_key: bytes, record: bytes) -> bytes:
     """Return the key under which a newly created task is listed in the due-time index."""
     header = read_header(record)
-    return index_key(index_of(header.state, header.flags), task_key, header.next_attempt_at_us)
+    return index_key(get_index_prefix(header.state, header.flags), task_key, header.next_attempt_at_us)
 
 
 def get_id_key(task_key: bytes, record: Record) -> bytes:
@@ -558,4 +561,4 @@ def _is_indexed_directly(record: Record, state: int) -> bool:
 
 def _previous_index_key(task_key: bytes, record: Record) -> bytes:
     """Return the index key that the task had before its record was modified."""
-    return index_key(index_of(record.was_state, record.was_flags), task_key, record.was_at_us)
+    return index_key(get_index_prefix(record.was_state, record.was_flags), task_key, record.was_at_us)

@@ -104,7 +104,9 @@ class ClusterHistory:
         if status is None:
             return ()
         voters = {entry.name for entry in status.membership.members if entry.id in status.membership.voters}
-        shards = [shard.name for shard in known_shards(self._host, self._registry) if not shard.place.leader]
+        shards = [
+            shard.name for shard in known_shards(self._host, self._registry) if not shard.placement.leader
+        ]
         peers = [_to_peer_status(name, peer) for name, peer in self._peers.items()]
         return [*check_leaderless_shards(shards), *check_peers(peers, voters, datetime.now(UTC))]
 

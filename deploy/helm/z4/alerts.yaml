@@ -104,7 +104,7 @@ groups:
           action: "Check for other load on the disk. Consider a dedicated disk for the log (`Z4_PEER_DATA_DIR`)."
 
       - alert: Z4WritesRejected
-        expr: sum by (job) (rate(z4_raft_rejected_commands_total{reason="Busy"}[5m])) > 0
+        expr: sum by (job) (rate(z4_raft_rejected_commands_total{reason="BUSY"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

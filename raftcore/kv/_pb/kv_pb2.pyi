@@ -22,7 +22,7 @@ class Request(_message.Message):
     cluster_id: str
     def __init__(self, write: _Optional[_Union[Command, _Mapping]] = ..., get: _Optional[_Union[Get, _Mapping]] = ..., scan: _Optional[_Union[Scan, _Mapping]] = ..., change: _Optional[_Union[ChangeMembers, _Mapping]] = ..., info: _Optional[_Union[AskInfo, _Mapping]] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
-class Answer(_message.Message):
+class Response(_message.Message):
     __slots__ = ("result", "items", "info", "done", "changes", "failure", "cluster_id")
     RESULT_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]

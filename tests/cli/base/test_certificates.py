@@ -44,9 +44,9 @@ async def test_peers_and_z4t_report_an_expired_certificate(ended: TlsFiles) -> N
         (reported,) = [each for each in logs if each["event"] == "certificate_rejected"]
         assert reported["address"] == address
         assert whose in reported["reason"]
-        refused = await asyncio.to_thread(run_cli, "z4t", "--ca", ended.authority, "-t", address, "info")
+        refused = await asyncio.to_thread(run_cli, "z4t", "--ca", ended.ca, "-t", address, "info")
     assert f"cannot verify the certificate of {address}: {whose}" in refused.stderr
-    arguments = ("--ca", ended.authority, "--cert", ended.certificate, "--key", ended.key, "-t", address)
+    arguments = ("--ca", ended.ca, "--cert", ended.certificate, "--key", ended.key, "-t", address)
     refused = await asyncio.to_thread(run_cli, "z4t", *arguments, "info")
     assert refused.stderr.startswith(f"z4t: --cert {ended.certificate}: {whose}")
 

@@ -135,7 +135,7 @@ class Cluster:
         """The desired number of voters for each shard."""
         counts = {FIRST: self.wanted_count, KEYS: self.wanted_count}
         if SESSIONS in self.desired.shards:
-            counts[SESSIONS] = self.desired.shards[SESSIONS].copies
+            counts[SESSIONS] = self.desired.shards[SESSIONS].replica_count
         return counts
 
     def check_copies(self) -> None:
@@ -151,10 +151,10 @@ class Cluster:
             and ("reader" not in host.tags or name in wanted.voters)
         }
         voters = set(voting(members))
-        assert len(voters & fit) == min(len(fit), wanted.copies)
-        assert wanted.voters & fit <= voters or len(wanted.voters & fit) > wanted.copies
-        assert not voters & fit & wanted.avoided or len(fit - wanted.avoided) < wanted.copies
-        assert len(voters) <= max(wanted.copies, len(voters & fit) + 1)
+        assert len(voters & fit) == min(len(fit), wanted.replica_count)
+        assert wanted.voters & fit <= voters or len(wanted.voters & fit) > wanted.replica_count
+        assert not voters & fit & wanted.avoided or len(fit - wanted.avoided) < wanted.replica_count
+        assert len(voters) <= max(wanted.replica_count, len(voters & fit) + 1)
         assert self.observed.leaders[SESSIONS] in fit or not voters & fit
         listening = {each.name for each in members.members} - voters
         assert wanted.readers & set(self.names) - set(self.down) - voters <= listening <= wanted.readers
@@ -233,13 +233,15 @@ class Cluster:
         The count is at least 1, and at least the number of pinned replicas.
         """
         former = self.desired.shards.get(SESSIONS, DesiredShard("sessions", 1))
-        self._want(replace(former, copies=max(1, NAMES.index(name), len(former.voters))))
+        self._want(replace(former, replica_count=max(1, NAMES.index(name), len(former.voters))))
 
     def add_replica_on(self, name: str) -> None:
         former = self.desired.shards.get(SESSIONS, DesiredShard("sessions", 0))
         if name not in former.voters | former.readers:
             voters, avoided = former.voters | {name}, former.avoided - {name}
-            self._want(replace(former, copies=former.copies + 1, voters=voters, avoided=avoided))
+            self._want(
+                replace(former, replica_count=former.replica_count + 1, voters=voters, avoided=avoided)
+            )
 
     def remove_replica_from(self, name: str) -> None:
         """Change the desired state so that the replica of `SESSIONS` moves away from the host ``name``.
@@ -248,8 +250,10 @@ class Cluster:
         """
         former = self.desired.shards.get(SESSIONS, DesiredShard("sessions", 1))
         if name in former.voters:
-            copies, voters = max(1, former.copies - 1), former.voters - {name}
-            self._want(replace(former, copies=copies, voters=voters, avoided=former.avoided | {name}))
+            replica_count, voters = max(1, former.replica_count - 1), former.voters - {name}
+            self._want(
+                replace(former, replica_count=replica_count, voters=voters, avoided=former.avoided | {name})
+            )
 
     def add_reader_on(self, name: str) -> None:
         former = self.desired.shards.get(SESSIONS, DesiredShard("sessions", 1))
@@ -502,8 +506,8 @@ def test_reducing_the_replica_count_keeps_pinned_replicas(named: str) -> None:
     wanted = DesiredShard("sessions", 1)
     cluster.desired = replace(cluster.desired, shards={KEYS: DesiredShard(), SESSIONS: wanted})
     cluster.settle()
-    for copies in (3, len(named)):
-        wanted = replace(wanted, copies=copies, voters=frozenset(named))
+    for replica_count in (3, len(named)):
+        wanted = replace(wanted, replica_count=replica_count, voters=frozenset(named))
         cluster.desired = replace(cluster.desired, shards={KEYS: DesiredShard(), SESSIONS: wanted})
         cluster.settle()
     assert voting(cluster.observed.others[SESSIONS]) == named

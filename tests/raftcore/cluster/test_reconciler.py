@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.cluster.bus import Bus
-from raftcore.cluster.copies import ShardPlacement
+from raftcore.cluster.partial_shards import ShardPlacement
 from raftcore.cluster.placement import DesiredHost, DesiredShard, DesiredState
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.core.errors import MembershipError
@@ -274,7 +274,7 @@ async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_dat
     At the end, the test deletes the shard.
     """
     sessions = ShardId(4)
-    wanted = DesiredShard("sessions", copies=2)
+    wanted = DesiredShard("sessions", replica_count=2)
     desired = DesiredState(
         {f"peer{number}": DesiredHost() for number in range(1, 5)}, shards={sessions: wanted}
     )
@@ -308,7 +308,7 @@ async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_dat
         reader, heir = sorted(everybody - {emptied, other})
         want(replace(wanted, readers=frozenset({reader})), **{emptied: DesiredHost(is_draining=True)})
         await until(lambda: placed({other, heir}, {reader}))
-        want(replace(wanted, copies=3), **{emptied: DesiredHost()})
+        want(replace(wanted, replica_count=3), **{emptied: DesiredHost()})
         await until(lambda: any(placed(everybody - {one}) for one in everybody))
         gone = next(host for host in hosts if not leads(host, FIRST) and host.status(sessions) is not None)
         desired = replace(desired, replace_after_us=1_000_000)
@@ -317,7 +317,7 @@ async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_dat
         left = everybody - {gone.config.name}
         await until(lambda: placed(left))
         desired = replace(desired, replace_after_us=600_000_000)
-        want(replace(wanted, copies=1))
+        want(replace(wanted, replica_count=1))
         await until(lambda: any(placed({name}) for name in left))
         place = next(host for host in there() if leads(host, sessions))
         if leads(place, FIRST):
@@ -342,7 +342,7 @@ async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(t
     """
     sessions = ShardId(4)
     calm = {f"peer{number}": DesiredHost() for number in range(1, 5)}
-    desired = DesiredState(calm, shards={sessions: DesiredShard("sessions", copies=2)})
+    desired = DesiredState(calm, shards={sessions: DesiredShard("sessions", replica_count=2)})
     recorded: Mapping[ShardId, ShardPlacement] = {}
 
     def having() -> set[str]:

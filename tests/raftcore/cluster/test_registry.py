@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.cluster.bus import Bus
-from raftcore.cluster.copies import ShardPlacement
+from raftcore.cluster.partial_shards import ShardPlacement
 from raftcore.cluster.placement import DesiredHost, DesiredShard, DesiredState
 from raftcore.cluster.registry import HostRecord, Registry, build_delete_hosts_command
 from raftcore.core.errors import NotAccepted
@@ -51,7 +51,7 @@ async def test_registry_stores_desired_state_and_drops_non_members_and_restored_
         assert registry.placements() == {sessions: place}
         with pytest.raises(NotAccepted, match="created concurrently"):
             await registry.create_shard(wanted, 5, shard=ShardId(8))
-        await registry.update_shard(sessions, wanted, replace(wanted, copies=3), 5)
+        await registry.update_shard(sessions, wanted, replace(wanted, replica_count=3), 5)
         with pytest.raises(NotAccepted, match="sessions: it was modified concurrently"):
             await registry.update_shard(sessions, wanted, wanted, 5)
         await registry.delete_shard(sessions, "sessions", 5)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
-from raftcore.cluster.copies import ShardPlacement
+from raftcore.cluster.partial_shards import ShardPlacement
 from raftcore.cluster.placement import DesiredState
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.core.config import CoreConfig

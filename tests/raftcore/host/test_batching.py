@@ -49,7 +49,7 @@ class Watched:
             self.add(b"earlier")
         while len(self.proposed) < count:
             await asyncio.sleep(0)
-        self.commands.answered(count)
+        self.commands.complete(count)
         self.proposed.clear()
 
     def _propose(self, command: bytes, done, _shard) -> None:
@@ -94,7 +94,7 @@ async def test_command_is_not_delayed_when_host_is_idle_or_has_one_caller(share:
     watched.busy(share)
     for command in (b"a", b"b"):
         assert watched.add(command) == [b"result of " + command]
-        watched.commands.answered()
+        watched.commands.complete()
 
 
 async def test_busy_host_proposes_commands_together_and_in_order() -> None:
@@ -157,7 +157,7 @@ async def test_batch_closes_immediately_when_all_callers_have_submitted() -> Non
         batches.batch.add()
     await asyncio.sleep(0)
     for _ in range(5):
-        batches.batch.answered(64)
+        batches.batch.complete(64)
         await batches.come(63)
         assert batches.gathered == 63, "one is still to come"
         await batches.come(1)
@@ -170,16 +170,16 @@ async def test_alternating_batches_do_not_fragment() -> None:
     for _ in range(64):
         batches.batch.add()
     await asyncio.sleep(0)
-    batches.batch.answered(32)
+    batches.batch.complete(32)
     await batches.come(32)
     for _ in range(5):
-        batches.batch.answered(32)
+        batches.batch.complete(32)
         await batches.come(32)
     assert batches.sizes == [64] + [32] * 6
-    batches.batch.answered(10)
+    batches.batch.complete(10)
     await batches.come(10)
     assert batches.gathered == 10, "the others are under way, and will come too"
-    batches.batch.answered(22)
+    batches.batch.complete(22)
     await batches.come(22)
     assert batches.sizes == [64] + [32] * 7
 
@@ -207,7 +207,7 @@ async def test_batch_stays_open_longer_when_all_commands_are_pipelined(
         batch.add()
     await ended.wait()
     ended.clear()
-    batch.answered(9)
+    batch.complete(9)
     seen = []
     for part in (0.9, 1.5):
         loop.call_later(DELAY_S * part, lambda: seen.append(ended.is_set()))

@@ -27,5 +27,5 @@ def test_log_size_estimate_is_within_its_error_bound(sizes: list[int], wanted_by
         assert sum(sizes[reached:]) <= wanted_bytes + 8 * MEGABYTE
     if reached:
         assert sum(sizes[reached:]) > wanted_bytes
-    known.forget(reached)
+    known.discard_before(reached)
     assert known.reaching(wanted_bytes) in (reached, 0)

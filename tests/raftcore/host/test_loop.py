@@ -362,13 +362,13 @@ async def test_shares_reports_utilization_and_rejected_commands(host: Host) -> N
     for _ in range(20):
         await command(host, "add", "a", 1)
     shares = host.shares()
-    assert 0 < shares.turns < 1
+    assert 0 < shares.raft_loop < 1
     assert 0 < shares.applying < 1
     assert 0 < shares.flushing < 1
     assert shares.syncs_s and min(shares.syncs_s) > 0
     again = host.shares()
-    assert len(again.syncs_s) < len(shares.syncs_s) and not again.refused
+    assert len(again.syncs_s) < len(shares.syncs_s) and not again.rejected
     # On a loaded machine, the host may have lost leadership by now.
     with pytest.raises((PayloadTooLarge, NotLeader)) as rejected:
         host.propose(b"x" * (64 << 20), lambda _: None)
-    assert host.shares().refused == {rejected.typename: 1}
+    assert host.shares().rejected == {rejected.typename: 1}

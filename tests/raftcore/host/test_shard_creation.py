@@ -18,7 +18,7 @@ from raftcore.core.types import Index, Membership, NodeId, ShardId, Term
 from raftcore.host.host import Host
 from raftcore.host.replicas import force_new_cluster
 from raftcore.host.shard_creation import CreatedShard
-from raftcore.replica import Replica, Turn
+from raftcore.replica import Actions, Replica
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.tables import RocksTable
 from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, leads, names, until
@@ -68,9 +68,9 @@ async def test_idle_shard_is_not_stepped_by_activity_in_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     turns: Counter[ShardId] = Counter()
-    original = Replica.turn
+    original = Replica.take_actions
 
-    def turn(self: Replica) -> Turn | None:
+    def take_actions(self: Replica) -> Actions | None:
         turns[self.state.shard] += 1
         return original(self)
 
@@ -79,7 +79,7 @@ async def test_idle_shard_is_not_stepped_by_activity_in_another(
         await until(lambda: leads(host, CHILD))
         loop = asyncio.get_running_loop()
         started_s = loop.time()
-        monkeypatch.setattr(Replica, "turn", turn)
+        monkeypatch.setattr(Replica, "take_actions", take_actions)
         for _ in range(300):
             await host.apply(b"1", 20)
         heartbeats = (loop.time() - started_s) * 1e6 / host.config.core.heartbeat_interval_us

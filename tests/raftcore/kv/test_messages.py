@@ -18,7 +18,7 @@ from raftcore.kv._pb.kv_pb2 import (
     Set,
     Sweep,
 )
-from raftcore.kv.errors import BadRequest, Full, KvError, NotTheLeader, error_of, failure
+from raftcore.kv.errors import BadRequest, Full, KvError, NotTheLeader, decode_failure, failure
 from raftcore.kv.shard import check
 
 pytestmark = pytest.mark.fast
@@ -104,10 +104,10 @@ def test_valid_command_returns_the_bytes_it_adds(command: Command, added: int) -
     ids=repr,
 )
 def test_error_encoding_round_trips(error: Exception) -> None:
-    arrived = error_of(Failure.FromString(failure(error).SerializeToString()))
+    arrived = decode_failure(Failure.FromString(failure(error).SerializeToString()))
     assert (type(arrived), str(arrived), arrived.args) == (type(error), str(error), error.args)
 
 
 def test_unrecognized_errors_map_to_outcome_unknown_or_kv_error() -> None:
-    assert isinstance(error_of(failure(DiskFull("full"))), OutcomeUnknown)
-    assert type(error_of(Failure(kind="FromTheFuture", detail="d"))) is KvError
+    assert isinstance(decode_failure(failure(DiskFull("full"))), OutcomeUnknown)
+    assert type(decode_failure(Failure(kind="FromTheFuture", detail="d"))) is KvError

@@ -11,8 +11,8 @@ import pytest
 from h2rpc.connection import ConnectionLimits
 from h2rpc.grpc_client import Channel
 from raftcore import HostConfig
-from raftcore.kv.__main__ import ABSENT, DONE, FAILED, REFUSED, UNAVAILABLE, USAGE, main
-from raftcore.kv._pb.kv_pb2 import Answer, AskInfo, Request
+from raftcore.kv.__main__ import ABSENT, DONE, FAILED, REJECTED, UNAVAILABLE, USAGE, main
+from raftcore.kv._pb.kv_pb2 import AskInfo, Request, Response
 from raftcore.kv.client import KvClient
 from raftcore.kv.errors import BadRequest, Unavailable
 from raftcore.kv.node import CALL, KvNode
@@ -75,8 +75,8 @@ async def test_every_command_returns_its_documented_exit_code(cluster: Cluster, 
     assert [json.loads(line)["kind"] for line in watched.splitlines()] == ["set", "delete"]
     await expect(USAGE, "set", "", "v")
     await expect(USAGE, "set", "k", "v", "--ttl-ms", "-1")
-    await expect(REFUSED, "add-node", "n2", cluster.nodes[1].address)
-    await expect(REFUSED, "remove-node", "nobody")
+    await expect(REJECTED, "add-node", "n2", cluster.nodes[1].address)
+    await expect(REJECTED, "remove-node", "nobody")
     number = await expect(DONE, "keep-lease", "mine", "60000")
     await expect(DONE, "set", "leased", "v", "--lease", "mine")
     await expect(ABSENT, "set", "leased", "v", "--lease", "other")
@@ -122,7 +122,7 @@ async def test_client_can_run_many_concurrent_calls_on_one_connection(tmp_path: 
         async with asyncio.timeout(20):
             answers = await asyncio.gather(*(channel.call_unary(CALL, asked) for _ in range(300)))
         channel.close()
-        assert {Answer.FromString(answer).info.name for answer in answers} == {"n1"}
+        assert {Response.FromString(answer).info.name for answer in answers} == {"n1"}
     finally:
         await node.stop()
 

@@ -15,7 +15,7 @@ from raftcore.core.messages import Message
 from raftcore.core.raft import RaftCore
 from raftcore.core.ready import CreateSnapshot
 from raftcore.core.types import Entry, EntryKind, Index, Instant, NodeId, Role, ShardId
-from raftcore.replica import Replica, ReplicaLimits, Turn
+from raftcore.replica import Actions, Replica, ReplicaLimits
 from raftcore.storage.memory import MemoryLogStore
 from tests.raftcore.core.cluster import membership_of
 
@@ -77,9 +77,9 @@ class Cluster:
         while busy:
             busy = False
             for driven in self.nodes.values():
-                while (turn := driven.replica.turn()) is not None:
+                while (actions := driven.replica.take_actions()) is not None:
                     busy = True
-                    self._carry_out(driven, turn)
+                    self._carry_out(driven, actions)
                 if driven.applies and driven.to_apply:
                     busy = True
                     driven.apply()
@@ -101,17 +101,17 @@ class Cluster:
                 return
         raise AssertionError(f"{node} was not elected")
 
-    def _carry_out(self, driven: DrivenReplica, turn: Turn) -> None:
-        self._send(driven, turn.messages)
-        if turn.write is not None:
-            driven.store.write([(SHARD, driven.node, turn.write)])
+    def _carry_out(self, driven: DrivenReplica, actions: Actions) -> None:
+        self._send(driven, actions.messages)
+        if actions.write is not None:
+            driven.store.write([(SHARD, driven.node, actions.write)])
             driven.store.sync()
-        self._send(driven, turn.after_persist)
-        if turn.write is not None:
-            driven.replica.persisted(turn.write.token)
-        driven.to_apply += turn.apply
-        driven.snapshots_wanted += isinstance(turn.snapshot, CreateSnapshot)
-        for load in turn.loads:
+        self._send(driven, actions.after_persist)
+        if actions.write is not None:
+            driven.replica.persisted(actions.write.token)
+        driven.to_apply += actions.apply
+        driven.snapshots_wanted += isinstance(actions.snapshot, CreateSnapshot)
+        for load in actions.loads:
             entries = driven.store.entries(SHARD, driven.node, load.lo, load.hi, load.max_bytes)
             driven.replica.loaded(load, entries)
 

@@ -20,9 +20,9 @@ def test_single_command_is_appended_immediately() -> None:
     cluster.elect(1)
     before = cluster[1].core.state.last_index
     cluster[1].propose(b"a", calls.done("a"))
-    turn = cluster[1].turn()
-    assert turn is not None and turn.write is not None
-    assert [entry.index for entry in turn.write.entries] == [before + 1]
+    actions = cluster[1].take_actions()
+    assert actions is not None and actions.write is not None
+    assert [entry.index for entry in actions.write.entries] == [before + 1]
 
 
 def test_commands_proposed_together_share_one_entry() -> None:
@@ -157,4 +157,4 @@ def test_limits_are_validated() -> None:
 def test_turn_returns_none_when_there_is_no_work() -> None:
     cluster = Cluster(1)
     cluster.elect(1)
-    assert cluster[1].turn() is None
+    assert cluster[1].take_actions() is None

@@ -106,7 +106,7 @@ def test_reelected_leader_resolves_commands_of_each_term_separately() -> None:
 def test_stop_completes_every_pending_call() -> None:
     cluster, calls = cut_off_leader_with_a_proposal()
     cluster[1].read(calls.done("arriving read"))
-    cluster[1].turn()
+    cluster[1].take_actions()
     cluster[1].read(calls.done("read"))
     cluster[1].stop()
     assert calls.kinds() == {

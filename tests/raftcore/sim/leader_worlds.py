@@ -31,12 +31,12 @@ class LeadersArePaused(World):
             clock_skew=chosen.faults.clock_skew,
             pause_interval_us=100_000,
             partition_interval_us=400_000,
-            single_turns=chosen.faults.single_turns,
+            single_iterations=chosen.faults.single_iterations,
         )
         return replace(chosen, voter_count=3, faults=faults, command_interval_us=2_000)
 
     def _pause(self) -> None:
-        leading = [host for host in self._all_hosts() if host.leads and not host.paused]
+        leading = [host for host in self._all_hosts() if host.is_leader and not host.paused]
         if len(leading) == 1:
             leading[0].pause()
             self.schedule(
@@ -45,7 +45,7 @@ class LeadersArePaused(World):
             )
 
     def _partition(self) -> None:
-        leaders = [node for node, host in self.hosts.items() if host.leads]
+        leaders = [node for node, host in self.hosts.items() if host.is_leader]
         if len(leaders) == 1 and not self.network.is_any_cut:
             self.network.separate({leaders[0]}, self.hosts)
             self.schedule(_POLL_US, partial(self._keep_reading, self.hosts[leaders[0]]))
@@ -58,7 +58,7 @@ class LeadersArePaused(World):
 
     def _keep_reading(self, host: SimHost) -> None:
         """Read from ``host`` periodically while it considers itself the leader."""
-        if host.leads and not self._is_calm:
+        if host.is_leader and not self._is_calm:
             if not host.paused:
                 self._read(host)
             self.schedule(5_000, partial(self._keep_reading, host))
@@ -66,7 +66,7 @@ class LeadersArePaused(World):
     def _read(self, host: SimHost) -> None:
         for _ in range(3):
             read(host, self.oracle)
-        host.need_turn()
+        host.schedule_iteration()
 
 
 class LeadersChangeMembers(World):
@@ -100,7 +100,7 @@ class LeadersChangeMembers(World):
     def _ask_new_leaders(self) -> None:
         for host in self._all_hosts():
             replica = host.replica
-            if replica is None or not host.leads or (host.node, replica.core.state.term) in self._asked:
+            if replica is None or not host.is_leader or (host.node, replica.core.state.term) in self._asked:
                 continue
             core = replica.core
             self._asked.add((host.node, core.state.term))
@@ -111,7 +111,7 @@ class LeadersChangeMembers(World):
             self.network.separate({host.node, *([kept] if kept else [])}, self.hosts)
             removed = self.rng.choice([node for node in others if node != kept])
             change_membership(host, self.oracle, Remove(removed), core.state.membership_index)
-            host.need_turn()
+            host.schedule_iteration()
 
 
 class CommandsPileUp(World):

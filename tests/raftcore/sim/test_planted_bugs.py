@@ -74,10 +74,10 @@ class ReportsUnsyncedWrites(SimHost):
 class SkipsAnEntry(SimHost):
     """A buggy host that skips one log entry when it applies a large batch."""
 
-    def execute_actions(self, turn) -> None:  # type: ignore[no-untyped-def]
-        if len(turn.apply) > 3:
-            turn.apply = [*turn.apply[:1], *turn.apply[2:]]
-        super().execute_actions(turn)
+    def execute_actions(self, actions) -> None:  # type: ignore[no-untyped-def]
+        if len(actions.apply) > 3:
+            actions.apply = [*actions.apply[:1], *actions.apply[2:]]
+        super().execute_actions(actions)
 
 
 class RepliesAfterFailedSync(SimHost):
@@ -304,8 +304,8 @@ def reject_pending_proposals(patch: pytest.MonkeyPatch) -> None:
     Such writes may still be committed by the next leader.
     """
 
-    def lose_leadership(self: PendingTable, leading_in: Term | None, now: int) -> None:
-        if self._own and self._own[0].term != leading_in:
+    def lose_leadership(self: PendingTable, leader_term: Term | None, now: int) -> None:
+        if self._own and self._own[0].term != leader_term:
             for entry in self.take_all():
                 entry.fail(NotLeader)
 

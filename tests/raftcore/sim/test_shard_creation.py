@@ -34,7 +34,7 @@ class MemberIsDown(ParentWorld):
         return replace(chosen, voter_count=3, faults=faults, command_interval_us=5_000)
 
     def _keep_creating(self) -> None:
-        followers = [node for node, host in self.hosts.items() if not host.leads]
+        followers = [node for node, host in self.hosts.items() if not host.is_leader]
         if self.child is None and not self.network.is_any_cut and followers:
             self.network.separate({followers[0]}, self.hosts)
             self.schedule(500_000, self.network.heal)

@@ -42,7 +42,7 @@ class Endpoint:
     def hello(self) -> HostInfo:
         return HostInfo(self.name, self.cluster_id)
 
-    def name_of(self, address: str) -> str:
+    def find_member_name(self, address: str) -> str:
         return self.names.get(address, "")
 
     def met(self, name: str, address: str) -> None:

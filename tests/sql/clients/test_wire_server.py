@@ -40,7 +40,7 @@ FIRST_ROW = (
     -timedelta(days=1, hours=1, minutes=1, seconds=1, microseconds=1),
 )
 
-USERS = {"ann": reader("ann", "secret"), "few": reader("few", "x", connections_max=1)}.get
+USERS = {"ann": reader("ann", "secret"), "few": reader("few", "x", max_connections=1)}.get
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from z4sql.sql.planner.fold import instants
+from z4sql.sql.planner.fold import get_utc_bounds
 
 pytestmark = pytest.mark.fast
 
@@ -22,6 +22,6 @@ EPOCH = datetime(1970, 1, 1)
 def test_local_time_on_the_last_day_converts_like_a_week_earlier(zone: tzinfo, reading: datetime) -> None:
     week_us = timedelta(days=7) // timedelta(microseconds=1)
     naive_us = (reading - EPOCH) // timedelta(microseconds=1)
-    least, greatest = instants(naive_us, zone)
-    before = instants(naive_us - week_us, zone)
+    least, greatest = get_utc_bounds(naive_us, zone)
+    before = get_utc_bounds(naive_us - week_us, zone)
     assert (least - week_us, greatest - week_us) == before

@@ -304,8 +304,8 @@ def test_clock_change_applies_atomically_to_cache_and_store(tmp_path: Path, engi
         """
 
         @contextmanager
-        def changing(self, places: Collection[bytes]) -> Iterator[None]:
-            with super().changing(places):
+        def changing(self, task_keys: Collection[bytes]) -> Iterator[None]:
+            with super().changing(task_keys):
                 yield
             found, expected = ([*chain(*rows_of(one.scan(request)))] for one in (cached, plain))
             assert found == expected

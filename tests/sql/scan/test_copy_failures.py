@@ -19,8 +19,8 @@ from raftcore.storage.kv import Batch, Store
 from tests.sql.feeding_peer import FeedingPeer
 from tests.tasks.task_log import opened
 from z4sql.changefeed import HEAD, MAX_FRAME_BYTES, READ, ChangeFeed, FrameType, Hello, frame, read_frame
-from z4sql.sql.errors import CopyUnavailable
-from z4sql.sql.scan.follower import FollowerCopy
+from z4sql.sql.errors import ReplicaUnavailable
+from z4sql.sql.scan.follower import SqlReplica
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 
@@ -49,8 +49,8 @@ async def peer(tmp_path: Path) -> AsyncIterator[LoggedPeer]:
 
 
 @pytest.fixture
-async def copy(peer: LoggedPeer, tmp_path: Path) -> AsyncIterator[FollowerCopy]:
-    copy = FollowerCopy(tmp_path / "feed")
+async def copy(peer: LoggedPeer, tmp_path: Path) -> AsyncIterator[SqlReplica]:
+    copy = SqlReplica(tmp_path / "feed")
     running = asyncio.create_task(copy.run())
     await asyncio.wait_for(copy.wait_ready(), WAIT_S)
     await eventually(lambda: copy.connected)
@@ -68,7 +68,7 @@ async def eventually(holds: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-def assert_same_state(peer: LoggedPeer, copy: FollowerCopy) -> None:
+def assert_same_state(peer: LoggedPeer, copy: SqlReplica) -> None:
     with copy.acquire() as view:
         assert copy.applied_index == peer.applied()
         ours = TaskReader(peer.machine.store).state_hash(with_due_index=False)
@@ -82,7 +82,7 @@ async def say(path: Path, *data: bytes) -> tuple[asyncio.StreamReader, asyncio.S
     return reader, writer
 
 
-async def test_slow_copy_catches_up_from_the_log(peer: LoggedPeer, copy: FollowerCopy) -> None:
+async def test_slow_copy_catches_up_from_the_log(peer: LoggedPeer, copy: SqlReplica) -> None:
     for number in range(200):
         # This loop never yields to the event loop, so nothing is sent and the buffer fills up.
         peer.add([NewTask("n", {"n": str(number)}, bytes(4000))])
@@ -98,7 +98,7 @@ async def test_slow_copy_catches_up_from_the_log(peer: LoggedPeer, copy: Followe
 
 
 async def test_copy_retries_after_a_write_stall(
-    peer: LoggedPeer, copy: FollowerCopy, monkeypatch: pytest.MonkeyPatch
+    peer: LoggedPeer, copy: SqlReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with copy.acquire() as view:
         store = view.store
@@ -120,7 +120,7 @@ async def test_copy_retries_after_a_write_stall(
 
 
 async def test_failed_store_is_replaced_with_a_new_checkpoint(
-    peer: LoggedPeer, copy: FollowerCopy, monkeypatch: pytest.MonkeyPatch
+    peer: LoggedPeer, copy: SqlReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with copy.acquire() as held:
         write = Store.write
@@ -139,7 +139,7 @@ async def test_failed_store_is_replaced_with_a_new_checkpoint(
 
 
 async def test_readers_keep_their_store_while_the_copy_is_replaced(
-    peer: LoggedPeer, copy: FollowerCopy, tmp_path: Path
+    peer: LoggedPeer, copy: SqlReplica, tmp_path: Path
 ) -> None:
     """Threads can keep reading the SQL process's copy of the tasks while the copy is repeatedly replaced."""
     stop, problems, reads = threading.Event(), [], [0]
@@ -176,7 +176,7 @@ async def test_readers_keep_their_store_while_the_copy_is_replaced(
 
 class TestAbandonedCheckpoints:
     async def test_checkpoint_of_a_dead_process_is_removed_when_the_next_connects(
-        self, peer: LoggedPeer, copy: FollowerCopy, tmp_path: Path
+        self, peer: LoggedPeer, copy: SqlReplica, tmp_path: Path
     ) -> None:
         dead = subprocess.Popen([sys.executable, "-c", ""])
         dead.wait()
@@ -256,15 +256,15 @@ class TestMisbehavingCopies:
 
 
 async def test_copy_is_unavailable_before_the_first_checkpoint(tmp_path: Path) -> None:
-    copy = FollowerCopy(tmp_path / "feed")
-    with pytest.raises(CopyUnavailable), copy.acquire():
+    copy = SqlReplica(tmp_path / "feed")
+    with pytest.raises(ReplicaUnavailable), copy.acquire():
         pass
-    with pytest.raises(CopyUnavailable):
+    with pytest.raises(ReplicaUnavailable):
         await copy.read_index(1)
     assert (copy.applied_index, copy.lag, copy.connected) == (0, 0, False)
 
 
-async def test_pending_read_fails_when_the_peer_disconnects(peer: LoggedPeer, copy: FollowerCopy) -> None:
+async def test_pending_read_fails_when_the_peer_disconnects(peer: LoggedPeer, copy: SqlReplica) -> None:
     requested = asyncio.Event()
 
     async def never(timeout_s: float) -> Index:
@@ -277,7 +277,7 @@ async def test_pending_read_fails_when_the_peer_disconnects(peer: LoggedPeer, co
     await requested.wait()
     assert peer.feed is not None
     await peer.feed.stop()
-    with pytest.raises(CopyUnavailable):
+    with pytest.raises(ReplicaUnavailable):
         await asyncio.wait_for(read, 5)
 
 

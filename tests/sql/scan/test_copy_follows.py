@@ -15,12 +15,12 @@ from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from z4sql.changefeed import ChangeFeed
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.errors import CopyUnavailable, SqlError
+from z4sql.sql.errors import ReplicaUnavailable, SqlError
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest, TimeRange
 from z4sql.sql.scan import follower
 from z4sql.sql.scan.cached_scan import CachedSource
-from z4sql.sql.scan.column_cache import CopyView
-from z4sql.sql.scan.follower import FollowerCopy
+from z4sql.sql.scan.column_cache import ReplicaView
+from z4sql.sql.scan.follower import SqlReplica
 from z4sql.sql.scan.record_columns import Extractor
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.commands import CommandBuilder
@@ -61,7 +61,7 @@ class Peer:
     def identity(self) -> tuple[str, int]:
         return "cluster", self.replica
 
-    def absence(self) -> str:
+    def not_member_reason(self) -> str:
         return "" if self.replica else "this peer was removed"
 
     def applied(self) -> int:
@@ -76,7 +76,7 @@ class Peer:
     async def rows(self, table: str) -> str:
         return self.table_rows
 
-    def silence_ms(self) -> int:
+    def since_contact_ms(self) -> int:
         return self.last_contact_ms
 
     async def barrier(self, timeout_s: float) -> Index:
@@ -88,13 +88,13 @@ class Peer:
 
 
 @asynccontextmanager
-async def following(tmp_path: Path) -> AsyncIterator[tuple[Peer, FollowerCopy, Path]]:
+async def following(tmp_path: Path) -> AsyncIterator[tuple[Peer, SqlReplica, Path]]:
     peer = Peer(tmp_path)
     socket = tmp_path / "feed"
     peer.feed = ChangeFeed(peer, socket, tmp_path / "sql")
     peer.write("before", 3)
     await peer.feed.start()
-    copy = FollowerCopy(socket)
+    copy = SqlReplica(socket)
     running = asyncio.create_task(copy.run())
     try:
         await asyncio.wait_for(copy.wait_ready(), WAIT_S)
@@ -138,10 +138,10 @@ async def test_lag_includes_the_time_since_the_peer_had_cluster_contact(tmp_path
 
 async def test_unavailable_peer_table_is_an_error_not_an_empty_result(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
-        assert await copy.ask("consumers", WAIT_S) == []
+        assert await copy.fetch_rows("consumers", WAIT_S) == []
         peer.table_rows = ""
-        with pytest.raises(CopyUnavailable, match="'consumers'.*leader"):
-            await copy.ask("consumers", WAIT_S)
+        with pytest.raises(ReplicaUnavailable, match="'consumers'.*leader"):
+            await copy.fetch_rows("consumers", WAIT_S)
 
 
 async def test_lag_grows_while_the_peer_sends_no_status(tmp_path: Path) -> None:
@@ -161,7 +161,7 @@ async def test_copy_is_unavailable_when_its_peer_was_removed(
             try:
                 with copy.acquire():
                     return ""
-            except CopyUnavailable as error:
+            except ReplicaUnavailable as error:
                 return str(error)
 
         await until(lambda: refusal() == "this peer was removed; try restarting transaction")
@@ -176,7 +176,7 @@ async def test_copy_waits_until_its_peer_joins_the_cluster(
     peer.replica = 0
     peer.feed = ChangeFeed(peer, tmp_path / "feed", tmp_path / "sql")
     await peer.feed.start()
-    copy = FollowerCopy(tmp_path / "feed")
+    copy = SqlReplica(tmp_path / "feed")
     running = asyncio.create_task(copy.run())
     try:
         with pytest.raises(TimeoutError):
@@ -217,7 +217,7 @@ async def test_read_index_waits_for_the_copy_to_reconnect(tmp_path: Path) -> Non
         async with asyncio.timeout(WAIT_S):
             while copy.connected:
                 await asyncio.sleep(0.01)
-        with pytest.raises(CopyUnavailable, match="could not connect"):
+        with pytest.raises(ReplicaUnavailable, match="could not connect"):
             await copy.read_index(0.1)
         reading = asyncio.create_task(copy.read_index(WAIT_S))
         await asyncio.sleep(0)
@@ -248,7 +248,7 @@ async def test_segments_are_invalidated_by_writes_and_by_a_new_copy(tmp_path: Pa
     engine = Engine()
     whole = ScanRequest((TimeRange("many", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),), ("state",))
 
-    def count(view: CopyView) -> int:
+    def count(view: ReplicaView) -> int:
         source = CachedSource(view.store, None, view.segments, engine)
         found = sum(batch.num_rows for batch in source.scan(whole))
         assert source.count(whole.of(("namespace",))) == found
@@ -286,8 +286,8 @@ class TestTheNextProcess:
     """
 
     @asynccontextmanager
-    async def copy(self, tmp_path: Path) -> AsyncIterator[FollowerCopy]:
-        copy = FollowerCopy(tmp_path / "feed", tmp_path / "copy")
+    async def copy(self, tmp_path: Path) -> AsyncIterator[SqlReplica]:
+        copy = SqlReplica(tmp_path / "feed", tmp_path / "copy")
         running = asyncio.create_task(copy.run())
         try:
             await asyncio.wait_for(copy.wait_ready(), WAIT_S)
@@ -322,7 +322,7 @@ class TestTheNextProcess:
     def members(self) -> AbstractContextManager[Extractor]:
         raise AssertionError("no member of metadata is asked for")
 
-    def found(self, view: CopyView) -> int:
+    def found(self, view: ReplicaView) -> int:
         """Scan the tasks in `many` and return how many came from the column cache."""
         before = view.segments.rows_found
         source = CachedSource(view.store, None, view.segments, self)
@@ -433,8 +433,8 @@ class TestTheNextProcess:
 
 async def test_wait_times_out_and_reports_the_applied_index(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
-        with pytest.raises(CopyUnavailable, match="is at index 1"):
+        with pytest.raises(ReplicaUnavailable, match="is at index 1"):
             await copy.wait_for(99, 0.05)
         peer.reachable = False
-        with pytest.raises(CopyUnavailable):
+        with pytest.raises(ReplicaUnavailable):
             await copy.read_index(WAIT_S)

@@ -28,13 +28,13 @@ from z4sql.changefeed import ChangeFeed
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import VIEWS
 from z4sql.sql.context import Consistency, StatementContext
-from z4sql.sql.errors import CopyUnavailable
+from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.scan import column_cache, follower, state_index
 from z4sql.sql.scan.cached_scan import CachedSource
-from z4sql.sql.scan.column_cache import CopyView, SegmentCache, SegmentSettings
-from z4sql.sql.scan.follower import FollowerCopy
+from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache, SegmentSettings
+from z4sql.sql.scan.follower import SqlReplica
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks import keys
 from z4sql.tasks.clock_steps import read_clock
@@ -60,7 +60,7 @@ class Peer(FeedingPeer):
         self.verified.append(verify)
         return self.machine.checkpoint(path)
 
-    def silence_ms(self) -> int:
+    def since_contact_ms(self) -> int:
         return self.no_contact_ms
 
     def publish(self, entries: list[Entry]) -> None:
@@ -77,7 +77,7 @@ class World:
     """
 
     peer: Peer
-    copy: FollowerCopy
+    copy: SqlReplica
     service: QueryService
     directory: Path
 
@@ -98,7 +98,7 @@ async def running(directory: Path, idle_after_s: float = 1e-9) -> AsyncIterator[
     peer = Peer(opened(directory / "state"))
     peer.feed = ChangeFeed(peer, directory / "feed", directory / "sql")
     await peer.feed.start()
-    copy = FollowerCopy(directory / "feed", directory / "copy", idle_after_s=idle_after_s)
+    copy = SqlReplica(directory / "feed", directory / "copy", idle_after_s=idle_after_s)
     following = asyncio.create_task(copy.run())
     service = QueryService(copy, engine(), Z4Catalog())
     try:
@@ -229,7 +229,7 @@ async def test_cached_columns_are_reused_only_if_all_changes_are_known(
 async def test_first_query_reports_a_damaged_peer_and_works_after_its_repair(world: World) -> None:
     world.add(1)
     world.peer.is_damaged = True
-    with pytest.raises(CopyUnavailable, match="damaged"):
+    with pytest.raises(ReplicaUnavailable, match="damaged"):
         await world.query(COUNT)
     world.peer.is_damaged = False
     await until(lambda: len(world.peer.verified) == 2 and world.copy.connected)
@@ -284,7 +284,7 @@ async def test_scans_and_views_match_the_peer_after_random_changes_while_idle(
     assert reused, "the history must reuse some cached columns"
 
 
-def assert_same_state_index(copy: CopyView, now_us: int) -> None:
+def assert_same_state_index(copy: ReplicaView, now_us: int) -> None:
     """Assert that the copy's index of tasks by state finds the same tasks as an index built from scratch."""
     fresh, reused = state_index.StateIndex(), copy.segments.states
     while fresh.read(copy.store) | reused.read(copy.store):

@@ -30,7 +30,7 @@ from z4sql.sql.planner.requests import (
 )
 from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
-from z4sql.sql.scan.column_cache import CopyView, SegmentCache, SegmentSettings
+from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache, SegmentSettings
 from z4sql.sql.scan.store_scan import find_matching_rows
 from z4sql.tasks.keys import time_bytes
 from z4sql.tasks.machine import TaskMachine
@@ -204,7 +204,7 @@ def await_segments(cache: SegmentCache) -> None:
 def test_builder_thread_survives_an_error(engine: Engine) -> None:
     failed = threading.Event()
 
-    def broken() -> AbstractContextManager[CopyView]:
+    def broken() -> AbstractContextManager[ReplicaView]:
         failed.set()
         raise ValueError("nothing to be read")
 

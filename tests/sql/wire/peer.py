@@ -77,10 +77,10 @@ EVERY_KIND: tuple[tuple[str, SqlType, pa.Array], ...] = (
 )
 
 
-def reader(name: str, *passwords: str, connections_max: int = 0) -> User:
+def reader(name: str, *passwords: str, max_connections: int = 0) -> User:
     """Return a user with the read role that can log in with any of ``passwords``."""
     hashes = tuple(map(password_hashes, passwords))
-    return User(name, frozenset({UserRole.READ}), passwords=hashes, max_connections=connections_max)
+    return User(name, frozenset({UserRole.READ}), passwords=hashes, max_connections=max_connections)
 
 
 @dataclass

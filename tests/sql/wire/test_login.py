@@ -231,7 +231,7 @@ async def test_client_is_disconnected_at_the_login_timeout() -> None:
 
 
 async def test_connections_above_the_limit_are_rejected() -> None:
-    async with serving(settings=WireSettings(connections_max=2)) as (port, front):
+    async with serving(settings=WireSettings(max_connections=2)) as (port, front):
         async with raw(port) as one, raw(port) as two:
             await one.log_in()
             await two.log_in()
@@ -246,7 +246,7 @@ async def test_connections_above_the_limit_are_rejected() -> None:
 
 async def test_unauthenticated_connections_are_evicted_for_new_logins() -> None:
     """At the connection limit, the oldest unauthenticated connection is closed."""
-    async with serving(settings=WireSettings(connections_max=3)) as (port, front):
+    async with serving(settings=WireSettings(max_connections=3)) as (port, front):
         async with raw(port) as known:
             await known.log_in()
             async with raw(port) as first, raw(port) as second:

@@ -263,26 +263,26 @@ def _parse_states(text: str) -> tuple[str, ...]:
     return found
 
 
-def read_namespace(options: argparse.Namespace, given: str | None = None) -> str:
-    """Return the namespace from the positional argument `given`, or else from the ``-ns`` flag.
+def read_namespace(options: argparse.Namespace, specified: str | None = None) -> str:
+    """Return the namespace from the positional argument `specified`, or else from the ``-ns`` flag.
 
     Raises:
         CommandError: The command line has no namespace.
     """
-    name = given or options.namespace or options.queue
+    name = specified or options.namespace or options.queue
     if not name:
         raise CommandError("missing namespace: pass it as NAMESPACE or with -ns", USAGE)
     return str(name)
 
 
-def read_task_references(options: argparse.Namespace, given: Sequence[str]) -> tuple[str, list[str]]:
+def read_task_references(options: argparse.Namespace, specified: Sequence[str]) -> tuple[str, list[str]]:
     """Return the namespace and task IDs of ``NAMESPACE ID...``, ``NAMESPACE/ID...`` or ``-ns NAME ID...``.
 
     Raises:
         CommandError: The namespace or an ID is missing, or the tasks are in different namespaces.
     """
     namespace = options.namespace or options.queue
-    words = list(given)
+    words = list(specified)
     if not namespace and words and "/" not in words[0]:
         namespace = words.pop(0)
     ids = []

@@ -30,7 +30,7 @@ from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
 from z4sql.client.errors import Dead, NotFound, Retry, Snooze, Z4Error, format_error
 from z4sql.client.forks import check_threads
-from z4sql.client.model import UINT32_MAX, Task, to_ms
+from z4sql.client.model import MAX_UINT32, Task, to_ms
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, Middleware, WrappedHandler, flatten_errors
 from z4sql.client.workers.handlers import (
@@ -161,7 +161,7 @@ class Worker:
             raise TypeError('missing namespace; use the decorator as @worker.handler("NAMESPACE")')
         if not 1 <= concurrency <= MAX_PREFETCH:
             raise ValueError(f"concurrency: must be between 1 and {MAX_PREFETCH}, got {concurrency}")
-        if timeout is not None and not to_ms(timeout, "timeout", UINT32_MAX):
+        if timeout is not None and not to_ms(timeout, "timeout", MAX_UINT32):
             raise ValueError("timeout: must be positive; use None for no timeout")
         if process:
             check_fork_support()

@@ -24,7 +24,7 @@ from z4sql.rpc.errors import (
     upgrade_incomplete,
 )
 from z4sql.rpc.limits import MAX_BATCH_METADATA_BYTES
-from z4sql.rpc.messages import instant_us, parse
+from z4sql.rpc.messages import parse, timestamp_us
 from z4sql.services.context import ServiceContext
 from z4sql.services.creation.forwarder import (
     GROUP_BYTES,
@@ -155,7 +155,7 @@ class Creator:
 
         def ended(result: bytes | RaftError) -> None:
             if isinstance(result, bytes):
-                self._batch.answered(len(creates))
+                self._batch.complete(len(creates))
                 _report_results(creates, command, result)
                 return
             if isinstance(result, PayloadTooLarge) and len(creates) > 1:
@@ -164,12 +164,12 @@ class Creator:
                 self._propose(creates[:middle])
                 self._propose(creates[middle:])
                 return
-            self._batch.answered(len(creates))
+            self._batch.complete(len(creates))
             for create in creates:
                 self._retry_or_fail(create, result)
 
         if command.data is None:
-            self._batch.answered(len(creates))
+            self._batch.complete(len(creates))
             _report_results(creates, command, None)
             return
         self._submit(command.data, ended)
@@ -246,7 +246,7 @@ class Creator:
 
         def ended(result: bytes | RaftError) -> None:
             if is_small:
-                self._batch.answered()
+                self._batch.complete()
             if future.done():
                 return
             if isinstance(result, bytes):
@@ -363,10 +363,10 @@ def new_task(request: pb.CreateTaskRequest) -> NewTask:
         request.namespace,
         request.metadata,
         request.payload,
-        instant_us(request.deliver_at) if request.HasField("deliver_at") else None,
+        timestamp_us(request.deliver_at) if request.HasField("deliver_at") else None,
         request.tts_seconds,
         request.request_id,
-        instant_us(request.expire_at) if request.HasField("expire_at") else None,
+        timestamp_us(request.expire_at) if request.HasField("expire_at") else None,
         request.tts_ms,
         request.priority,
         request.group,

@@ -141,7 +141,7 @@ class Forwarder:
         problem = no_leader()
         while (left_s := deadline - loop.time()) > 0:
             try:
-                forwarded_response = await self._forwarding.ask(
+                forwarded_response = await self._forwarding.call_leader(
                     Rpc.CREATE_TASKS, request, left_s, wait_s=left_s, on_leader=on_leader
                 )
                 if forwarded_response is not None:

@@ -19,7 +19,7 @@ from z4sql.rpc.errors import (
     unique_key_held,
     upgrade_incomplete,
 )
-from z4sql.rpc.messages import instant_us, set_timestamp, varint
+from z4sql.rpc.messages import set_timestamp, timestamp_us, varint
 from z4sql.tasks.commands import CreateCommand, CreateError, UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UpgradeRequired
 from z4sql.tasks.keys import parse_id
@@ -99,7 +99,7 @@ def encode_created_task(
     )
     set_timestamp(task.deliver_at, parse_id(task_id)[0])
     if request.HasField("expire_at"):
-        expire_at_us = instant_us(request.expire_at)
+        expire_at_us = timestamp_us(request.expire_at)
         set_timestamp(task.expire_at, expire_at_us)
         if expire_at_us <= clock_us():
             task.state = "expired"

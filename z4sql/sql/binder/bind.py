@@ -2,7 +2,7 @@
 
 As in MySQL, a *query block* is one SELECT, and a *table reference* is one entry of its FROM clause. Each
 binding is stored on its syntax tree node and is shared with copies of the node. Read bindings with
-`column_of`, `list_item` and `block_of`.
+`get_column`, `list_item` and `get_block`.
 
 MySQL manual: JOIN Clause; Lateral Derived Tables; WITH (Common Table Expressions); Identifier Qualifiers.
 """
@@ -27,11 +27,11 @@ from z4sql.sql.errors import (
 )
 from z4sql.sql.parser.nodes import (
     aggregates,
-    all_of,
     column_header,
     conjuncts,
     has_aggregate,
     is_within,
+    join_with_and,
     strip_parentheses,
 )
 from z4sql.sql.values.types import TableDefinition
@@ -125,7 +125,7 @@ class TableReference(_Shared):
     """One entry of a FROM clause: a catalog table, a CTE, a derived table or a JSON_TABLE call.
 
     Attributes:
-        shown: All SELECTs that can produce the table's rows.
+        result_blocks: All SELECTs that can produce the table's rows.
         arms: The SELECTs to whose output a filter on this table can be pushed down.
     """
 
@@ -135,7 +135,7 @@ class TableReference(_Shared):
     columns: tuple[str, ...]
     definition: TableDefinition | None = None
     with_table: CommonTable | None = None
-    shown: Sequence[QueryBlock] = ()
+    result_blocks: Sequence[QueryBlock] = ()
     arms: Sequence[QueryBlock] = ()
     relation: str = ""
     """For a catalog table, the unique name of its relation in the engine."""
@@ -230,7 +230,7 @@ class CommonTable(_Shared):
 
     node: exp.CTE
     engine_name: str
-    shown: list[QueryBlock] = field(default_factory=list)
+    result_blocks: list[QueryBlock] = field(default_factory=list)
     arms: list[QueryBlock] = field(default_factory=list)
     readers: list[TableReference] = field(default_factory=list)
     recursive: bool = False
@@ -242,7 +242,7 @@ class CommonTable(_Shared):
         Raises:
             SqlError: If its column list has the wrong length (1353) or a name is duplicated (1060).
         """
-        return _column_names(self.node, self.shown[0].headers) if self.shown else ()
+        return _column_names(self.node, self.result_blocks[0].headers) if self.result_blocks else ()
 
 
 @dataclass(slots=True, frozen=True)
@@ -284,21 +284,21 @@ def list_item(node: exp.Expression) -> ListItem | None:
     return found if isinstance(found, ListItem) else None
 
 
-def column_of(node: exp.Expression) -> BoundColumn | None:
+def get_column(node: exp.Expression) -> BoundColumn | None:
     """Return the column that ``node`` refers to, directly or through a select list item, or None."""
     found = node.meta.get(_BINDING_KEY) if isinstance(node, (exp.Column, exp.Literal)) else None
     if isinstance(found, ListItem):
-        return column_of(found.node)
+        return get_column(found.node)
     return found if isinstance(found, BoundColumn) else None
 
 
-def block_of(select: exp.Expression) -> QueryBlock:
+def get_block(select: exp.Expression) -> QueryBlock:
     """Return the query block of a bound SELECT node."""
     found: QueryBlock = select.meta[_BINDING_KEY]
     return found
 
 
-def output_of(query: exp.Expression) -> TableReference:
+def get_output_table(query: exp.Expression) -> TableReference:
     """Return a table that describes the result columns of a set operation or parenthesized query.
 
     Call this only if the query has its own ORDER BY clause. The names in that clause refer to the returned
@@ -448,7 +448,7 @@ class _NameScope:
 
         A column of this block must appear in the select list or in GROUP BY.
         """
-        named = map(column_of, (*self.block.items, *_group_keys(self.block)))
+        named = map(get_column, (*self.block.items, *_group_keys(self.block)))
         return column.table not in self.tables or column in named
 
     def _find(self, node: exp.Column) -> tuple[BoundColumn, ...] | ListItem:
@@ -477,7 +477,7 @@ class _NameScope:
         if self.outer is not None:
             yield from self.outer._find_by_name(alias, spelled)
 
-    def beside(self, item: FromItem) -> _NameScope:
+    def extended_with(self, item: FromItem) -> _NameScope:
         """Return a copy of this name scope, extended with the tables and columns of the FROM item
         ``item``.
         """
@@ -517,7 +517,11 @@ class _Binder:
         return f"{name}#{at}" if at else name
 
     def query(
-        self, node: exp.Expression, known: _WithTables, outer: _NameScope | None, shown: list[QueryBlock]
+        self,
+        node: exp.Expression,
+        known: _WithTables,
+        outer: _NameScope | None,
+        result_blocks: list[QueryBlock],
     ) -> list[QueryBlock]:
         """Bind a SELECT, a set operation or a parenthesized query.
 
@@ -525,7 +529,7 @@ class _Binder:
             node: The query.
             known: The CTEs that are in scope.
             outer: The enclosing scope, if any.
-            shown: A list to which every query block that can produce result rows is appended.
+            result_blocks: A list to which every query block that can produce result rows is appended.
 
         Returns:
             The query blocks to whose output a filter on the result can be pushed down.
@@ -534,20 +538,20 @@ class _Binder:
         if with_ is not None:
             known = self._with(with_, known, outer)
         if isinstance(node, exp.Select):
-            shown.append(self._select(node, known, outer))
-            return shown[-1:]
-        first = len(shown)
-        arms = self.query(node.this, known, outer, shown)
+            result_blocks.append(self._select(node, known, outer))
+            return result_blocks[-1:]
+        first = len(result_blocks)
+        arms = self.query(node.this, known, outer, result_blocks)
         if isinstance(node, exp.SetOperation):
-            arms += self.query(node.expression, known, outer, shown)
+            arms += self.query(node.expression, known, outer, result_blocks)
         order = node.args.get("order")
         if order is not None:
             if isinstance(node.parent, exp.CTE) and cte_binding(node.parent).readers:
                 raise unsupported("ORDER BY over UNION in recursive Common Table Expression", by="MySQL")
             # ORDER BY refers to the combined result, so use a separate block that has no operand's WHERE.
             block = QueryBlock(exp.Select(), None if outer is None else outer.block, known)
-            columns = tuple(unique_names(shown[first].headers))
-            output = TableReference("set_", node, block, columns, shown=shown[first:])
+            columns = tuple(unique_names(result_blocks[first].headers))
+            output = TableReference("set_", node, block, columns, result_blocks=result_blocks[first:])
             _check_set_operation_order(order)
             node.meta[_BINDING_KEY] = output
             block.tables = output.tables
@@ -567,7 +571,7 @@ class _Binder:
             self.with_tables.append(table)
             before, known = known, {**known, name: table}
             seen = known if clause.args.get("recursive") else before
-            table.arms = self.query(node.this, seen, outer, table.shown)
+            table.arms = self.query(node.this, seen, outer, table.result_blocks)
             table.recursive = bool(table.readers)
         return known
 
@@ -582,7 +586,7 @@ class _Binder:
         start = select.args.get("from_")
         if start is not None:
             item = self._joined(self._from_item(start.this, names), select, names)
-            names = names.beside(item)
+            names = names.extended_with(item)
             block.from_, block.tables = item, item.tables
         for at, listed in enumerate(select.expressions):
             if isinstance(listed, (exp.Star, exp.Column)) and listed.is_star:
@@ -685,7 +689,7 @@ class _Binder:
         query, seen = (node.this, names) if isinstance(node, exp.Lateral) else (node, names.outer)
         arms = self.query(query, names.block.with_tables, seen, result_blocks)
         columns = _column_names(node, result_blocks[0].headers)
-        reference = TableReference(node.alias, node, names.block, columns, shown=result_blocks)
+        reference = TableReference(node.alias, node, names.block, columns, result_blocks=result_blocks)
         _derive(reference, arms)
         return reference
 
@@ -693,10 +697,12 @@ class _Binder:
         alias = node.alias or node.name
         table = block.with_table(node)
         if table is not None:
-            if not table.shown:
+            if not table.result_blocks:
                 # The CTE references itself before a non-recursive part has defined its columns.
                 raise mysql_error(3574 if isinstance(table.node.this, exp.Union) else 3573, table.node.alias)
-            reference = TableReference(alias, node, block, table.columns, with_table=table, shown=table.shown)
+            reference = TableReference(
+                alias, node, block, table.columns, with_table=table, result_blocks=table.result_blocks
+            )
             table.readers.append(reference)
             return reference
         definition = self._definition(node)
@@ -729,7 +735,7 @@ class _Binder:
     def _joined(self, left: FromItem, owner: exp.Expression, names: _NameScope) -> FromItem:
         """Resolve the JOIN clauses of the node ``owner``, and return their tables joined to ``left``."""
         for node in owner.args.get("joins") or ():
-            left = self._join(node, left, self._from_item(node.this, names.beside(left)), names)
+            left = self._join(node, left, self._from_item(node.this, names.extended_with(left)), names)
         return left
 
     def _join(self, node: exp.Join, left: FromItem, right: FromItem, names: _NameScope) -> Join:
@@ -745,7 +751,7 @@ class _Binder:
                 exp.EQ(this=_bound_column_node(one), expression=_bound_column_node(other))
                 for one, other in pairs
             ]
-            join.on = all_of(equal) if equal else exp.true()
+            join.on = join_with_and(equal) if equal else exp.true()
             # A RIGHT JOIN is a LEFT JOIN with swapped operands, so its column order is swapped too.
             first, second = (right, left) if join.side == "right" else (left, right)
             both = {column for pair in pairs for column in pair}
@@ -851,8 +857,8 @@ def _has_same_name(item: exp.Expression, node: exp.Expression) -> bool:
 
 def _is_same(one: exp.Expression, other: exp.Expression) -> bool:
     """Return whether two expressions are identical or refer to the same column."""
-    column = column_of(one)
-    return one == other or (column is not None and column == column_of(other))
+    column = get_column(one)
+    return one == other or (column is not None and column == get_column(other))
 
 
 def _shared(left: FromItem, right: FromItem) -> list[str]:
@@ -896,17 +902,17 @@ def _expand_star(star: exp.Expression, names: _NameScope) -> Sequence[BoundColum
 def _header(select: exp.Select, at: int) -> str:
     """Return the result column name of the select list item at index ``at``."""
     header, item = column_header(select, at), select.expressions[at]
-    column = None if isinstance(item, exp.Alias) else column_of(item.unnest())
+    column = None if isinstance(item, exp.Alias) else get_column(item.unnest())
     while column is not None and column.table.definition is None:
         # MySQL merges a derived table that needs no materialization, and uses the underlying column.
-        result_blocks = column.table.shown
+        result_blocks = column.table.result_blocks
         if (
             len(result_blocks) != 1
             or not result_blocks[0].is_transparent
             or result_blocks[0].select.args.get("distinct")
         ):
             return header
-        column = column_of(result_blocks[0].items[column.table.columns.index(column.name)])
+        column = get_column(result_blocks[0].items[column.table.columns.index(column.name)])
     if column is None or column.table.definition is None or column.name.lower() != header.lower():
         return header
     return column.name if column.table.definition.names_columns else header
@@ -922,7 +928,7 @@ def functionally_dependent_columns(block: QueryBlock) -> frozenset[BoundColumn]:
     """
     if block.has_totals:
         return frozenset()
-    known: set[BoundColumn | None] = {None, *map(column_of, _group_keys(block))}
+    known: set[BoundColumn | None] = {None, *map(get_column, _group_keys(block))}
     equal = [*_equality_dependencies(_where(block)), *_join_dependencies(block.from_)]
     while True:
         more: set[BoundColumn | None] = {right for left, right in equal if left in known}
@@ -958,7 +964,7 @@ def _equality_dependencies(
         if isinstance(node, exp.EQ):
             one, other = strip_parentheses(node.this), strip_parentheses(node.expression)
             for left, right in ((one, other), (other, one)):
-                source, target = column_of(left), column_of(right)
+                source, target = get_column(left), get_column(right)
                 is_known = source is not None or (not optional and left.find(exp.Column, exp.Query) is None)
                 if target is not None and is_known and (not optional or target.table in optional):
                     yield source, target
@@ -975,9 +981,9 @@ def _keys(table: TableReference) -> list[BoundColumn]:
     """Return columns that together determine all other columns of ``table``, or [] if none are known."""
     if table.definition is not None:
         return [BoundColumn(table, one.name) for one in table.definition.columns if one.key == "PRI"]
-    if len(table.shown) != 1 or (table.with_table is not None and table.with_table.recursive):
+    if len(table.result_blocks) != 1 or (table.with_table is not None and table.with_table.recursive):
         return []
-    (block,) = table.shown
+    (block,) = table.result_blocks
     of_tables = list(map(_keys, block.tables))
     keys: list[exp.Expression] = []
     if all(of_tables):
@@ -1024,7 +1030,7 @@ def table_column(node: exp.Expression, towards: TableReference) -> BoundColumn |
     Returns:
         The column, or None if ``node`` is not a plain column or its origin cannot be determined.
     """
-    found = column_of(node)
+    found = get_column(node)
     if found is None or found.table.definition is not None:
         return found
     arm = _block_reading(found.table, towards)
@@ -1041,13 +1047,13 @@ def origins(node: exp.Expression, at: int = 0) -> list[BoundColumn | exp.Express
         The column itself if it belongs to a catalog table, and otherwise the select list expressions that
         produce it. The result is None if the sources cannot be determined.
     """
-    found = column_of(node)
+    found = get_column(node)
     if found is not None and found.table.definition is not None:
         return [found]
     if found is not None:
-        blocks, at = found.table.shown, found.table.columns.index(found.name)
+        blocks, at = found.table.result_blocks, found.table.columns.index(found.name)
     else:
-        blocks = [block_of(select) for select in selects(node)] if isinstance(node, exp.Query) else []
+        blocks = [get_block(select) for select in selects(node)] if isinstance(node, exp.Query) else []
     if any(at >= len(block.items) for block in blocks):
         return None
     return [block.items[at] for block in blocks] or None
@@ -1058,10 +1064,10 @@ def build_standalone_query(node: exp.Expression) -> exp.Expression | None:
 
     The query includes the definitions of the CTEs that it references.
     """
-    found = column_of(node)
+    found = get_column(node)
     if found is None and not isinstance(node, exp.Query):
         return None
-    block = block_of(selects(node)[0]) if found is None else found.table.block
+    block = get_block(selects(node)[0]) if found is None else found.table.block
     query: exp.Expression = node.copy()
     if found is not None:
         if found.table not in block.tables:

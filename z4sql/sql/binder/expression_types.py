@@ -23,8 +23,8 @@ from z4sql.sql.binder.bind import (
     CommonTable,
     QueryBlock,
     TableReference,
-    block_of,
-    column_of,
+    get_block,
+    get_column,
     json_columns,
     list_item,
     selects,
@@ -35,8 +35,8 @@ from z4sql.sql.errors import mysql_error, unsupported
 from z4sql.sql.parser.nodes import function_name, is_within, strip_parentheses
 from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
 
-INT_MAX: Final = 2**63 - 1
-UINT_MAX: Final = 2**64 - 1
+MAX_INT64: Final = 2**63 - 1
+MAX_UINT64: Final = 2**64 - 1
 MAX_SCALE: Final = 30
 MAX_FSP: Final = 6
 
@@ -181,8 +181,10 @@ def type_of_value(value: object) -> SqlType:
         case None:
             return NULL
         case int():
-            kind = Kind.INT if -INT_MAX - 1 <= value <= INT_MAX else Kind.UINT
-            return SqlType(kind, len(str(abs(value)))) if -INT_MAX - 1 <= value <= UINT_MAX else decimal(0)
+            kind = Kind.INT if -MAX_INT64 - 1 <= value <= MAX_INT64 else Kind.UINT
+            return (
+                SqlType(kind, len(str(abs(value)))) if -MAX_INT64 - 1 <= value <= MAX_UINT64 else decimal(0)
+            )
         case float():
             return DOUBLE
         case Decimal():
@@ -212,7 +214,7 @@ The rules for names and queries are listed here. Operators and functions add the
 
 
 def _meant(node: exp.Expression) -> BoundColumn:
-    found = column_of(node)
+    found = get_column(node)
     assert found is not None
     return found
 
@@ -264,7 +266,7 @@ class Types:
         """
         inner = strip_parentheses(node)
         base = {exp.HexString: 16, exp.BitString: 2}.get(type(inner))
-        if base is not None and int(inner.name or "0", base) <= UINT_MAX:
+        if base is not None and int(inner.name or "0", base) <= MAX_UINT64:
             return UINT
         return numeric(self.of(node))
 
@@ -283,7 +285,7 @@ class Types:
             if len(left) != len(right):
                 raise mysql_error(1222)
             return [unify(pair) for pair in zip(left, right, strict=True)]
-        found = self.each(block_of(query).items)
+        found = self.each(get_block(query).items)
         return [INT if type_.kind is Kind.BOOL else type_ for type_ in found]
 
     def of_column(self, column: BoundColumn) -> SqlType:
@@ -337,7 +339,7 @@ class Types:
 
     def headers(self, query: exp.Expression) -> tuple[ResultColumn, ...]:
         """Return the metadata of a query's result columns."""
-        blocks = [block_of(select) for select in selects(query)]
+        blocks = [get_block(select) for select in selects(query)]
         headers = []
         for at, (name, type_) in enumerate(zip(blocks[0].headers, self.columns(query), strict=True)):
             metadata = self._column_metadata(blocks, at)
@@ -353,7 +355,7 @@ class Types:
             original = table.definition.name, name, table.definition.database, declared.key
             return ResultColumn(name, type_, declared.nullable or table.optional, table.alias, *original)
         is_recursive = table.with_table is not None and table.with_table.recursive
-        inner = self._column_metadata(() if is_recursive else table.shown, table.columns.index(name))
+        inner = self._column_metadata(() if is_recursive else table.result_blocks, table.columns.index(name))
         return replace(
             inner,
             name=name,
@@ -374,7 +376,7 @@ class Types:
         The caller must set the name and type.
         """
         has_totals = any(block.has_totals for block in blocks)
-        found = column_of(blocks[0].items[at]) if len(blocks) == 1 and not has_totals else None
+        found = get_column(blocks[0].items[at]) if len(blocks) == 1 and not has_totals else None
         if found is not None and found.table in blocks[0].tables:
             return self.header(found)
         is_nullable = not blocks or has_totals or any(self._may_be_null(block.items[at]) for block in blocks)

@@ -79,7 +79,7 @@ class Variable:
             case _:
                 return SqlType(Kind.STRING, _MAX_TEXT_CHARACTERS)
 
-    def shown(self, value: Value) -> str:
+    def format_value(self, value: Value) -> str:
         """Format ``value`` as SHOW VARIABLES displays it."""
         if value is None:
             return ""

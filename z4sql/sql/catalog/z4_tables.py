@@ -28,7 +28,7 @@ KEYS: dict[str, tuple[tuple[str, bool, tuple[str, ...]], ...]] = {
 """The indexes reported for each table, as (index name, is unique, column names)."""
 
 
-def key_of(table: str, column: str) -> str:
+def get_key(table: str, column: str) -> str:
     """Return a column's key type as SHOW COLUMNS reports it.
 
     The result is "PRI" for a primary key column, "MUL" for the first column of a non-unique index, and ""
@@ -50,7 +50,7 @@ def _column(table: str, column: ColumnDefinition) -> ColumnDefinition:
     """
     is_instant = column.type.kind is Kind.DATETIME
     type_ = replace(column.type, kind=Kind.TIMESTAMP) if is_instant else column.type
-    return replace(column, type=type_, key=key_of(table, column.name))
+    return replace(column, type=type_, key=get_key(table, column.name))
 
 
 _DEFINITIONS: Final = {

@@ -137,7 +137,7 @@ def _guard(code: PythonCode) -> Callable[..., object]:
             if type(argument) in (str, bytes):
                 size_bytes += len(argument)
         if size_bytes > _SHORT_BYTES:
-            reserve(size_bytes * code.copies)
+            reserve(size_bytes * code.memory_factor)
         return code.call(*arguments)
 
     return guarded

@@ -15,7 +15,7 @@ from typing import Final, cast
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import bind, column_of
+from z4sql.sql.binder.bind import bind, get_column
 from z4sql.sql.context import Catalog, StatementContext
 from z4sql.sql.errors import SqlError, Unbounded, Unsupported
 from z4sql.sql.executor.projection import Projection, projection
@@ -88,7 +88,7 @@ class RunnableQuery:
     sql: str
     scans: dict[str, ScanRequest]
 
-    def scans_of(self, planned: Plan) -> dict[str, ScanRequest]:
+    def build_scans(self, planned: Plan) -> dict[str, ScanRequest]:
         """Return the query's scan requests with their ranges taken from ``planned``."""
         return {
             name: replace(scan, ranges=planned.references[name].ranges) for name, scan in self.scans.items()
@@ -234,7 +234,7 @@ class CompiledQuery:
                 return PlannedRun(_with_ranges(self.first.plan, ranges), keyed=True)
         tracked = TrackedContext(context)
         try:
-            planned = self._planner.again(tracked.as_context)
+            planned = self._planner.replan(tracked.as_context)
         except (SqlError, EngineNeeded):
             return None
         found = self._planned(planned, tracked)
@@ -303,7 +303,7 @@ class _PlainRange:
         lows: list[tuple[exp.Literal, int]] = []
         highs: list[tuple[exp.Literal, int]] = []
         for node in conditions:
-            column = column_of(node.this) if isinstance(node.this, exp.Expression) else None
+            column = get_column(node.this) if isinstance(node.this, exp.Expression) else None
             name = "" if column is None else column.name
             compared: list[tuple[type, object]] = [(type(node), node.args.get("expression"))]
             if isinstance(node, exp.Between):

@@ -32,9 +32,9 @@ from z4sql.sql.lowering.statement import Lowered, lower
 from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded
 from z4sql.sql.planner.plan import KeyAggregate, Plan, Shortcut, explain_plan
 from z4sql.sql.planner.requests import ScanRequest, TableSource
-from z4sql.sql.scan.builder import CopySource, QueryActivity, SegmentBuilder
+from z4sql.sql.scan.builder import QueryActivity, ReplicaSource, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
-from z4sql.sql.scan.column_cache import CopyView, Dependencies
+from z4sql.sql.scan.column_cache import Dependencies, ReplicaView
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.nearest import NearestSource
 from z4sql.sql.scan.store_scan import (
@@ -68,8 +68,8 @@ SystemRows = Callable[[TableDefinition], pa.Table]
 """A callback that returns the rows of a system table, such as a table in information_schema."""
 
 
-class Copy(CopySource, Protocol):
-    """The data that queries read: a `FollowerCopy`, or a substitute that reads a store directly."""
+class QueryReplica(ReplicaSource, Protocol):
+    """The data that queries read: a `SqlReplica`, or a substitute that reads a store directly."""
 
     activity: QueryActivity
 
@@ -79,7 +79,7 @@ class Copy(CopySource, Protocol):
 
     async def read_index(self, timeout_s: float) -> int: ...
 
-    async def ask(self, table: str, timeout_s: float) -> list[dict[str, object]]: ...
+    async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]: ...
 
 
 @dataclass(slots=True, frozen=True)
@@ -112,16 +112,16 @@ class QueryService:
     """Executes parsed SELECT statements. An instance must be used from a single event loop."""
 
     def __init__(
-        self, copy: Copy, engine: Engine, catalog: Catalog, settings: QuerySettings | None = None
+        self, replica: QueryReplica, engine: Engine, catalog: Catalog, settings: QuerySettings | None = None
     ) -> None:
-        self._copy = copy
+        self._replica = replica
         self._engine = engine
         self._catalog = catalog
         self._settings = settings or QuerySettings()
         self._threads = ThreadPoolExecutor(self._settings.max_concurrency, thread_name_prefix="query")
         self._admission = Admission(self._settings.max_concurrency, self._settings.max_waiting)
         self._statements = StatementCache()
-        self._builder = SegmentBuilder(copy, engine)
+        self._builder = SegmentBuilder(replica, engine)
 
     def start_building(self) -> None:
         """Start the query threads, and the background thread that fills the column cache between queries.
@@ -198,7 +198,7 @@ class QueryService:
         if not grant.everything and not all(grant.allows(one.namespace) for one in plan.ranges):
             return None
         try:
-            with self._copy.activity.query(), self._copy.acquire() as view:
+            with self._replica.activity.query(), self._replica.acquire() as view:
                 if plan.sorted_by_id and _has_rescheduled_tasks(TaskSource(view.store), plan):
                     return None
                 cells = query.picked.cells(view.store, plan.ranges)
@@ -237,7 +237,7 @@ class QueryService:
             SqlError: If the user lacks permission to read it, or its freshness cannot be determined.
         """
         require_granted(dependencies.ranges, context)
-        with self._copy.activity.query():
+        with self._replica.activity.query():
             await self._catch_up(context, QueryLimits(context.limits))
         return dependencies.unchanged
 
@@ -272,9 +272,9 @@ class QueryService:
             held.callback(self._admission.release, context.user)
             view = None
             if request.planned.plan.stored:
-                held.enter_context(self._copy.activity.query())
+                held.enter_context(self._replica.activity.query())
                 await self._catch_up(context, limits)
-                view = held.enter_context(self._copy.acquire())
+                view = held.enter_context(self._replica.acquire())
             run = self._create_run(request, view, held)
             if run is None:
                 return None
@@ -355,7 +355,10 @@ class QueryService:
 
     async def _fetch_live_rows(self, planned: Plan) -> dict[str, list[dict[str, object]]]:
         """Fetch the rows of the query's tables that exist only in the peer process, keyed by table name."""
-        return {table: await self._copy.ask(table, _LIVE_TABLE_TIMEOUT_S) for table in sorted(planned.live)}
+        return {
+            table: await self._replica.fetch_rows(table, _LIVE_TABLE_TIMEOUT_S)
+            for table in sorted(planned.live)
+        }
 
     async def _catch_up(self, context: StatementContext, limits: QueryLimits) -> None:
         """Wait until the local replica of the tasks is recent enough for the query.
@@ -365,11 +368,11 @@ class QueryService:
         """
         remaining_s = limits.remaining_s
         timeout_s = _STALE_TIMEOUT_S if remaining_s is None else min(remaining_s, _STALE_TIMEOUT_S)
-        await self._copy.wake(timeout_s)
+        await self._replica.wake(timeout_s)
         if context.consistency is Consistency.LINEARIZABLE:
-            await self._copy.wait_for(await self._copy.read_index(timeout_s), timeout_s)
+            await self._replica.wait_for(await self._replica.read_index(timeout_s), timeout_s)
 
-    def _create_run(self, request: _Request, view: CopyView | None, held: ExitStack) -> QueryRun | None:
+    def _create_run(self, request: _Request, view: ReplicaView | None, held: ExitStack) -> QueryRun | None:
         """Create the `QueryRun` for a request, or return None if the query must be recompiled.
 
         This method is synchronous, so that no write is applied while the query's scans are being opened.
@@ -421,12 +424,12 @@ class QueryService:
         request: _Request,
         planned: Plan,
         query: RunnableQuery,
-        view: CopyView,
+        view: ReplicaView,
         held: ExitStack,
     ) -> QueryRun:
         context, limits = request.context, request.limits
         source = TaskSource(view.store, limits)
-        scans, cached = query.scans_of(planned), self._cached(view, limits)
+        scans, cached = query.build_scans(planned), self._cached(view, limits)
         failures: list[SqlError] = []
         relations: dict[str, object] = {}
         for name, use in query.lowered.sources.items():
@@ -453,11 +456,11 @@ class QueryService:
         columns = query.lowered.columns
         return QueryRun(columns, limits, context, running.batches, running=running, failures=failures)
 
-    def _cached(self, view: CopyView, limits: QueryLimits) -> CachedSource:
+    def _cached(self, view: ReplicaView, limits: QueryLimits) -> CachedSource:
         return CachedSource(view.store, limits, view.segments, self._engine)
 
 
-def _dependencies(planned: Plan, lowered: Lowered, view: CopyView) -> Dependencies | None:
+def _dependencies(planned: Plan, lowered: Lowered, view: ReplicaView) -> Dependencies | None:
     """Return the ranges of tasks that a query reads, so that its cached result can be validated later.
 
     Return None if the result cannot be cached. Call this only if the result depends on nothing but the stored
@@ -521,7 +524,7 @@ def _apply_select_limit(query: exp.Expression, select_limit: int | None) -> exp.
     return query
 
 
-def _whole_table(table: TableDefinition, view: CopyView, request: _Request) -> pa.Table:
+def _whole_table(table: TableDefinition, view: ReplicaView, request: _Request) -> pa.Table:
     if table.bounded:
         raise SqlError(f"Internal error: table '{table.name}' is missing from the query plan")
     if table.database == "z4":

@@ -15,7 +15,7 @@ from z4sql.sql.binder.bind import (
     ListItem,
     QueryBlock,
     TableReference,
-    column_of,
+    get_column,
     list_item,
 )
 from z4sql.sql.binder.expression_types import Rule, Types, define
@@ -49,13 +49,13 @@ class Grouped:
     Attributes:
         node: The expression in the syntax tree.
         raw: Its translation, evaluated for each input row.
-        shown: The translation that replaces it in clauses that are evaluated after grouping.
+        after_grouping: The translation that replaces it in clauses that are evaluated after grouping.
         rolled_up: With WITH ROLLUP, the grouping key, which is NULL in super-aggregate rows.
     """
 
     node: exp.Expression
     raw: Node
-    shown: Typed
+    after_grouping: Typed
     rolled_up: Node | None = None
 
 
@@ -92,20 +92,20 @@ def any_value_in_group(value: Typed) -> Typed:
     return Typed(call("first", value), value.type, stored=stored)
 
 
-def ungrouped_column_error(place: str, column: str, *, grouped: bool) -> SqlError:
+def ungrouped_column_error(location: str, column: str, *, grouped: bool) -> SqlError:
     """Create the error for a column that is neither grouped nor aggregated.
 
     Args:
-        place: The location of the reference, such as ``expression #1 of SELECT list``.
+        location: The location of the reference, such as ``expression #1 of SELECT list``.
         column: The name of the column.
         grouped: Whether the query has a GROUP BY clause. The error is 1055 if it has, and 1140 otherwise.
     """
     if not grouped:
-        message = f"In aggregated query without GROUP BY, {place} contains nonaggregated column '{column}'"
+        message = f"In aggregated query without GROUP BY, {location} contains nonaggregated column '{column}'"
         code = 1140
     else:
         message = (
-            f"{place[0].upper()}{place[1:]} is not in GROUP BY clause and contains nonaggregated column"
+            f"{location[0].upper()}{location[1:]} is not in GROUP BY clause and contains nonaggregated column"
             f" '{column}' which is not functionally dependent on columns in GROUP BY clause"
         )
         code = 1055
@@ -228,7 +228,7 @@ class Lowering:
         """The value of NOW() in the session's time zone, in microseconds since 1970."""
         return from_utc_us(self.context.now_us, self.context.time_zone)
 
-    def day_of(self, value: Typed) -> str:
+    def get_implied_date(self, value: Typed) -> str:
         """Return the current date as YYYY-MM-DD if ``value`` is a TIME, or an empty string otherwise.
 
         Converting a TIME to a datetime needs the date. Other conversions do not depend on the clock.
@@ -260,7 +260,7 @@ class Lowering:
         groups = self.scopes[-1].grouped if self.scopes and not self.in_aggregate else ()
         for grouped in groups:
             if node == grouped.node:
-                return grouped.shown
+                return grouped.after_grouping
         found = _handlers.get(type(node))
         if found is None:
             raise unsupported(node.key)
@@ -282,7 +282,7 @@ class Lowering:
             # case.
             if lowered.node == grouped.raw:
                 del self.scopes[-1].ungrouped[ungrouped:]
-                return grouped.shown
+                return grouped.after_grouping
         return lowered
 
     def _lower_list_item(self, item: ListItem) -> Typed:
@@ -352,7 +352,7 @@ def _is_scalar_call(node: exp.Expression) -> bool:
 
 @lowers(exp.Column, reads="this table db catalog join_mark")
 def _column(lowering: Lowering, node: exp.Expression) -> Typed:
-    column, scope = column_of(node), lowering.scopes[-1]
+    column, scope = get_column(node), lowering.scopes[-1]
     assert column is not None
     if column.table not in scope.block.tables:
         return _outer_column(lowering, column)
@@ -368,7 +368,7 @@ def _outer_column(lowering: Lowering, column: BoundColumn) -> Typed:
     scope, value = lowering.scopes[at], lowering.value(column)
     if lowering.in_aggregate or lowering.scopes[at + 1].in_aggregate:
         return value
-    output = next((grouped.shown for grouped in scope.grouped if grouped.raw == value.node), None)
+    output = next((grouped.after_grouping for grouped in scope.grouped if grouped.raw == value.node), None)
     output = output or _ungrouped_column(lowering, scope, column, value)
     return value if output.node == value.node else _as_query(output)
 

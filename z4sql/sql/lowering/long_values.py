@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import BoundColumn, column_of
+from z4sql.sql.binder.bind import BoundColumn, get_column
 from z4sql.sql.errors import LimitExceeded
 from z4sql.sql.lowering.tree import Constant, Node, call, join_operands, sql
 from z4sql.sql.lowering.typed import Typed
@@ -107,7 +107,7 @@ class LongValues:
                 )
         elif operands:
             size_bytes = min(_result_bytes(node, operands), _UNKNOWN_BYTES)
-        elif isinstance(node, exp.Column) and (column := column_of(node)) is not None:
+        elif isinstance(node, exp.Column) and (column := get_column(node)) is not None:
             stored_bytes = (
                 _LONG_BYTES if value.kind is Kind.BINARY or column in column.table.computed else _SHORT_BYTES
             )

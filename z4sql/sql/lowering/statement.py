@@ -18,12 +18,12 @@ from z4sql.sql.binder.bind import (
     FromItem,
     Join,
     TableReference,
-    block_of,
-    column_of,
     cte_binding,
     functionally_dependent_columns,
+    get_block,
+    get_column,
+    get_output_table,
     list_item,
-    output_of,
     unique_names,
 )
 from z4sql.sql.context import StatementContext
@@ -126,7 +126,7 @@ def lower_query(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
     elif isinstance(query, exp.SetOperation):
         lowered = _lower_set_operation(lowering, query)
     else:
-        scope = Scope(block_of(query), in_aggregate=lowering.in_aggregate)
+        scope = Scope(get_block(query), in_aggregate=lowering.in_aggregate)
         lowering.scopes.append(scope)
         lowering.in_aggregate = False
         lowered = _Select(lowering, scope).lower()
@@ -184,7 +184,7 @@ def _headers(query: exp.Expression) -> list[str]:
     """Return the unique names that the result columns of ``query`` have in the generated SQL."""
     while not isinstance(query, exp.Select):
         query = query.this
-    return unique_names(block_of(query).headers)
+    return unique_names(get_block(query).headers)
 
 
 def side(
@@ -227,7 +227,7 @@ def _apply_order_and_limit(lowering: Lowering, query: exp.Expression, lowered: L
         "select * from ({}) as set_({})", lowered, comma_list(map(quote_identifier, _headers(query)))
     )
     if order is not None:
-        output = output_of(query)
+        output = get_output_table(query)
         lowering.scopes.append(Scope(output.block))
         keys = comma_list(order_key(lowering, each) for each in order.expressions)
         node = clause("{} order by {}", node, keys)
@@ -272,7 +272,7 @@ def _trivial_subquery_value(query: exp.Expression) -> exp.Expression | None:
         query = query.this
     if not isinstance(query, exp.Select) or any(query.args.get(name) for name in query.args.keys() - _ITEMS):
         return None
-    (item, *others) = block_of(query).items
+    (item, *others) = get_block(query).items
     is_plain = not others and not has_aggregate(item) and item.find(exp.Window, exp.PropertyEQ) is None
     return item if is_plain else None
 
@@ -575,9 +575,9 @@ class _Select:
         if has_aggregate(node):
             description += ", contains aggregate function"
             raise mysql_error(3066, description)
-        listed_columns = set(map(column_of, self._block.items))
+        listed_columns = set(map(get_column, self._block.items))
         for each in node.find_all(exp.Column):
-            found = column_of(each)
+            found = get_column(each)
             if found is not None and found.table in self._block.tables and found not in listed_columns:
                 column = self._lowering.types.named(found)
                 description += f", references column '{column}' which is not in SELECT list"

@@ -33,8 +33,8 @@ from operator import is_
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
-INT_MAX: Final = 2**63 - 1
-UINT_MAX: Final = 2**64 - 1
+MAX_INT64: Final = 2**63 - 1
+MAX_UINT64: Final = 2**64 - 1
 
 Value: TypeAlias = str | int | float | Decimal | bytes | date | None
 """The types that a constant can hold. Subclasses such as datetime and bool are included."""
@@ -217,8 +217,8 @@ class Constant(Node):
 
 def _format_int(value: int) -> str:
     # Without a cast, DuckDB treats a small literal as a 32-bit integer, and arithmetic on it overflows.
-    wide = "ubigint" if 0 <= value <= UINT_MAX else "decimal(38,0)"
-    type_ = "bigint" if -INT_MAX - 1 <= value <= INT_MAX else wide
+    wide = "ubigint" if 0 <= value <= MAX_UINT64 else "decimal(38,0)"
+    type_ = "bigint" if -MAX_INT64 - 1 <= value <= MAX_INT64 else wide
     return f"({value})::{type_}" if value < 0 else f"{value}::{type_}"
 
 
@@ -310,7 +310,7 @@ class Template(_Function):
 
     def _substitute(self, operands: Sequence[Node | str | int]) -> str:
         parts = [self.pattern.start]
-        for at, is_enclosed, trailing in self.pattern.places:
+        for at, is_enclosed, trailing in self.pattern.placeholders:
             operand = operands[at]
             parts += [str(operand) if is_enclosed else _as_atom(operand), trailing]
         return "".join(parts)
@@ -325,25 +325,27 @@ class Pattern:
     """A parsed SQL pattern with ``{}`` placeholders. Instances are cached by their text.
 
     Attributes:
-        places: For each placeholder, the index of its operand, whether it is already delimited by brackets or
-            commas, and the text that follows it.
+        placeholders: For each placeholder, the index of its operand, whether it is already delimited by
+            brackets or commas, and the text that follows it.
         function: The name of the function if the pattern is just a call on its operands, or an empty string.
     """
 
-    __slots__ = ("function", "is_atom", "places", "shape", "start", "text")
+    __slots__ = ("function", "is_atom", "placeholders", "shape", "start", "text")
 
     def __init__(self, text: str, *, is_clause: bool) -> None:
         self.text = text
         self.start, *rest = _PLACEHOLDER.split(text)
         numbers = [int(number or at) for at, number in enumerate(rest[::2])]
-        self.places = tuple(
+        self.placeholders = tuple(
             (number, is_clause or _is_enclosed(before, trailing), trailing)
             for number, before, trailing in zip(numbers, [self.start, *rest[1::2]], rest[1::2], strict=False)
         )
         self.is_atom = is_clause or _is_atom(text)
         operands = [f"operand_{number}_" for number in range(1 + max(numbers, default=-1))]
         # Add spaces so that adjacent operands are counted as separate tokens.
-        words = self.start + "".join(f" {operands[number]} {trailing}" for number, _, trailing in self.places)
+        words = self.start + "".join(
+            f" {operands[number]} {trailing}" for number, _, trailing in self.placeholders
+        )
         self.shape = _compute_shape(words, operands, _macros())
         if is_clause or _AGGREGATE.search(text):
             self.shape = self.shape._replace(repeats=False)

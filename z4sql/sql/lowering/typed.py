@@ -126,13 +126,13 @@ def _with_names(node: Node, arguments: Iterable[Node]) -> Node:
     return sql("list_transform([row({})], lambda {}: {})[1]", comma_list(repeated), name, body)
 
 
-def _uses(node: Node, heavy: Mapping[int, Node], size_min: int) -> Iterator[int]:
+def _uses(node: Node, heavy: Mapping[int, Node], min_size: int) -> Iterator[int]:
     """Search the tree ``node`` for the expensive nodes in ``heavy``, and yield the id of each occurrence."""
     for operand in node.operands:
         if id(operand) in heavy:
             yield id(operand)
-        elif isinstance(operand, Node) and operand.weight.size >= size_min:
-            yield from _uses(operand, heavy, size_min)
+        elif isinstance(operand, Node) and operand.weight.size >= min_size:
+            yield from _uses(operand, heavy, min_size)
 
 
 def constant_text(value: Typed) -> str | None:
@@ -254,7 +254,7 @@ def _parse_integer(value: Typed) -> Node:
     return sql("({}+my_bad_constant('INTEGER',{}))", Constant(whole), value)
 
 
-def bits_of(value: Typed) -> Node:
+def to_bits(value: Typed) -> Node:
     """Convert ``value`` to an unsigned 64-bit integer. MySQL manual: Bit Functions and Operators."""
     if value.kind is Kind.UINT:
         return value.node
@@ -523,11 +523,13 @@ def to_local(instant: Node, zone: tzinfo) -> Node:
     return sql("({} + to_seconds({}))", instant, passed)
 
 
-def to_utc(shown: Node, zone: tzinfo) -> Node:
-    """Convert the expression ``shown`` from local time in ``zone`` to UTC, by the rules of `to_utc_us`."""
+def to_utc(local_time: Node, zone: tzinfo) -> Node:
+    """Convert ``local_time`` from ``zone`` to UTC, by the rules of `to_utc_us`."""
     offset = fixed_offset_us(zone)
     return (
-        call("my_from_zone", shown, constant(str(zone))) if offset is None else _shift_by_zone(shown, -offset)
+        call("my_from_zone", local_time, constant(str(zone)))
+        if offset is None
+        else _shift_by_zone(local_time, -offset)
     )
 
 

@@ -74,10 +74,10 @@ def without_implied(node: exp.Expression) -> exp.Expression | None:
     left = [part for part in parts if not part.meta.get(IMPLIED)]
     if len(left) == len(parts):
         return node
-    return all_of(left) if left else None
+    return join_with_and(left) if left else None
 
 
-def all_of(conditions: Sequence[exp.Expression]) -> exp.Expression:
+def join_with_and(conditions: Sequence[exp.Expression]) -> exp.Expression:
     """Combine one or more conditions with AND."""
     return reduce(lambda left, right: exp.And(this=left, expression=exp.Paren(this=right)), conditions)
 

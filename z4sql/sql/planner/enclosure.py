@@ -23,8 +23,8 @@ from typing import Final, TypeVar
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import BoundColumn, TableReference, build_standalone_query, column_of, origins
-from z4sql.sql.parser.nodes import all_of, build_call, function_name, is_closed, strip_parentheses
+from z4sql.sql.binder.bind import BoundColumn, TableReference, build_standalone_query, get_column, origins
+from z4sql.sql.parser.nodes import build_call, function_name, is_closed, join_with_and, strip_parentheses
 from z4sql.sql.planner.fold import (
     FULL_PERIOD,
     Constant,
@@ -314,7 +314,7 @@ class Enclosures:
             condition.append(below(this=one.least.copy(), expression=other.greatest.copy()))
         if operator in ("=", ">", ">="):
             condition.append(above(this=one.greatest.copy(), expression=other.least.copy()))
-        return PeriodCondition(all_of(condition), one.bounds or other.bounds)
+        return PeriodCondition(join_with_and(condition), one.bounds or other.bounds)
 
     def _by_date(self, left: exp.Expression, right: exp.Expression) -> tuple[exp.Expression, exp.Expression]:
         """Rewrite the operands of an equality on a formatted date so that it compares dates.
@@ -456,7 +456,7 @@ def _enclose_convert_tz(
     source, target = (_offsets(zone) for zone in zones if zone is not None)
     # CONVERT_TZ() leaves values outside the range of UNIX_TIMESTAMP() unchanged.
     is_after_start = exp.GT(this=timestamp.least.copy(), expression=exp.Literal.string(_UNIX_START))
-    inside = all_of(
+    inside = join_with_and(
         [is_after_start, exp.LT(this=timestamp.greatest.copy(), expression=exp.Literal.string(_UNIX_END))]
     )
     least = _if(inside, _number((min(target) - max(source)) // 1_000_000), _number(-86_400))
@@ -719,7 +719,7 @@ class Values:
         The three callbacks return the values of a table column, an expression and a constant. Return None if
         the values of any source are unknown.
         """
-        column = column_of(node)
+        column = get_column(node)
         table = None if column is None else column.table
         if table is not None and table in within:
             return None

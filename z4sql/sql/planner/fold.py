@@ -159,7 +159,7 @@ def to_number(constant: Constant | None) -> Decimal | None:
     return value if value is not None and value.is_finite() else None
 
 
-def instants(naive_us: int, zone: tzinfo) -> tuple[int, int]:
+def get_utc_bounds(naive_us: int, zone: tzinfo) -> tuple[int, int]:
     """Return the earliest and latest UTC timestamps, in microseconds, that a local time can represent.
 
     The two differ if the local time occurs twice because the clock was set back. For a local time that was

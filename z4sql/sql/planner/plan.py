@@ -129,7 +129,7 @@ class Plan:
 
 
 class Planner:
-    """Plans one query. Call `again` to replan it after the literals in its comparisons have changed."""
+    """Plans one query. Call `replan` to replan it after the literals in its comparisons have changed."""
 
     def __init__(
         self, bound: BoundQuery, text: str, context: StatementContext, engine: Evaluator = NO_ENGINE
@@ -172,7 +172,7 @@ class Planner:
                 self._views[table.relation] = _find_namespace_conditions(table, self._types)
         return self._build_plan()
 
-    def again(self, context: StatementContext) -> Plan:
+    def replan(self, context: StatementContext) -> Plan:
         """Replan the query without the engine, after a successful call of `plan`.
 
         Only the values of literals in comparisons may have changed since that call.

@@ -18,13 +18,13 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import column_of
+from z4sql.sql.binder.bind import get_column
 from z4sql.sql.parser.nodes import (
     COMPARISONS,
-    all_of,
     build_call,
     function_name,
     is_closed,
+    join_with_and,
     row,
     strip_parentheses,
 )
@@ -45,7 +45,7 @@ from z4sql.sql.planner.fold import (
     Null,
     Number,
     Text,
-    instants,
+    get_utc_bounds,
     midnight,
     to_expression,
     to_number,
@@ -477,7 +477,10 @@ class Predicates:
         if left is NEVER_TRUE or right is NEVER_TRUE:
             return right if left is NEVER_TRUE else left
         if left.held and right.held and replace(left, held=()) == replace(right, held=()) == UNKNOWN:
-            both = [exp.Paren(this=all_of([held.condition for held in side.held])) for side in (left, right)]
+            both = [
+                exp.Paren(this=join_with_and([held.condition for held in side.held]))
+                for side in (left, right)
+            ]
             bounds = all(any(held.bounds for held in side.held) for side in (left, right))
             return Bounds(held=(PeriodCondition(exp.Or(this=both[0], expression=both[1]), bounds),))
         return resolve_pending(left, self._folder) | resolve_pending(right, self._folder)
@@ -539,7 +542,7 @@ class Predicates:
         return self._day(operator, moment) if subject_name == "DATE" else self._moment(operator, moment)
 
     def _moment(self, operator: str, moment: DateTime) -> Bounds:
-        first, last = instants(moment.naive_us, self._folder.zone)
+        first, last = get_utc_bounds(moment.naive_us, self._folder.zone)
         return _time_bounds(_matching_interval(operator, first, last), exact=first == last)
 
     def _day(self, operator: str, moment: DateTime) -> Bounds:
@@ -585,7 +588,7 @@ def _choices(node: exp.Expression) -> list[Choice]:
 
 
 def _is_never_null(node: exp.Expression) -> bool:
-    column = column_of(node)
+    column = get_column(node)
     if column is None or column.table.optional or column.table.definition is None:
         return False
     definition = column.table.definition.column(column.name)
@@ -614,13 +617,13 @@ def resolve_pending(found: Bounds, folder: ConstantFolder) -> Bounds:
     rest = replace(found, held=())
     if not any(held.bounds for held in found.held) or found.region.bounds_both_ends:
         return rest
-    periods = folder.periods(all_of([held.condition for held in found.held]))
+    periods = folder.periods(join_with_and([held.condition for held in found.held]))
     if periods is None:
         return rest
     intervals: Intervals = NEVER
     for first_us, end_us in periods:
-        lo = MIN_TIMESTAMP_US if first_us == FULL_PERIOD[0] else instants(first_us, folder.zone)[0]
-        hi = MAX_TIMESTAMP_US if end_us == FULL_PERIOD[1] else instants(end_us - 1, folder.zone)[1] + 1
+        lo = MIN_TIMESTAMP_US if first_us == FULL_PERIOD[0] else get_utc_bounds(first_us, folder.zone)[0]
+        hi = MAX_TIMESTAMP_US if end_us == FULL_PERIOD[1] else get_utc_bounds(end_us - 1, folder.zone)[1] + 1
         intervals = union_intervals(intervals, interval(lo, hi))
     return rest & _time_bounds(intervals, exact=False)
 

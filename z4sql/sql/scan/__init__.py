@@ -1,6 +1,6 @@
 """Maintains the process's copy of the tasks and reads key ranges from it as Arrow batches.
 
-`follower.FollowerCopy` applies the peer's change feed. `store_scan.TaskSource` reads from the store,
+`follower.SqlReplica` applies the peer's change feed. `store_scan.TaskSource` reads from the store,
 `cached_scan.CachedSource` reads through the `column_cache.SegmentCache`, and `nearest.NearestSource` serves
 the views. `builder.SegmentBuilder` fills the cache in the background.
 

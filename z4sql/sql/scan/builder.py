@@ -19,10 +19,10 @@ from typing import Final, Protocol
 import structlog
 
 from raftcore import Store
-from z4sql.sql.errors import CopyUnavailable, Interrupted
+from z4sql.sql.errors import Interrupted, ReplicaUnavailable
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
 from z4sql.sql.scan.cached_scan import CachedSource
-from z4sql.sql.scan.column_cache import CopyView, SegmentCache, is_narrow
+from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import ExtractorSource
 from z4sql.tasks.keys import namespace_prefix
@@ -93,10 +93,10 @@ class _Pass:
     has_skipped_ranges: bool
 
 
-class CopySource(Protocol):
+class ReplicaSource(Protocol):
     """A provider of the current copy of the tasks, which it keeps open while a caller reads it."""
 
-    def acquire(self) -> AbstractContextManager[CopyView]: ...
+    def acquire(self) -> AbstractContextManager[ReplicaView]: ...
 
 
 class _BackgroundLimits(QueryLimits):
@@ -131,9 +131,9 @@ class SegmentBuilder:
     """
 
     def __init__(
-        self, copy: CopySource, extractors: ExtractorSource, settings: BuilderSettings | None = None
+        self, replica: ReplicaSource, extractors: ExtractorSource, settings: BuilderSettings | None = None
     ) -> None:
-        self._copy = copy
+        self._replica = replica
         self._extractors = extractors
         self.settings = settings or BuilderSettings()
         self.activity = QueryActivity()
@@ -189,7 +189,7 @@ class SegmentBuilder:
             True if there was work to do, so that the caller should call again soon.
         """
         try:
-            with self._copy.acquire() as view:
+            with self._replica.acquire() as view:
                 cache = view.segments
                 if cache is not self._cache:
                     self._cache, self._passes, self._sized_at = cache, {}, -1
@@ -201,7 +201,7 @@ class SegmentBuilder:
                 if cache.saves and self._save(view.store, cache):
                     return True
                 return cache.can_prefetch and self._prefetch(view.store, cache)
-        except (CopyUnavailable, Interrupted):
+        except (ReplicaUnavailable, Interrupted):
             return False
 
     def _run(self) -> None:

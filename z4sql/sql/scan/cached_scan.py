@@ -54,8 +54,8 @@ from z4sql.sql.scan.record_columns import (
     MemberFilter,
     Rows,
     SmallRowBatch,
+    decode_timestamps,
     extract_members,
-    instants,
     join_key_suffixes,
     member_key,
     stored_column,
@@ -286,12 +286,12 @@ class RawBatch:
     The constructor reads the rows and checks `limits`, which may abort or pause the scan.
 
     Attributes:
-        places: The concatenated 16-byte key suffixes of the rows.
+        suffixes: The concatenated 16-byte key suffixes of the rows.
         records: The concatenated records, or None if the batch is empty or only keys were read.
         ended: Whether the iterator is exhausted.
     """
 
-    __slots__ = ("ended", "places", "read_bytes", "records", "rows")
+    __slots__ = ("ended", "read_bytes", "records", "rows", "suffixes")
 
     def __init__(self, scan_state: ScanState, items: Items, count: int, limits: QueryLimits) -> None:
         self.rows = self.read_bytes = 0
@@ -311,7 +311,7 @@ class RawBatch:
             limits.check(0)
         if scan_state.request.descending:
             parts.reverse()
-        self.places = b"".join([suffixes for suffixes, _, _ in parts])
+        self.suffixes = b"".join([suffixes for suffixes, _, _ in parts])
         if parts and not scan_state.keys_only:
             lengths = np.concatenate([lengths for _, _, lengths in parts])
             self.records = JoinedRecords([data for _, data, _ in parts], lengths)
@@ -328,7 +328,7 @@ class RawBatch:
         starts = ends - self.records.lengths
         return [
             (
-                prefix + self.places[row * SUFFIX_BYTES : (row + 1) * SUFFIX_BYTES],
+                prefix + self.suffixes[row * SUFFIX_BYTES : (row + 1) * SUFFIX_BYTES],
                 data[starts[row] : ends[row]],
             )
             for row in rows
@@ -650,7 +650,7 @@ class CachedSource(TaskSource):
             if tally is not None:
                 add(scan_state.tally, tally)
                 return
-        suffixes = segment.places[piece.first * SUFFIX_BYTES : piece.last * SUFFIX_BYTES]
+        suffixes = segment.suffixes[piece.first * SUFFIX_BYTES : piece.last * SUFFIX_BYTES]
         columns = {name: segment.columns[name].slice(piece.first, count) for name in scan_state.cacheable}
         yield from self._emit(scan_state, namespace, suffixes, columns)
 
@@ -666,7 +666,7 @@ class CachedSource(TaskSource):
         prefix = TASK + namespace_prefix(opened.namespace.encode())
         for row in (rows[::-1] if scan_state.request.descending else rows).tolist():
             assert opened.view is not None
-            key = prefix + piece.segment.place(row)
+            key = prefix + piece.segment.get_suffix(row)
             record = opened.view.get(key)
             require(record is not None, "a cached segment must match the store")
             assert record is not None
@@ -729,10 +729,10 @@ class CachedSource(TaskSource):
             found = RawBatch(scan_state, items, scan_state.size, self._limits)
             ended = found.ended
             if descending:
-                part_lo, part_hi = (lo if ended else found.places[:SUFFIX_BYTES]), hi
+                part_lo, part_hi = (lo if ended else found.suffixes[:SUFFIX_BYTES]), hi
                 hi = part_lo
             else:
-                part_lo, part_hi = lo, (hi if ended else found.places[-SUFFIX_BYTES:] + b"\0")
+                part_lo, part_hi = lo, (hi if ended else found.suffixes[-SUFFIX_BYTES:] + b"\0")
                 lo = part_hi
             is_whole_piece = part_lo == piece.lo and part_hi == piece.hi
             cacheable = (
@@ -760,7 +760,7 @@ class CachedSource(TaskSource):
             empty = {name: pa.array([], _type(name)) for name in (*scan_state.read, *part.columns)}
             self._cache_rows(part, found, empty)
             return
-        rows = Rows(namespace, found.places, found.records, scan_state.clock)
+        rows = Rows(namespace, found.suffixes, found.records, scan_state.clock)
         columns = self._columns(scan_state, rows, part.columns, cacheable=part.cache_fill is not None)
         self._cache_rows(part, found, columns)
         if scan_state.is_selective:
@@ -770,7 +770,7 @@ class CachedSource(TaskSource):
             if items:
                 yield from self._batches(scan_state.request, namespace, items, scan_state.clock)
         elif found.rows:
-            yield from self._emit(scan_state, namespace, found.places, columns)
+            yield from self._emit(scan_state, namespace, found.suffixes, columns)
 
     def _emit_filtered(
         self, scan_state: ScanState, namespace: str, items: list[Item]
@@ -798,7 +798,7 @@ class CachedSource(TaskSource):
         nothing.
         """
         if scan_state.grouping is not None:
-            tally = scan_state.grouping.of(instants(suffixes), columns)
+            tally = scan_state.grouping.of(decode_timestamps(suffixes), columns)
             if tally is not None:
                 add(scan_state.tally, tally)
                 return
@@ -811,7 +811,7 @@ class CachedSource(TaskSource):
             elif name == ROWS:
                 arrays.append(pa.array(np.ones(rows, np.int64)))
             elif stored == "deliver_at":
-                arrays.append(pa.array(instants(suffixes)).view(TYPES["deliver_at"]))
+                arrays.append(pa.array(decode_timestamps(suffixes)).view(TYPES["deliver_at"]))
             else:
                 arrays.append(columns[name] if stored == name else trimmed(columns[stored]))
         batch = pa.RecordBatch.from_arrays(arrays, schema=self.schema(scan_state.request.columns))
@@ -819,7 +819,7 @@ class CachedSource(TaskSource):
 
     def _cache_rows(self, part: ReadRange, found: RawBatch, columns: dict[str, pa.Array]) -> None:
         if part.cache_fill is not None:
-            self._cache.put_rows(part.cache_fill, part.lo, part.hi, found.places, columns)
+            self._cache.put_rows(part.cache_fill, part.lo, part.hi, found.suffixes, columns)
 
     def _columns(
         self, scan_state: ScanState, rows: Rows, extra_names: Sequence[str] = (), *, cacheable: bool

@@ -33,10 +33,10 @@ from raftcore import Store, require
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, TimeRange, is_member
 from z4sql.sql.scan.counted_rows import GroupCounts, Grouping
 from z4sql.sql.scan.first_rows import MinMax
-from z4sql.sql.scan.record_columns import instants, stored_column
+from z4sql.sql.scan.record_columns import decode_timestamps, stored_column
 from z4sql.sql.scan.saved_columns import SavedColumns, SavedSegment
 from z4sql.sql.scan.state_index import Gap, StateIndex
-from z4sql.tasks.keys import BIAS, BUCKET_BYTES, SUFFIX_BYTES, TIME_BYTES, buckets_of, namespace_prefix
+from z4sql.tasks.keys import BIAS, BUCKET_BYTES, SUFFIX_BYTES, TIME_BYTES, get_buckets, namespace_prefix
 
 _MAX_ACCESS_RECORDS: Final = 512
 _MAX_COLUMNS: Final = 8
@@ -146,7 +146,7 @@ class Segment:
         space: The namespace, as it is encoded in keys.
         lo: The inclusive lower bound. Bounds are compared with key suffixes but may have any length.
         hi: The exclusive upper bound.
-        places: The concatenated key suffixes of the tasks.
+        suffixes: The concatenated key suffixes of the tasks.
         columns: The columns by name, with rows in key order.
         size_bytes: The approximate memory usage, in bytes.
     """
@@ -154,7 +154,7 @@ class Segment:
     space: bytes
     lo: bytes
     hi: bytes
-    places: bytes
+    suffixes: bytes
     columns: dict[str, pa.Array]
     size_bytes: int = 0
     saved: bytes | None = None
@@ -172,7 +172,7 @@ class Segment:
         if grouping not in self._tallies:
             if len(self._tallies) == _MAX_TALLIES:
                 del self._tallies[next(iter(self._tallies))]
-            self._tallies[grouping] = grouping.of(instants(self.places), self.columns)
+            self._tallies[grouping] = grouping.of(decode_timestamps(self.suffixes), self.columns)
         return self._tallies[grouping]
 
     def min_max(self, column: str) -> MinMax:
@@ -184,11 +184,11 @@ class Segment:
 
     @property
     def rows(self) -> int:
-        return len(self.places) // SUFFIX_BYTES
+        return len(self.suffixes) // SUFFIX_BYTES
 
-    def place(self, row: int) -> bytes:
+    def get_suffix(self, row: int) -> bytes:
         """Return the encoded `deliver_at` and sequence number of the task at index `row`."""
-        return self.places[row * SUFFIX_BYTES : (row + 1) * SUFFIX_BYTES]
+        return self.suffixes[row * SUFFIX_BYTES : (row + 1) * SUFFIX_BYTES]
 
     def position(self, bound: bytes) -> int:
         """Return the number of rows whose key suffix is less than `bound`."""
@@ -196,7 +196,7 @@ class Segment:
             return 0
         if bound >= self.hi:
             return self.rows
-        return bisect_left(range(self.rows), bound, key=self.place)
+        return bisect_left(range(self.rows), bound, key=self.get_suffix)
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
@@ -301,23 +301,23 @@ class SegmentCache:
             yield
 
     @contextmanager
-    def changing(self, places: Collection[bytes]) -> Iterator[None]:
+    def changing(self, task_keys: Collection[bytes]) -> Iterator[None]:
         """Invalidate cached data for the tasks that the caller writes inside the `with` block.
 
         This is part of the `ChangeObserver` interface that the task state machine calls.
 
         Args:
-            places: The keys of the tasks, without their first byte.
+            task_keys: The keys of the tasks, without their first byte.
         """
         with self._lock:
             if self._spaces or self._cache_fills:
-                self._invalidate(places)
+                self._invalidate(task_keys)
             if self._saved is not None:
                 self._saved.delete_pending()
-            self.states.changing(places)
-            self.changes += len(places)
+            self.states.changing(task_keys)
+            self.changes += len(task_keys)
             change = _Change(time.monotonic(), self.changes)
-            for bucket in buckets_of(places):
+            for bucket in get_buckets(task_keys):
                 self._changed.pop(bucket, None)
                 self._changed[bucket] = change
             if len(self._changed) > _MAX_CHANGED_BUCKETS:
@@ -444,7 +444,7 @@ class SegmentCache:
         return cache_fill
 
     def put_rows(
-        self, cache_fill: CacheFill, lo: bytes, hi: bytes, places: bytes, columns: Mapping[str, pa.Array]
+        self, cache_fill: CacheFill, lo: bytes, hi: bytes, suffixes: bytes, columns: Mapping[str, pa.Array]
     ) -> None:
         """Add the rows that a scan read from ``[lo, hi)`` to the cache.
 
@@ -452,7 +452,7 @@ class SegmentCache:
 
         Args:
             cache_fill: The handle from `fill`, whose range must include ``[lo, hi)``.
-            places: The concatenated 16-byte key suffixes of the rows.
+            suffixes: The concatenated 16-byte key suffixes of the rows.
             columns: The decoded columns, by name.
         """
         require(cache_fill.lo <= lo < hi <= cache_fill.hi, "cached rows must be within the tracked range")
@@ -466,17 +466,17 @@ class SegmentCache:
             space = self._spaces.get(cache_fill.space) or _NamespaceSegments()
             for segment in space.overlapping(lo, hi):
                 if (segment.lo, segment.hi) == (lo, hi):
-                    require(segment.places == places, "a cached segment must match the store")
+                    require(segment.suffixes == suffixes, "a cached segment must match the store")
                     columns = segment.columns | columns
                 self._drop(segment)
             for neighbor in space.find_adjacent(lo, hi):
                 if (
-                    self._can_merge(neighbor, len(places) // SUFFIX_BYTES)
+                    self._can_merge(neighbor, len(suffixes) // SUFFIX_BYTES)
                     and neighbor.columns.keys() == columns.keys()
                 ):
-                    lo, hi, places, columns = _merge(neighbor, lo, hi, places, columns)
+                    lo, hi, suffixes, columns = _merge(neighbor, lo, hi, suffixes, columns)
                     self._drop(neighbor)
-            segment = Segment(cache_fill.space, lo, hi, places, dict(columns))
+            segment = Segment(cache_fill.space, lo, hi, suffixes, dict(columns))
             self._add(segment)
             cache_fill.cached_bytes += segment.size_bytes
             self._evict()
@@ -522,7 +522,7 @@ class SegmentCache:
             self.states = contents.states
             self.states.reload(changed)
             for segment in contents.segments:
-                self._add(Segment(segment.space, segment.lo, segment.hi, segment.places, segment.columns))
+                self._add(Segment(segment.space, segment.lo, segment.hi, segment.suffixes, segment.columns))
             for bucket in changed:
                 space, lo = bucket[:-BUCKET_BYTES], bucket[-BUCKET_BYTES:]
                 for segment in self.find(space, lo, lo + b"\xff" * SUFFIX_BYTES, used=False):
@@ -549,7 +549,7 @@ class SegmentCache:
             if segment.rows >= self.settings.min_cached_rows:
                 columns = {name: column for name, column in segment.columns.items() if is_narrow(name)}
                 data = saved.serialize(
-                    SavedSegment(segment.space, segment.lo, segment.hi, segment.places, columns)
+                    SavedSegment(segment.space, segment.lo, segment.hi, segment.suffixes, columns)
                 )
                 with self._lock:
                     if self._saved is not saved or segment not in self._used:
@@ -614,7 +614,7 @@ class SegmentCache:
 
     def _add(self, segment: Segment) -> None:
         columns = segment.columns.values()
-        segment.size_bytes = _SEGMENT_BYTES + len(segment.places) + sum(map(_size_bytes, columns))
+        segment.size_bytes = _SEGMENT_BYTES + len(segment.suffixes) + sum(map(_size_bytes, columns))
         # The namespace's entry may be missing, because it is removed with its last segment.
         self._spaces.setdefault(segment.space, _NamespaceSegments()).add(segment)
         self._used[segment] = None
@@ -626,7 +626,7 @@ class SegmentCache:
 
     def _delete_saved_segment(self, segment: Segment) -> None:
         if segment.saved is not None and self._saved is not None:
-            self._saved.forget(segment.saved)
+            self._saved.mark_deleted(segment.saved)
 
     def _drop(self, segment: Segment) -> None:
         self._delete_saved_segment(segment)
@@ -639,7 +639,7 @@ class SegmentCache:
 
 
 @dataclass(slots=True, frozen=True)
-class CopyView:
+class ReplicaView:
     """The store and the column cache that one query reads.
 
     Log entries continue to be applied to `store`. Each scan sees the state at the time that it starts.
@@ -718,8 +718,8 @@ def _merge(
     pairs = {name: (neighbor.columns[name], column) for name, column in columns.items()}
     joined = {name: pa.concat_arrays(pair if is_first else pair[::-1]) for name, pair in pairs.items()}
     if is_first:
-        return neighbor.lo, hi, neighbor.places + suffixes, joined
-    return lo, neighbor.hi, suffixes + neighbor.places, joined
+        return neighbor.lo, hi, neighbor.suffixes + suffixes, joined
+    return lo, neighbor.hi, suffixes + neighbor.suffixes, joined
 
 
 def _size_bytes(column: pa.Array) -> int:

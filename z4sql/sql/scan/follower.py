@@ -47,9 +47,9 @@ from z4sql.changefeed import (
     frame,
     read_frame,
 )
-from z4sql.sql.errors import CopyUnavailable
+from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.sql.scan.builder import QueryActivity
-from z4sql.sql.scan.column_cache import AccessStatistics, CacheContents, CopyView, SegmentCache
+from z4sql.sql.scan.column_cache import AccessStatistics, CacheContents, ReplicaView, SegmentCache
 from z4sql.tasks.errors import TaskError
 from z4sql.tasks.machine import TaskMachine
 from z4sql.versions import RELEASE
@@ -135,7 +135,7 @@ class _ContactReport:
         )
 
 
-class FollowerCopy:
+class SqlReplica:
     """A local copy of the peer's task store, kept up to date from the peer's change feed.
 
     It runs on a single event loop, but `acquire` may be called from any thread.
@@ -228,19 +228,19 @@ class FollowerCopy:
         return self._writer is not None
 
     @contextmanager
-    def acquire(self) -> Iterator[CopyView]:
+    def acquire(self) -> Iterator[ReplicaView]:
         """Yield the current copy, and keep it open for the duration of the `with` block.
 
         Raises:
-            CopyUnavailable: If there is no copy or it has not caught up yet.
+            ReplicaUnavailable: If there is no copy or it has not caught up yet.
         """
         with self._lock:
             generation = self._generation
             if generation is None or not generation.is_ready:
-                raise CopyUnavailable(self._unavailable_reason or "the SQL replica is not ready yet")
+                raise ReplicaUnavailable(self._unavailable_reason or "the SQL replica is not ready yet")
             generation.readers += 1
         try:
-            yield CopyView(generation.machine.store, generation.segments)
+            yield ReplicaView(generation.machine.store, generation.segments)
         finally:
             if self._release(generation) is not None:
                 self._dispose(generation)
@@ -259,7 +259,7 @@ class FollowerCopy:
         """Apply the peer's change feed until canceled, reconnecting with backoff after errors."""
         scrub: asyncio.Task[None] | None = None
         try:
-            await self._adopt_previous_copy()
+            await self._adopt_previous_replica()
             if self._generation is not None:
                 scrub = asyncio.create_task(self._scrub(self._generation))
             while True:
@@ -303,7 +303,7 @@ class FollowerCopy:
         Concurrent callers share one checkpoint.
 
         Raises:
-            CopyUnavailable: If the peer has no task data, or the copy is not ready within `timeout_s`
+            ReplicaUnavailable: If the peer has no task data, or the copy is not ready within `timeout_s`
                 seconds.
         """
         if self.is_idle:
@@ -315,11 +315,11 @@ class FollowerCopy:
             async with asyncio.timeout(timeout_s):
                 while not self._is_ready:
                     if self._unavailable_reason:
-                        raise CopyUnavailable(self._unavailable_reason)
+                        raise ReplicaUnavailable(self._unavailable_reason)
                     self._progress.clear()
                     await self._progress.wait()
         except TimeoutError:
-            raise CopyUnavailable(
+            raise ReplicaUnavailable(
                 f"the SQL replica was idle and did not receive a checkpoint within {timeout_s:.1f} s; "
                 "retry the query or use another peer"
             ) from None
@@ -358,7 +358,7 @@ class FollowerCopy:
         """Wait until the log entry `index` has been applied to the copy.
 
         Raises:
-            CopyUnavailable: If this takes longer than `timeout_s` seconds.
+            ReplicaUnavailable: If this takes longer than `timeout_s` seconds.
         """
         try:
             async with asyncio.timeout(timeout_s):
@@ -366,7 +366,7 @@ class FollowerCopy:
                     self._progress.clear()
                     await self._progress.wait()
         except TimeoutError:
-            raise CopyUnavailable(
+            raise ReplicaUnavailable(
                 f"the SQL replica is at index {self.applied_index} and did not reach {index} in {timeout_s} s"
             ) from None
 
@@ -376,40 +376,41 @@ class FollowerCopy:
         Waiting for this index with `wait_for` makes a read linearizable.
 
         Raises:
-            CopyUnavailable: If the peer is unreachable or no leader confirms the index in time.
+            ReplicaUnavailable: If the peer is unreachable or no leader confirms the index in time.
         """
         try:
             response = await self._request(FrameType.READ, b"", timeout_s)
         except TimeoutError:
-            raise CopyUnavailable(f"no leader confirmed the linearizable read in {timeout_s} s") from None
+            raise ReplicaUnavailable(f"no leader confirmed the linearizable read in {timeout_s} s") from None
         index = int.from_bytes(response, "little")
         if index == 0:
-            raise CopyUnavailable("no leader confirmed the linearizable read")
+            raise ReplicaUnavailable("no leader confirmed the linearizable read")
         return index
 
-    async def ask(self, table: str, timeout_s: float) -> list[dict[str, object]]:
+    async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]:
         """Fetch from the peer the rows of a table that is not part of the replicated state.
 
         Returns:
             One dictionary per row, keyed by column name.
 
         Raises:
-            CopyUnavailable: If the peer or the leader is unreachable, or no valid response arrives in time.
+            ReplicaUnavailable: If the peer or the leader is unreachable, or no valid response arrives in
+                time.
         """
         try:
-            response = await self._request(FrameType.ASK, table.encode(), timeout_s)
+            response = await self._request(FrameType.FETCH_ROWS, table.encode(), timeout_s)
             if not response:
-                raise CopyUnavailable(f"cannot read table '{table}': the leader is unreachable")
+                raise ReplicaUnavailable(f"cannot read table '{table}': the leader is unreachable")
             rows: list[dict[str, object]] = json.loads(response)
         except (TimeoutError, ValueError):
-            raise CopyUnavailable(f"reading table '{table}' timed out after {timeout_s} s") from None
+            raise ReplicaUnavailable(f"reading table '{table}' timed out after {timeout_s} s") from None
         return rows
 
     async def _request(self, kind: FrameType, body: bytes, timeout_s: float) -> bytes:
         """Send a request to the peer and return the response, which is empty after a disconnect.
 
         Raises:
-            CopyUnavailable: If there is no connection within `timeout_s` seconds.
+            ReplicaUnavailable: If there is no connection within `timeout_s` seconds.
             TimeoutError: If there is no response within another `timeout_s` seconds.
         """
         writer = await self._connection(timeout_s)
@@ -436,7 +437,7 @@ class FollowerCopy:
                 self._unavailable_reason
                 or f"the SQL process could not connect to its peer within {timeout_s} s"
             )
-            raise CopyUnavailable(reason) from None
+            raise ReplicaUnavailable(reason) from None
         return writer
 
     async def _follow(self) -> None:
@@ -561,7 +562,7 @@ class FollowerCopy:
                 raise
         return _Generation(machine, segments, path, cluster, replica)
 
-    async def _adopt_previous_copy(self) -> None:
+    async def _adopt_previous_replica(self) -> None:
         """Reuse the copy that a previous SQL process left behind, if there is one.
 
         Queries cannot read it until the peer confirms that the change feed can continue from it.
@@ -569,7 +570,7 @@ class FollowerCopy:
         if self._handover_file is None or not self._handover_file.exists():
             return
         try:
-            generation = await asyncio.to_thread(self._open_previous_copy, self._handover_file)
+            generation = await asyncio.to_thread(self._open_previous_replica, self._handover_file)
         except (
             OSError,
             FeedProtocolError,
@@ -584,7 +585,7 @@ class FollowerCopy:
         generation.ready_from = _NEVER
         self._replace(generation)
 
-    def _open_previous_copy(self, handover_file: Path) -> _Generation:
+    def _open_previous_replica(self, handover_file: Path) -> _Generation:
         """Open the store copy that the previous SQL process named in `handover_file`. Delete the file."""
         response = decode_object(handover_file.read_bytes())
         # Delete the file first, so that if the copy crashes this process, the next one starts with a new

@@ -21,7 +21,7 @@ from raftcore import Item, StoreCursor
 from z4sql.sql.catalog.z4_tables import MAX_VIEW_ROWS, View
 from z4sql.sql.context import StatementContext
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest
-from z4sql.sql.scan.column_cache import CopyView
+from z4sql.sql.scan.column_cache import ReplicaView
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.state_index import NEVER, Gap, compute_distances, decode_headers
 from z4sql.sql.scan.store_scan import TaskSource
@@ -50,7 +50,7 @@ class NearestSource:
     def __init__(
         self,
         view: View,
-        copy: CopyView,
+        replica_view: ReplicaView,
         limits: QueryLimits,
         context: StatementContext,
         names: Collection[str] | None = None,
@@ -60,13 +60,13 @@ class NearestSource:
         Namespaces that the user is not permitted to read are excluded.
         """
         self._view = view
-        self._store = copy.store
+        self._store = replica_view.store
         self._limits = limits
         self._covers_all_namespaces = names is None
-        self._tasks = TaskSource(copy.store, limits)
-        self._segments = copy.segments
+        self._tasks = TaskSource(replica_view.store, limits)
+        self._segments = replica_view.segments
         self._now_us = context.now_us
-        counts, allows = TaskReader(copy.store).counts_of_namespaces(), context.grant.allows
+        counts, allows = TaskReader(replica_view.store).counts_of_namespaces(), context.grant.allows
         wanted = {name: sum(states[state] for state in view.states) for name, states in counts.items()}
         # Search the largest namespaces first, because their results narrow the search in the others.
         largest = sorted(wanted, key=lambda name: (-wanted[name], name))

@@ -125,9 +125,9 @@ def join_key_suffixes(keys: Sequence[bytes]) -> bytes:
     return np.frombuffer(joined, np.uint8).reshape(len(keys), -1)[:, -SUFFIX_BYTES:].tobytes()
 
 
-def instants(places: bytes) -> NDArray[np.int64]:
-    """Return the `deliver_at`, in microseconds, of each 16-byte key suffix in `places`."""
-    times = np.frombuffer(places, ">u8")[::2]
+def decode_timestamps(suffixes: bytes) -> NDArray[np.int64]:
+    """Return the `deliver_at`, in microseconds, of each 16-byte key suffix in `suffixes`."""
+    times = np.frombuffer(suffixes, ">u8")[::2]
     return (times.astype(np.uint64) ^ np.uint64(BIAS)).view(np.int64)
 
 
@@ -171,7 +171,7 @@ class Rows:
 
     Args:
         namespace: The namespace of all tasks, or one namespace per task.
-        places: The concatenated last 16 bytes of the tasks' keys.
+        suffixes: The concatenated last 16 bytes of the tasks' keys.
         records: The tasks' records. May be None if only `KEY_COLUMNS` will be requested.
         clock: The clock adjustments with which stored times are converted to wall-clock time.
     """
@@ -179,15 +179,15 @@ class Rows:
     def __init__(
         self,
         namespace: str | Sequence[str],
-        places: bytes,
+        suffixes: bytes,
         records: JoinedRecords | None = None,
         clock: ClockSteps = NEVER_SET,
     ) -> None:
         self.namespace = namespace
-        self.count = len(places) // SUFFIX_BYTES
+        self.count = len(suffixes) // SUFFIX_BYTES
         self._clock = clock
-        self._deliver_at = instants(places)
-        self._sequence = np.frombuffer(places, ">u8")[1::2].astype(np.uint64)
+        self._deliver_at = decode_timestamps(suffixes)
+        self._sequence = np.frombuffer(suffixes, ">u8")[1::2].astype(np.uint64)
         if records is None:
             return
         self._data = records.data
@@ -245,17 +245,17 @@ class Rows:
             case _ if name in _EXTRAS:
                 return self._extra(name)
             case _:
-                instants = self._timestamps(name)
-                return pa.array(instants, mask=instants == NONE).view(_TIMESTAMP)
+                decode_timestamps = self._timestamps(name)
+                return pa.array(decode_timestamps, mask=decode_timestamps == NONE).view(_TIMESTAMP)
 
     def _timestamps(self, name: str) -> NDArray[np.int64]:
         """Return the timestamp column `name` as wall-clock time, in microseconds."""
-        instants: NDArray[np.int64] = np.ascontiguousarray(self._header[f"{name}_us"])
+        decode_timestamps: NDArray[np.int64] = np.ascontiguousarray(self._header[f"{name}_us"])
         if not self._clock or name == "expire_at":
-            return instants
-        wall_us = self._clock.to_wall_clock_array(instants)
+            return decode_timestamps
+        wall_us = self._clock.to_wall_clock_array(decode_timestamps)
         if name == "next_attempt_at":
-            return np.where(self._header["flags"] & FLAG_BY_CLOCK, instants, wall_us)
+            return np.where(self._header["flags"] & FLAG_BY_CLOCK, decode_timestamps, wall_us)
         return wall_us
 
     @property
@@ -406,7 +406,7 @@ class SmallRowBatch:
         self._records = [Record(record) for _, record in items]
         if clock:
             for record in self._records:
-                clock.show(record)
+                clock.convert_header(record)
         self._at, self._sequences = zip(
             *[decode_suffix(key[-SUFFIX_BYTES:]) for key, _ in items], strict=True
         )
@@ -477,8 +477,8 @@ class SmallRowBatch:
                 # An empty string means NULL.
                 return [getattr(record, name) or None for record in self._records]
             case _:
-                instants = [getattr(record, f"{name}_us") for record in self._records]
-                return [None if us == NONE else us for us in instants]
+                decode_timestamps = [getattr(record, f"{name}_us") for record in self._records]
+                return [None if us == NONE else us for us in decode_timestamps]
 
     @cached_property
     def _original_deliver_at(self) -> Sequence[int]:

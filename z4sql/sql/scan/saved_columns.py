@@ -38,7 +38,7 @@ class SavedSegment(NamedTuple):
     space: bytes
     lo: bytes
     hi: bytes
-    places: bytes
+    suffixes: bytes
     columns: Mapping[str, pa.Array]
 
 
@@ -68,7 +68,7 @@ class SavedColumns:
             metadata = batch.schema.metadata
             if metadata[b"clock"] != clock:
                 # The previous process exited after a clock adjustment but before it deleted this entry.
-                self.forget(key)
+                self.mark_deleted(key)
                 continue
             columns = dict(zip(batch.schema.names, batch.columns, strict=True))
             suffixes = columns.pop(_SUFFIXES_COLUMN).buffers()[1].to_pybytes()
@@ -79,8 +79,10 @@ class SavedColumns:
 
         The entry's timestamps must have been converted with the cluster's current clock adjustments.
         """
-        rows = len(segment.places) // SUFFIX_BYTES
-        suffixes = pa.Array.from_buffers(pa.binary(SUFFIX_BYTES), rows, [None, pa.py_buffer(segment.places)])
+        rows = len(segment.suffixes) // SUFFIX_BYTES
+        suffixes = pa.Array.from_buffers(
+            pa.binary(SUFFIX_BYTES), rows, [None, pa.py_buffer(segment.suffixes)]
+        )
         metadata = {
             "space": segment.space,
             "lo": segment.lo,
@@ -110,12 +112,12 @@ class SavedColumns:
         self._write(batch)
         return key
 
-    def forget(self, key: bytes) -> None:
+    def mark_deleted(self, key: bytes) -> None:
         """Mark the saved segment `key` for deletion by the next call of `put` or `delete_pending`."""
         self._pending_deletes.append(key)
 
     def delete_pending(self) -> None:
-        """Delete the saved segments that `forget` has marked. Call this before changing any task.
+        """Delete the saved segments that `mark_deleted` has marked. Call this before changing any task.
 
         Raises:
             StorageError: If the deletion fails. The segments are still stored, so their tasks must not be

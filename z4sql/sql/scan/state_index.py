@@ -23,9 +23,9 @@ from numpy.typing import NDArray
 
 from raftcore import Item, Store
 from z4sql.sql.catalog.z4_tables import MAX_VIEW_ROWS, View
-from z4sql.sql.scan.record_columns import instants
+from z4sql.sql.scan.record_columns import decode_timestamps
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
-from z4sql.tasks.keys import BUCKET_BYTES, SUFFIX_BYTES, TASK, buckets_of, decode_suffix
+from z4sql.tasks.keys import BUCKET_BYTES, SUFFIX_BYTES, TASK, decode_suffix, get_buckets
 from z4sql.tasks.record import FLAG_BY_CLOCK, HEADER_BYTES, NONE, STATE_AT, Header, State, read_header
 
 NEVER: Final = np.iinfo(np.int64).max
@@ -91,16 +91,16 @@ class StateIndex:
         self.is_truncated = False
         """Whether the index is incomplete because older tasks were evicted to limit its size."""
 
-    def changing(self, places: Collection[bytes]) -> None:
+    def changing(self, task_keys: Collection[bytes]) -> None:
         """Invalidate each cached empty time range that contains a task about to be written.
 
         Args:
-            places: The keys of the tasks about to be created or modified, without their first byte.
+            task_keys: The keys of the tasks about to be created or modified, without their first byte.
         """
         gaps = self.gaps
         if not gaps:
             return
-        for key in places:
+        for key in task_keys:
             gap = gaps.get(key[:-SUFFIX_BYTES])
             if gap is not None and gap.from_us < decode_suffix(key[-SUFFIX_BYTES:])[0] < gap.to_us:
                 del gaps[key[:-SUFFIX_BYTES]]
@@ -151,7 +151,7 @@ class StateIndex:
             changed: The key prefixes under which tasks were written while the index was not being updated.
         """
         # `_done` has no finish times by which to merge it with later completions, so it is loaded again too.
-        buckets, end = buckets_of(self._done).union(changed), BUCKET_BYTES - SUFFIX_BYTES
+        buckets, end = get_buckets(self._done).union(changed), BUCKET_BYTES - SUFFIX_BYTES
         self._headers = {key: header for key, header in self._headers.items() if key[:end] not in buckets}
         self._done_before = [entry for entry in self._done_before if entry[1][:end] not in buckets]
         heapify(self._done_before)
@@ -193,7 +193,7 @@ class StateIndex:
 
     def _add(self, items: Sequence[Item]) -> None:
         headers = decode_headers([record[:HEADER_BYTES] for _, record in items])
-        deliver_at = instants(b"".join([key[-SUFFIX_BYTES:] for key, _ in items]))
+        deliver_at = decode_timestamps(b"".join([key[-SUFFIX_BYTES:] for key, _ in items]))
         is_done = headers["state"] == _DONE
         is_first = (headers["state"] == State.SCHEDULED) & (headers["attempts"] == 0)
         is_first &= np.abs(headers["next_attempt_at_us"] - deliver_at) <= self._reach_us

@@ -17,7 +17,7 @@ from sqlglot.tokenizer_core import TokenType as T
 from z4sql.access.users import EVERYTHING, Grant, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.system_variables import Value
-from z4sql.sql.context import NO_COPY, CopyPosition, ResourceLimits, StatementContext
+from z4sql.sql.context import NO_REPLICA, ReplicaPosition, ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, SqlSyntaxError, UnknownDatabase, UnknownTable, mysql_error
 from z4sql.sql.executor.executor import QueryService, run_off_loop_if_long
 from z4sql.sql.executor.result import (
@@ -60,7 +60,7 @@ from z4sql.sql.statements.set import set_statement, split_set_statement
 from z4sql.sql.statements.show import (
     PlanFormat,
     Show,
-    condition_of,
+    find_condition,
     format_plan,
     read_explain,
     rewritten_query_note,
@@ -96,7 +96,7 @@ class Front:
         *,
         limits: ResourceLimits | None = None,
         users: UserDirectory = NO_ACCOUNTS,
-        position: CopyPosition = NO_COPY,
+        position: ReplicaPosition = NO_REPLICA,
         facts: Mapping[str, Value] | None = None,
     ) -> None:
         self._runner = runner
@@ -273,7 +273,7 @@ class Front:
         """
         name, text = read_prepare(source, session.user_variables)
         statements = session.named_statements
-        statements.forget(name)
+        statements.deallocate(name)
         statements.require_capacity(text)
         statements.add(name, await self._prepared(session, text))
 
@@ -311,7 +311,7 @@ class Front:
             case Verb.DEALLOCATE:
                 name = read_deallocate(source)
                 session.named_statements.get(name, "DEALLOCATE PREPARE")
-                session.named_statements.forget(name)
+                session.named_statements.deallocate(name)
             case Verb.NO_OPERATION | Verb.NOTHING:
                 pass
             case _:
@@ -393,7 +393,7 @@ class Front:
         try:
             return await self._query(session, await read(listing, session))
         except SqlSyntaxError:
-            raise source.problem(condition_of(source)) from None
+            raise source.problem(find_condition(source)) from None
 
     async def _values(self, session: Session, expressions: Sequence[str]) -> list[Scalar]:
         """Evaluate SQL expressions with a single SELECT, and return their values.

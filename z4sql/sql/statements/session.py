@@ -126,7 +126,7 @@ class NamedStatements:
     def __init__(self) -> None:
         self._statements: dict[str, PreparedStatement] = {}
 
-    def forget(self, name: str) -> None:
+    def deallocate(self, name: str) -> None:
         """Remove the prepared statement called `name`, if it exists."""
         self._statements.pop(name.lower(), None)
 
@@ -277,9 +277,9 @@ class Session:
         self._set = dict(saved)
         self._update_settings()
 
-    def shown_variables(self) -> list[tuple[str, str]]:
+    def format_variables(self) -> list[tuple[str, str]]:
         """Return the name and display value of every system variable, sorted by name."""
-        return [(name, VARIABLES[name].shown(self.variable(name))) for name in sorted(VARIABLES)]
+        return [(name, VARIABLES[name].format_value(self.variable(name))) for name in sorted(VARIABLES)]
 
     @property
     def autocommit(self) -> bool:

@@ -377,7 +377,7 @@ class Show:
         return definition("Table", table.name, create_table(table))
 
 
-def condition_of(source: Statement) -> int:
+def find_condition(source: Statement) -> int:
     """Return the index of the first token after WHERE in a SHOW statement."""
     return next(at for at in range(len(source.tokens)) if source.word(at) == "WHERE") + 1
 

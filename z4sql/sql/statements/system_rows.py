@@ -63,7 +63,7 @@ def _rows(definition: TableDefinition, view: ServerState | None) -> pa.Table:
     return pa.Table.from_arrays(columns, names=[column.name for column in definition.columns])
 
 
-def collation_of(column: ColumnDefinition, table: TableDefinition) -> str | None:
+def get_column_collation(column: ColumnDefinition, table: TableDefinition) -> str | None:
     """Return the collation that DESCRIBE shows for a column, or None if it is not a string column."""
     if column.type.kind is not Kind.STRING:
         return None
@@ -117,7 +117,7 @@ _COUNTED_IN_CHARACTERS = frozenset({"char", "varchar", "enum", "set"})
 def _column_row(table: TableDefinition, column: ColumnDefinition, position: int) -> Row:
     data_type = column.column_type.partition("(")[0].partition(" ")[0]
     characters = octets = digits = scale = fraction = None
-    collation = collation_of(column, table)
+    collation = get_column_collation(column, table)
     match column.type.kind:
         case Kind.STRING:
             characters = octets = column.type.length
@@ -320,9 +320,9 @@ class ServerState:
     def variables(self, *, of_session: bool) -> Sequence[tuple[str, str]]:
         """Return the (name, value) rows of SHOW SESSION VARIABLES or SHOW GLOBAL VARIABLES."""
         if of_session:
-            return self.session.shown_variables()
+            return self.session.format_variables()
         return [
-            (name, known.shown(self.session.server_variable(name)))
+            (name, known.format_value(self.session.server_variable(name)))
             for name, known in sorted(VARIABLES.items())
             if known.scope.of_server
         ]

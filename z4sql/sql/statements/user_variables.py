@@ -56,12 +56,12 @@ def _size(name: str, value: Scalar) -> int:
 _TEMPORAL: Final = frozenset({Kind.DATE, Kind.DATETIME, Kind.TIMESTAMP, Kind.TIME})
 
 
-def cell_value(column: pa.Array, shown: ResultColumn) -> Scalar:
+def cell_value(column: pa.Array, result_column: ResultColumn) -> Scalar:
     """Return the last value of `column` as a user variable stores it: a number, a string or None."""
     cell = column[-1].as_py()
-    if cell is not None and shown.type.kind in _TEMPORAL:
-        return bytes(render_text(column.slice(len(column) - 1), shown.type)[0].as_py()).decode()
-    if isinstance(cell, str) and shown.type.kind is Kind.DECIMAL:
+    if cell is not None and result_column.type.kind in _TEMPORAL:
+        return bytes(render_text(column.slice(len(column) - 1), result_column.type)[0].as_py()).decode()
+    if isinstance(cell, str) and result_column.type.kind is Kind.DECIMAL:
         return Decimal(cell)
     match cell:
         case bool():

@@ -15,7 +15,7 @@ from z4sql.sql.values.temporal import (
     MICROSECOND,
     UNIT_MONTHS,
     UNIT_US,
-    fields_of,
+    get_interval_fields,
     read_temporal,
 )
 
@@ -127,7 +127,7 @@ def parse_compound_interval(unit: str, text: str) -> int | None:
         The number of months for YEAR_MONTH, or of microseconds for other units. None if ``text`` has more
         fields than the unit or the interval is too long.
     """
-    units = fields_of(unit)
+    units = get_interval_fields(unit)
     numbers = re.findall(r"\d+", text)
     if len(numbers) > len(units):
         return None

@@ -45,7 +45,7 @@ _DIGITS: Final = re.compile(r"([\dT]+)(?=[.\s]|$)(?:\.(\d*))?", re.ASCII)
 _TIMED_DIGITS: Final = 12
 
 
-def fields_of(unit: str) -> tuple[str, ...]:
+def get_interval_fields(unit: str) -> tuple[str, ...]:
     """Return the fields that an interval unit covers, such as DAY, HOUR and MINUTE for DAY_MINUTE."""
     first, _, last = unit.partition("_")
     return FIELDS[FIELDS.index(first) : FIELDS.index(last or first) + 1]

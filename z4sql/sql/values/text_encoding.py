@@ -70,9 +70,9 @@ def encode_values(values: Sequence[Any], type: SqlType) -> list[bytes | None]:
     return [value.encode() if isinstance(value, str) else value for value in values]
 
 
-def format_timestamp_us(instant_us: int, fsp: int) -> bytes:
+def format_timestamp_us(timestamp_us: int, fsp: int) -> bytes:
     """Format microseconds since 1970 as ``YYYY-MM-DD HH:MM:SS``, with ``fsp`` fractional digits."""
-    seconds, micros = divmod(instant_us, _SECOND_US)
+    seconds, micros = divmod(timestamp_us, _SECOND_US)
     text = _second_text(seconds)
     return b"%b.%06d" % (text, micros) if fsp == 6 else text + (b".%06d" % micros)[: fsp + 1] if fsp else text
 

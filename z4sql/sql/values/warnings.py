@@ -34,7 +34,7 @@ class Warnings:
     Only the query's thread may modify this object.
     """
 
-    __slots__ = ("_max_stored", "_once", "conditions", "count", "kept", "max_concat_bytes")
+    __slots__ = ("_max_stored", "_once", "conditions", "count", "max_concat_bytes", "sequences")
 
     def __init__(self, max_stored: int = MAX_CONDITIONS, max_concat_bytes: int = MAX_CONCAT_BYTES) -> None:
         self._max_stored = max_stored
@@ -42,7 +42,7 @@ class Warnings:
         self.conditions: list[RaisedCondition] = []
         self.count = 0
         self._once: set[str] = set()
-        self.kept: dict[int, Iterator[float]] = {}
+        self.sequences: dict[int, Iterator[float]] = {}
         """The generator of each seeded RAND() call, keyed by the call's position in the statement."""
 
     def add(self, code: int, messages: Iterable[str], count: int) -> None:
@@ -101,17 +101,17 @@ def warn_once(code: int, message: str) -> None:
         _current.warnings.add_once(code, message)
 
 
-def query_sequence(place: int, begin: Callable[[], Iterator[float]]) -> Iterator[float]:
+def query_sequence(call_number: int, create: Callable[[], Iterator[float]]) -> Iterator[float]:
     """Return the random number generator for one RAND() call in this thread's query.
 
     The same generator is returned for every row, so that a seeded call continues its sequence.
 
     Args:
-        place: The position of the call in the statement.
-        begin: A function that creates the generator on first use.
+        call_number: The position of the call in the statement.
+        create: A function that creates the generator on first use.
     """
-    found = {} if _current.warnings is None else _current.warnings.kept
-    return found[place] if place in found else found.setdefault(place, begin())
+    found = {} if _current.warnings is None else _current.warnings.sequences
+    return found[call_number] if call_number in found else found.setdefault(call_number, create())
 
 
 def truncate_for_message(value: str) -> str:

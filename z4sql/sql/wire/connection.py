@@ -76,7 +76,7 @@ def internal_error(error: BaseException, connection_id: int) -> SqlError:
         request=request,
         connection_id=connection_id,
         error=type(error).__name__,
-        places=[
+        frames=[
             f"{frame.filename}:{frame.lineno} {frame.name}"
             for frame in traceback.extract_tb(error.__traceback__)
         ],
@@ -259,11 +259,11 @@ class Connection:
     def _open_session(
         self, name: str, user: User | None, database: str | None, attributes: dict[str, str]
     ) -> SessionView:
-        own, held = user.max_connections if user else 0, self._registry.count_of(name)
+        own, held = user.max_connections if user else 0, self._registry.count_for_user(name)
         for allowed in (self._settings.max_connections_per_user, own):
             if allowed and held >= allowed:
                 raise mysql_error(1226, name, allowed)
-        free = self._settings.connections_max - sum(one.user is not None for one in self._registry)
+        free = self._settings.max_connections - sum(one.user is not None for one in self._registry)
         if not is_within_share(user, held, free):
             raise mysql_error(1226, name, held)
         client_attributes = {

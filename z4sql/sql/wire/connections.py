@@ -77,7 +77,7 @@ class ConnectionRegistry:
         finally:
             del self._queries[query.connection_id]
 
-    def count_of(self, user: str) -> int:
+    def count_for_user(self, user: str) -> int:
         """Return the number of MySQL connections that are authenticated as `user`."""
         return sum(connection.user == user for connection in self._live.values())
 

@@ -27,7 +27,7 @@ from z4sql.access.access_log import AccessLog
 from z4sql.access.shares import is_within_share
 from z4sql.access.users import UserStore
 from z4sql.sql.catalog.z4_tables import DATABASE
-from z4sql.sql.context import CopyPosition
+from z4sql.sql.context import ReplicaPosition
 from z4sql.sql.errors import Interrupted, SqlError, Unbounded, mysql_error
 from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
 from z4sql.sql.statements.process_list import ConnectionInfo
@@ -150,7 +150,7 @@ class JsonQueries:
         self,
         front: FrontEnd,
         connections: ConnectionRegistry,
-        position: CopyPosition,
+        position: ReplicaPosition,
         book: UserStore | None = None,
     ) -> None:
         """Create the server.

@@ -109,7 +109,7 @@ class WireServer:
 
     def _admit(self, accepted: socket.socket, address: str, port: int) -> None:
         accepted.setblocking(False)
-        if len(self.connections) >= self._settings.connections_max and not self._drop_unauthenticated():
+        if len(self.connections) >= self._settings.max_connections and not self._drop_unauthenticated():
             with contextlib.suppress(OSError):
                 accepted.send(frame(error_packet(mysql_error(1040, "connections"), with_state=False), 0).data)
             accepted.close()

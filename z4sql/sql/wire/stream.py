@@ -26,7 +26,7 @@ class WireSettings:
     tls_required: bool = False
     tls_required_remotely: bool = False
     """Whether TLS is required for connections that do not come from a loopback address."""
-    connections_max: int = 512
+    max_connections: int = 512
     max_connections_per_user: int = 0
     """The maximum number of connections per user, or 0 for no limit."""
     login_timeout_s: float = 10.0

@@ -14,7 +14,7 @@ import pytest
 from raftcore.core.errors import OutcomeUnknown
 from raftcore.kv._pb.kv_pb2 import Info
 from raftcore.kv.client import KvClient
-from raftcore.kv.errors import KvError, Refused
+from raftcore.kv.errors import KvError, MembershipRejected
 from z4sql.testing.ports import free_address
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -143,7 +143,7 @@ class Cluster:
         async with KvClient(self.endpoints, timeout_s=timeout_s) as client:
             try:
                 await client.change("add-node", node.name, node.address)
-            except Refused as error:
+            except MembershipRejected as error:
                 return "already a member" in str(error)
             except (KvError, OutcomeUnknown):
                 return False

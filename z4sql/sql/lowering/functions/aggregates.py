@@ -33,13 +33,13 @@ from z4sql.sql.lowering.typed import (
     DIVISION_DIGITS,
     Typed,
     as_text,
-    bits_of,
     convert,
     divide_exact,
     evaluate_once,
     integer,
     number,
     quotient,
+    to_bits,
     to_local,
 )
 from z4sql.sql.memory import reserve
@@ -199,7 +199,7 @@ _register_native("VARIANCE VAR_POP", DOUBLE, "var_pop({}){}", _double)
 _register_native("VAR_SAMP", DOUBLE, "var_samp({}){}", _double)
 for _name, _empty in (("or", 0), ("xor", 0), ("and", 2**64 - 1)):
     _pattern = f"coalesce(bit_{_name}({{}}){{}}, {_empty}::ubigint)"
-    _register_native(f"BIT_{_name.upper()}", UINT, _pattern, bits_of)
+    _register_native(f"BIT_{_name.upper()}", UINT, _pattern, to_bits)
 
 
 def _concat_arguments(node: exp.Expression) -> tuple[bool, Arguments]:
@@ -334,7 +334,9 @@ def _grouping(lowering: Lowering, arguments: Arguments) -> Node:
     keys = []
     for at, each in enumerate(arguments, start=1):
         lowered = lowering.expression(each).node
-        grouped = next((one for one in lowering.scopes[-1].grouped if one.shown.node == lowered), None)
+        grouped = next(
+            (one for one in lowering.scopes[-1].grouped if one.after_grouping.node == lowered), None
+        )
         if grouped is None:
             raise mysql_error(3602, at)
         keys.append(grouped.rolled_up)

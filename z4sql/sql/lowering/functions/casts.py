@@ -52,7 +52,7 @@ _DECIMAL_DIGITS = 10
 """The precision of a DECIMAL that is declared without one."""
 
 
-def sizes_of(target: exp.Expression) -> list[int]:
+def get_type_sizes(target: exp.Expression) -> list[int]:
     """Return the size parameters of a type, such as ``[10, 2]`` for DECIMAL(10, 2).
 
     Raises:
@@ -170,7 +170,7 @@ def _to_decimal(value: Typed, sizes: list[int], target: exp.Expression) -> Node:
 
 
 def _to_datetime(lowering: Lowering, value: Typed, fsp: int) -> Node:
-    moment = to_datetime(value, lowering.day_of(value))
+    moment = to_datetime(value, lowering.get_implied_date(value))
     if fsp >= moment.type.scale:
         return moment.node
     unit = 10 ** (6 - fsp)
@@ -206,7 +206,7 @@ def resolve_type(target: exp.Expression) -> SqlType:
     Raises:
         Unsupported: If z4 does not implement the type (1235).
     """
-    kind, sizes = target.this.name, sizes_of(target)
+    kind, sizes = target.this.name, get_type_sizes(target)
     if kind == "DECIMAL":
         return decimal(_precision(sizes, target)[1])
     if kind in _DATETIMES:
@@ -235,7 +235,7 @@ def _type_of_cast(types: Types, node: exp.Expression) -> SqlType:
 @lowers(exp.Cast, reads="this to", result_type=_type_of_cast)
 def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
     target = node.args["to"]
-    kind, sizes = target.this.name, sizes_of(target)
+    kind, sizes = target.this.name, get_type_sizes(target)
     if kind == "TIMESTAMPTZ":
         # This is a TIMESTAMP '...' literal, since CAST accepts only DATETIME. It keeps the precision that it
         # was written with.
@@ -276,7 +276,7 @@ def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
             octets = as_bytes(value)
             return call("my_binary", octets, sizes[0]) if sizes else octets
         case "DATE":
-            return sql("{}::date", to_datetime(value, lowering.day_of(value), day=True))
+            return sql("{}::date", to_datetime(value, lowering.get_implied_date(value), day=True))
         case "DATETIME":
             return _to_datetime(lowering, value, type_.scale)
         case _:

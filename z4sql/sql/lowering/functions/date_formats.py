@@ -14,7 +14,7 @@ from z4sql.sql.binder.expression_types import DATE, NUMBERS, TEXT, Types
 from z4sql.sql.binder.expression_types import datetime as datetime_type
 from z4sql.sql.binder.expression_types import time as time_type
 from z4sql.sql.lowering.expressions import Lowering
-from z4sql.sql.lowering.functions.date_parsing import date_of
+from z4sql.sql.lowering.functions.date_parsing import parse_partial_date
 from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.lowering.functions.registry import Arguments, function
 from z4sql.sql.lowering.tree import Constant, Node, Operand, call, clause, join_operands, sql
@@ -122,7 +122,7 @@ def date_format(moment: datetime, pattern: str) -> str | None:
 @in_python("my_zero_date")
 def zero_date(text: str, pattern: str) -> str | None:
     """Implement DATE_FORMAT for a date with a zero year, month or day. Return None for other input."""
-    found = date_of(text)
+    found = parse_partial_date(text)
     if found is None or all(found.fields[:3]) or (not found.fields[1] and re.search("%[Mb]", pattern)):
         return None
     year, month, day, hour, minute, second = found.fields
@@ -160,7 +160,7 @@ def with_zeros(
         of_zeros: A function that builds the result from the string form of a date with a zero field.
         day: Whether only the date is needed. See `to_datetime`.
     """
-    moment = to_datetime(value, lowering.day_of(value), day=day)
+    moment = to_datetime(value, lowering.get_implied_date(value), day=day)
     if value.kind is Kind.STRING and not isinstance(moment.node, Constant):
         plain = part(call("my_written_moment", value))
         return sql("coalesce({}, {}, {})", plain, of_zeros(value), part(moment))

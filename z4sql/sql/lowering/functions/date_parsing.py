@@ -105,7 +105,7 @@ def any_time_of_number(text: str) -> int | None:
 # Dates in strings, whose month and day may be zero.
 
 
-def date_of(text: str) -> TemporalFields | None:
+def parse_partial_date(text: str) -> TemporalFields | None:
     """Parse a date whose fields may be zero. Return None if it is invalid or is 0000-00-00."""
     found = split_temporal(text)
     if found is None or not any(found.fields[:3]):
@@ -124,14 +124,14 @@ def day_if_dated(text: str) -> int | None:
 
     Return 0 if the string holds only a time of day, and None if it holds an invalid date.
     """
-    found = date_of(text)
+    found = parse_partial_date(text)
     return 0 if not _DATED.match(text) else None if found is None else found.fields[2]
 
 
 @in_python("my_time_of_day", warns=True)
 def time_of_day(text: str) -> int | None:
     """Parse a string as a TIME in microseconds. A date without a time gives 0, which is midnight."""
-    found = date_of(text) if _DATED.match(text) else None
+    found = parse_partial_date(text) if _DATED.match(text) else None
     return 0 if found is not None and found.is_date else _time_with_warnings(text)
 
 

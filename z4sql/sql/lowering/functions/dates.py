@@ -64,9 +64,9 @@ from z4sql.sql.values.temporal import (
     EPOCH,
     UNIT_MONTHS,
     UNIT_US,
-    fields_of,
     find_time_zone,
     from_utc_us,
+    get_interval_fields,
     to_utc_us,
     transitions,
 )
@@ -83,7 +83,7 @@ def datetime_argument(lowering: Lowering, node: exp.Expression, *, day: bool = F
     Set ``day`` if the function uses only the date, which changes the warning for invalid values.
     """
     operand = lowering.expression(node)
-    return to_datetime(operand, lowering.day_of(operand), day=day)
+    return to_datetime(operand, lowering.get_implied_date(operand), day=day)
 
 
 def _plain_text(value: Typed) -> Node:
@@ -261,7 +261,7 @@ def _extract(lowering: Lowering, node: exp.Expression) -> Node:
 
     def digits(parts: Sequence[Typed]) -> Node:
         clock, total = to_time(parts[0]), constant(0)
-        for each in fields_of(unit):
+        for each in get_interval_fields(unit):
             if each == "DAY":
                 part = day
             else:
@@ -398,7 +398,7 @@ def shift(
     if type_.kind is Kind.TIME:
         # DuckDB adds intervals only to timestamps, so treat the TIME as an offset from the epoch.
         return sql("my_clamped_time(epoch_us(make_timestamp({}) + {}))", value, change)
-    moved = sql("my_moved({} + {})", to_datetime(value, lowering.day_of(value)), change)
+    moved = sql("my_moved({} + {})", to_datetime(value, lowering.get_implied_date(value)), change)
     if type_.kind is Kind.STRING:
         return call("my_moved_text", _plain_text(value), moved, constant(_is_whole_day_unit(name)))
     return sql("{}::date", moved) if type_.kind is Kind.DATE else moved
@@ -486,7 +486,9 @@ def _unix_timestamp(lowering: Lowering, arguments: Arguments) -> Node | Typed:
     argument = lowering.expression(node)
     is_stored = isinstance(node, (exp.Column, exp.AggFunc)) and argument.kind in TIMESTAMP_KINDS
     utc = argument.stored if is_stored else None
-    utc = utc or to_utc(to_datetime(argument, lowering.day_of(argument)).node, lowering.context.time_zone)
+    utc = utc or to_utc(
+        to_datetime(argument, lowering.get_implied_date(argument)).node, lowering.context.time_zone
+    )
     # An invalid or out-of-range datetime gives 0.
     utc_us = call("epoch_us", utc) if is_stored else sql("my_unix_us({} is null, {})", argument, utc)
     whole = sql("({} // 1000000)", utc_us)
@@ -533,14 +535,14 @@ def _convert_tz(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 @in_python("my_converted")
-def converted(shown: moment_type, source: str, target: str) -> moment_type | None:
+def converted(local_time: moment_type, source: str, target: str) -> moment_type | None:
     """Implement CONVERT_TZ for time zones that are not constants. An unknown zone gives None."""
     zones = find_time_zone(source), find_time_zone(target)
     if zones[0] is None or zones[1] is None:
         return None
-    utc_us = to_utc_us((shown - EPOCH) // timedelta(microseconds=1), zones[0])
+    utc_us = to_utc_us((local_time - EPOCH) // timedelta(microseconds=1), zones[0])
     if not 0 <= utc_us // 1_000_000 <= _MAX_UNIX_TIME:
-        return shown
+        return local_time
     return EPOCH + timedelta(microseconds=from_utc_us(utc_us, zones[1]))
 
 

@@ -366,7 +366,7 @@ def json_type(document: str) -> str:
 
 
 @in_python("my_json_object")
-def json_object_of(members: str) -> str:
+def build_json_object(members: str) -> str:
     """Build a JSON object from a JSON array of alternating names and values.
 
     If a name is repeated, its last value is used.
@@ -414,7 +414,7 @@ def json_overlaps(document: str, other: str) -> bool:
 
 
 @in_python("my_json_member_of")
-def json_member_of(candidate: str, document: str) -> bool:
+def is_json_member(candidate: str, document: str) -> bool:
     """Implement MEMBER OF: return whether ``candidate`` is an element of the array ``document``.
 
     A document that is not an array is treated as an array with one element.
@@ -533,7 +533,7 @@ def member_text(lowering: Lowering, node: exp.Expression) -> Node:
 
 def member(lowering: Lowering, node: exp.Expression) -> Typed:
     """Translate an expression that will be converted to JSON, keeping TRUE and FALSE as booleans."""
-    value = truth_of(node) or lowering.expression(node)
+    value = get_boolean_literal(node) or lowering.expression(node)
     if value.kind is Kind.BINARY and is_content(node):
         return value.typed(replace(value.type, length=2**32 - 1))
     return value
@@ -551,7 +551,7 @@ def is_content(node: exp.Expression) -> bool:
     return not is_cut and node.find(exp.Column) is not None
 
 
-def truth_of(node: exp.Expression) -> Typed | None:
+def get_boolean_literal(node: exp.Expression) -> Typed | None:
     """Return the literal TRUE or FALSE as a boolean, or None if ``node`` is any other expression.
 
     Outside JSON, these literals are the integers 1 and 0.
@@ -812,10 +812,10 @@ class Paths(NamedTuple):
 
         Otherwise the value is None.
         """
-        return names_of(self.legs)
+        return get_member_names(self.legs)
 
 
-def names_of(legs: Sequence[tuple[Leg, ...]] | None) -> tuple[Leg, ...] | None:
+def get_member_names(legs: Sequence[tuple[Leg, ...]] | None) -> tuple[Leg, ...] | None:
     """Return the member names of the only path in ``legs``.
 
     The result is None if there is not exactly one path, or if it has a step that is not a member name.

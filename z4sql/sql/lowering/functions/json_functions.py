@@ -23,7 +23,7 @@ from z4sql.sql.binder.expression_types import (
 )
 from z4sql.sql.errors import SqlError, UdfError, mysql_error, udf_error
 from z4sql.sql.lowering.expressions import Lowering, lowers
-from z4sql.sql.lowering.functions.casts import resolve_type, sizes_of
+from z4sql.sql.lowering.functions.casts import get_type_sizes, resolve_type
 from z4sql.sql.lowering.functions.json_documents import (
     JsonValue,
     Paths,
@@ -31,11 +31,11 @@ from z4sql.sql.lowering.functions.json_documents import (
     constant_path_legs,
     document,
     find_matches,
+    get_member_names,
     json_text,
     load_canonical,
     member,
     member_text,
-    names_of,
     paths,
     pointer,
     sort_member_names,
@@ -98,7 +98,7 @@ def extract(value: Typed, found: Paths) -> Typed:
 
 
 def _type_at_paths(types: Types, arguments: Arguments) -> SqlType:
-    return _type_of_extract(types.of(arguments[0]), names_of(constant_path_legs(arguments[1:])))
+    return _type_of_extract(types.of(arguments[0]), get_member_names(constant_path_legs(arguments[1:])))
 
 
 @function("JSON_EXTRACT", _type_at_paths)
@@ -378,7 +378,7 @@ def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> N
     """
     if not value.type.string:
         value = Typed(sql("nullif({}::varchar,'null')::json", value), JSON)
-    kind, sizes, type_, text = target.this.name, sizes_of(target), resolve_type(target), unquote(value)
+    kind, sizes, type_, text = target.this.name, get_type_sizes(target), resolve_type(target), unquote(value)
     dated = Typed(text, TEXT) if column else value
     match type_.kind:
         case Kind.INT | Kind.UINT:
@@ -503,7 +503,7 @@ def _json_value(lowering: Lowering, node: exp.Expression) -> Node:
     type_name = _TYPE_DISPLAY_NAMES.get(target.this.name, target.this.name)
     outside = UdfError(1690, f"{type_name} value is out of range in 'json_value'", "22003")
     error = constant(str(outside))
-    if json_paths.legs is None or names_of(json_paths.legs) is None:
+    if json_paths.legs is None or get_member_names(json_paths.legs) is None:
         error = sql(
             "(case when my_json_length({}) > 1 then {} else {} end)", found, _error_literal(3967), error
         )

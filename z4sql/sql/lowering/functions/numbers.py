@@ -19,7 +19,7 @@ from z4sql.sql.lowering.functions.operators import remainder, remainder_type
 from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.lowering.functions.registry import Arguments, declare, formula, function, over_values
 from z4sql.sql.lowering.tree import Node, call, clause, constant, join_operands, sql
-from z4sql.sql.lowering.typed import Typed, as_text, bits_of, engine_type, integer, number, unrounded
+from z4sql.sql.lowering.typed import Typed, as_text, engine_type, integer, number, to_bits, unrounded
 from z4sql.sql.planner.fold import ConstantFolder, Null, Number, to_number
 from z4sql.sql.values.types import TEXT_WIDTH, Kind, SqlType, double_text
 from z4sql.sql.values.warnings import query_sequence, truncate_for_message, warn, warn_once
@@ -154,7 +154,7 @@ formula("SQRT", DOUBLE, "(case when {0}>=0 then sqrt({0}) end)", _double)
 formula("LN", DOUBLE, "my_ln({})", _double)
 formula("LOG2", DOUBLE, "my_logarithm({0}, log2({0}))", _double)
 formula("LOG10", DOUBLE, "my_logarithm({0}, log10({0}))", _double)
-formula("BIT_COUNT", INT, "bit_count({}::hugeint)::bigint", bits_of)
+formula("BIT_COUNT", INT, "bit_count({}::hugeint)::bigint", to_bits)
 formula("FORMAT_BYTES", TEXT, "my_format_bytes({})", _double)
 formula("FORMAT_PICO_TIME", TEXT, "my_format_pico_time({})", _double)
 
@@ -227,17 +227,19 @@ def _random_series(seed: int) -> Iterator[float]:
 
 
 @in_python("my_next_random", warns=True)
-def next_random(place: int, seed: int, _row: float) -> float:
+def next_random(call_number: int, seed: int, _row: float) -> float:
     """Return the next random number for a RAND(seed) call.
 
     Args:
-        place: The number that identifies the call within its statement, starting at 1. Each call has a
+        call_number: The number that identifies the call within its statement, starting at 1. Each call has a
             separate generator that continues from row to row. Pass 0 if the seed varies by row, to get the
             first number of a new generator.
         seed: The seed of the generator.
         _row: An unused value that varies by row, so that DuckDB does not treat the call as a constant.
     """
-    return next(query_sequence(place, lambda: _random_series(seed)) if place else _random_series(seed))
+    return next(
+        query_sequence(call_number, lambda: _random_series(seed)) if call_number else _random_series(seed)
+    )
 
 
 # FORMAT(), which formats numbers for a locale.

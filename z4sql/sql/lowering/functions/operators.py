@@ -20,12 +20,12 @@ from z4sql.sql.binder.expression_types import (
     BOOL,
     DOUBLE,
     INT,
-    INT_MAX,
+    MAX_INT64,
+    MAX_UINT64,
     NULL,
     NUMBERS,
     TIMESTAMP_KINDS,
     UINT,
-    UINT_MAX,
     Rule,
     Types,
     common_type,
@@ -37,7 +37,7 @@ from z4sql.sql.binder.expression_types import (
 from z4sql.sql.errors import SqlError, mysql_error, unsupported
 from z4sql.sql.lowering.expressions import LoweredQuery, Lowering, lowers
 from z4sql.sql.lowering.functions.dates import shift, shifted_type
-from z4sql.sql.lowering.functions.json_documents import json_string, order_key, truth_of
+from z4sql.sql.lowering.functions.json_documents import get_boolean_literal, json_string, order_key
 from z4sql.sql.lowering.functions.registry import function
 from z4sql.sql.lowering.tree import (
     Column,
@@ -56,12 +56,12 @@ from z4sql.sql.lowering.typed import (
     Typed,
     as_bytes,
     as_text,
-    bits_of,
     constant_text,
     divisor,
     engine_type,
     number,
     quotient,
+    to_bits,
     to_condition,
     to_datetime,
     to_time,
@@ -109,7 +109,7 @@ def _bytes(_lowering: Lowering, node: exp.Expression) -> Typed:
     """
     value = constant_bytes(node)
     known = int.from_bytes(value)
-    return Typed(Constant(value), BINARY, exact=sql("{}::ubigint", known) if known <= UINT_MAX else None)
+    return Typed(Constant(value), BINARY, exact=sql("{}::ubigint", known) if known <= MAX_UINT64 else None)
 
 
 # Arithmetic. The type rules apply after both operands have been converted to numbers.
@@ -199,7 +199,7 @@ def _negate(lowering: Lowering, node: exp.Expression) -> Node | Typed:
     value, type_ = number(lowering.expression(node.this)), lowering.result_type
     known = value.constant
     # Do not fold larger doubles into constants, because MySQL rejects them where an integer is required.
-    if isinstance(known, (int, Decimal)) or (isinstance(known, float) and abs(known) <= INT_MAX):
+    if isinstance(known, (int, Decimal)) or (isinstance(known, float) and abs(known) <= MAX_INT64):
         return Constant(-known)
     if value.kind is Kind.UINT:
         return sql("(-{}::decimal(20,0))::bigint", value)
@@ -286,7 +286,7 @@ _BITWISE: Final[dict[type[exp.Expression], str]] = {
 
 @lowers(*_BITWISE, reads="this expression", result_type=UINT)
 def _bitwise(lowering: Lowering, node: exp.Expression) -> Node:
-    operands = [bits_of(lowering.expression(each)) for each in node.iter_expressions()]
+    operands = [to_bits(lowering.expression(each)) for each in node.iter_expressions()]
     return sql(_BITWISE[type(node)], *operands)
 
 
@@ -449,7 +449,7 @@ def _to_comparable_timestamp(lowering: Lowering, value: Typed) -> Node:
         return sql(
             "(case when {0} is not null then coalesce(my_datetime({0}), {1}) end)", value, MIN_DATETIME
         )
-    return to_datetime(value, lowering.day_of(value)).node
+    return to_datetime(value, lowering.get_implied_date(value)).node
 
 
 MIN_DATETIME: Final = Constant(datetime_(1, 1, 1))
@@ -491,7 +491,7 @@ def convert_operands(lowering: Lowering, one: _Side, other: _Side) -> tuple[Type
 def _convert_constant(lowering: Lowering, side: _Side, other: _Side) -> Typed:
     value, node = side
     if other[0].kind is Kind.JSON:
-        return truth_of(node) or value
+        return get_boolean_literal(node) or value
     if value.kind not in _CONVERTED or other[0].kind not in _TEMPORAL:
         return value
     folder = ConstantFolder(lowering.context)
@@ -577,7 +577,7 @@ def _in(lowering: Lowering, node: exp.Expression) -> Node:
         return _in_query(lowering, node.this, node.args["query"])
     if row(node.this) is not None:
         rows = [_compare_nodes(lowering, "=", node.this, each) for each in node.expressions]
-        return _any_of(rows)
+        return _join_with_or(rows)
     value = lowering.expression(node.this)
     members = [lowering.expression(member) for member in node.expressions]
     if value.kind is Kind.STRING and all(member.kind is Kind.STRING for member in members):
@@ -588,13 +588,13 @@ def _in(lowering: Lowering, node: exp.Expression) -> Node:
         if lookup is not None:
             return lookup
 
-    return _any_of(
+    return _join_with_or(
         compare(lowering, "=", *convert_operands(lowering, (value, node.this), (member, each)))
         for member, each in zip(members, node.expressions, strict=True)
     )
 
 
-def _any_of(conditions: Iterable[Node]) -> Node:
+def _join_with_or(conditions: Iterable[Node]) -> Node:
     return sql("({})", join_operands(" or ", conditions))
 
 

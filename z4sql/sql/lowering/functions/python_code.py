@@ -33,7 +33,7 @@ class PythonCode:
     result: str
     warns: bool
     over_columns: bool
-    copies: int = 0
+    memory_factor: int = 0
     """The memory that one call needs, as a multiple of the length of its string arguments."""
 
 
@@ -50,7 +50,7 @@ _TYPES: Final = {
 }
 
 
-def in_python(name: str, *, warns: bool = False, copies: int = 32) -> Callable[[P], P]:
+def in_python(name: str, *, warns: bool = False, memory_factor: int = 32) -> Callable[[P], P]:
     """Return a decorator that registers a Python function for DuckDB to call once per row.
 
     The SQL types are derived from the type annotations. If any parameter accepts None, the function receives
@@ -60,8 +60,9 @@ def in_python(name: str, *, warns: bool = False, copies: int = 32) -> Callable[[
         name: The function's name in SQL.
         warns: Whether it has side effects such as warnings, so that DuckDB must call it exactly once for each
             row that needs it.
-        copies: The memory for one call, as a multiple of the length of its string arguments. The default is
-            enough for a function that creates an object for every few characters, as a JSON parser does.
+        memory_factor: The memory for one call, as a multiple of the length of its string arguments. The
+            default is enough for a function that creates an object for every few characters, as a JSON parser
+            does.
     """
 
     def register(call: P) -> P:
@@ -75,7 +76,7 @@ def in_python(name: str, *, warns: bool = False, copies: int = 32) -> Callable[[
             result,
             warns,
             False,
-            copies,
+            memory_factor,
         )
         return call
 

@@ -128,13 +128,13 @@ def _matches(  # noqa: PLR0917 - as above
         raise udf_error(3699) from error
 
 
-@in_python("my_regexp_like", copies=8)
+@in_python("my_regexp_like", memory_factor=8)
 def regexp_like(text: str, pattern: str, mode: str) -> bool:
     """Implement REGEXP_LIKE: return whether ``pattern`` matches anywhere in ``text``."""
     return any(True for _ in _matches(text, pattern, 1, mode, "regexp_like"))
 
 
-@in_python("my_regexp_instr", copies=8)
+@in_python("my_regexp_instr", memory_factor=8)
 def regexp_instr(  # noqa: PLR0917 - as MySQL has them
     text: str, pattern: str, position: int, occurrence: int, trailing: int, mode: str
 ) -> int:
@@ -150,7 +150,7 @@ def regexp_instr(  # noqa: PLR0917 - as MySQL has them
     return 0 if found is None else found.span()[trailing] + 1
 
 
-@in_python("my_regexp_substr", copies=8)
+@in_python("my_regexp_substr", memory_factor=8)
 def regexp_substr(text: str, pattern: str, position: int, occurrence: int, mode: str) -> str | None:
     """Implement REGEXP_SUBSTR: return the given occurrence of a match, or None if there is none."""
     _require_position(position, "regexp_substr")
@@ -160,7 +160,7 @@ def regexp_substr(text: str, pattern: str, position: int, occurrence: int, mode:
     return None if found is None else found[0]
 
 
-@in_python("my_regexp_replace", copies=8)
+@in_python("my_regexp_replace", memory_factor=8)
 def regexp_replace(  # noqa: PLR0917 - as MySQL has them
     text: str, pattern: str, new: str, position: int, occurrence: int, mode: str
 ) -> str:

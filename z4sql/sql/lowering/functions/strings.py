@@ -40,11 +40,11 @@ from z4sql.sql.lowering.typed import (
     Typed,
     as_bytes,
     as_text,
-    bits_of,
     constant_text,
     evaluate_once,
     integer,
     number,
+    to_bits,
 )
 from z4sql.sql.memory import PACKET_BYTES, reserve
 from z4sql.sql.values.types import Collation, Kind, SqlType
@@ -294,7 +294,7 @@ def _elt(lowering: Lowering, arguments: Arguments) -> Node:
 
 @function("MAKE_SET", lambda types, arguments: _string_result_type(types, arguments[1:]))
 def _make_set(lowering: Lowering, arguments: Arguments) -> Node:
-    bits, found = bits_of(lowering.expression(arguments[0])), _texts(lowering, arguments[1:])
+    bits, found = to_bits(lowering.expression(arguments[0])), _texts(lowering, arguments[1:])
 
     def chosen(values: Sequence[Typed]) -> Node:
         members = [
@@ -309,7 +309,7 @@ def _make_set(lowering: Lowering, arguments: Arguments) -> Node:
 
 @function("EXPORT_SET", lambda types, arguments: _string_result_type(types, arguments[1:4]))
 def _export_set(lowering: Lowering, arguments: Arguments) -> Node:
-    bits, found = bits_of(lowering.expression(arguments[0])), _texts(lowering, arguments[1:4])
+    bits, found = to_bits(lowering.expression(arguments[0])), _texts(lowering, arguments[1:4])
     on, off, *separators = found.texts
     separator = separators[0].node if separators else constant(",")
     count = integer(lowering.expression(arguments[4])) if len(arguments) > 4 else constant(64)
@@ -317,7 +317,7 @@ def _export_set(lowering: Lowering, arguments: Arguments) -> Node:
     return found.result_type(call("my_exported", bits, on, off, separator, count))
 
 
-@in_python("my_exported", warns=True, copies=1)
+@in_python("my_exported", warns=True, memory_factor=1)
 def exported(bits: int, on: str, off: str, separator: str, count: int) -> str | None:
     """Implement EXPORT_SET: join ``on`` or ``off`` for each of ``count`` bits, starting at the lowest."""
     parts = [on if bits >> at & 1 else off for at in range(count if 0 <= count <= 64 else 64)]
@@ -416,12 +416,12 @@ _SOUNDS = {
 }
 
 
-@in_python("my_first_byte", copies=3)
+@in_python("my_first_byte", memory_factor=3)
 def first_byte(data: bytes) -> int:
     return data[0] if data else 0
 
 
-@in_python("my_trim", copies=3)
+@in_python("my_trim", memory_factor=3)
 def trim(text: str, piece: str, position: str) -> str:
     """Implement TRIM: remove all repetitions of ``piece`` from the LEADING, TRAILING or BOTH ends."""
     if not piece:
@@ -434,19 +434,19 @@ def trim(text: str, piece: str, position: str) -> str:
     return text[start:end]
 
 
-@in_python("my_backwards", copies=3)
+@in_python("my_backwards", memory_factor=3)
 def backwards(text: str) -> str:
     """Reverse a string by code points, as MySQL does. DuckDB's function reverses grapheme clusters."""
     return text[::-1]
 
 
-@in_python("my_ord", copies=3)
+@in_python("my_ord", memory_factor=3)
 def ord_(text: str) -> int:
     """Implement ORD: return the UTF-8 bytes of the first character as a big-endian integer."""
     return int.from_bytes(text[:1].encode(), "big") if text else 0
 
 
-@in_python("my_soundex", copies=64)
+@in_python("my_soundex", memory_factor=64)
 def soundex(text: str) -> str:
     """Implement MySQL's SOUNDEX, which merges repeated codes even if vowels separate them."""
     letters = [letter for letter in text if (letter.isascii() and letter.isalpha()) or letter >= "\xc0"]
@@ -464,7 +464,7 @@ def char(number: int) -> bytes:
     return (number % 2**32).to_bytes(4, "big").lstrip(b"\0") or b"\0"
 
 
-@in_python("my_find", copies=512)
+@in_python("my_find", memory_factor=512)
 def find(text: str, piece: str) -> int:
     """Return the 1-based position of ``piece`` in ``text``, ignoring case and accents, or 0 if absent.
 
@@ -493,7 +493,7 @@ def _fold(character: str) -> str:
     return "".join(one for one in plain if not unicodedata.combining(one)).lower()
 
 
-@in_python("my_sha2", warns=True, copies=3)
+@in_python("my_sha2", warns=True, memory_factor=3)
 def sha2(data: bytes | None, bits: int | None) -> str | None:
     if bits not in (0, 224, 256, 384, 512):
         warn(1583, "Incorrect parameters in the call to native function 'sha2'")
@@ -501,13 +501,13 @@ def sha2(data: bytes | None, bits: int | None) -> str | None:
     return None if data is None else hashlib.new(f"sha{bits or 256}", data).hexdigest()
 
 
-@in_python("my_compress", copies=3)
+@in_python("my_compress", memory_factor=3)
 def compress(data: bytes) -> bytes:
     """Implement COMPRESS: return the length in four bytes, followed by the zlib-compressed data."""
     return len(data).to_bytes(4, "little") + zlib.compress(data) if data else data
 
 
-@in_python("my_uncompress", warns=True, copies=3)
+@in_python("my_uncompress", warns=True, memory_factor=3)
 def uncompress(data: bytes) -> bytes | None:
     """Implement UNCOMPRESS. Corrupt or oversized data gives None and a warning."""
     if not data:
@@ -530,7 +530,7 @@ def uncompress(data: bytes) -> bytes | None:
     return None
 
 
-@in_python("my_uncompressed_length", warns=True, copies=3)
+@in_python("my_uncompressed_length", warns=True, memory_factor=3)
 def uncompressed_length(data: bytes) -> int:
     if 0 < len(data) <= 4:
         warn(1259, "ZLIB: Input data corrupted")
@@ -538,7 +538,7 @@ def uncompressed_length(data: bytes) -> int:
     return int.from_bytes(data[:4], "little") & (1 << 30) - 1
 
 
-@in_python("my_text", warns=True, copies=3)
+@in_python("my_text", warns=True, memory_factor=3)
 def decoded(data: bytes) -> str | None:
     """Decode bytes as UTF-8, or return None with a warning if they are invalid."""
     try:
@@ -550,13 +550,13 @@ def decoded(data: bytes) -> str | None:
         return None
 
 
-@in_python("my_latin1", copies=3)
+@in_python("my_latin1", memory_factor=3)
 def latin1(data: bytes) -> str:
     """Decode bytes as Latin-1, one character per byte, so that LIKE and LOCATE can work on BLOBs."""
     return data.decode("latin-1")
 
 
-@in_python("my_binary", warns=True, copies=3)
+@in_python("my_binary", warns=True, memory_factor=3)
 def sized_binary(data: bytes, size: int) -> bytes:
     """Implement CAST AS BINARY(size): pad ``data`` with zero bytes, or truncate it with a warning."""
     if len(data) > size:
@@ -566,13 +566,13 @@ def sized_binary(data: bytes, size: int) -> bytes:
     return data[:size].ljust(size, b"\0")
 
 
-@in_python("my_octets", copies=3)
+@in_python("my_octets", memory_factor=3)
 def octets(text: str) -> bytes:
     """Encode a string as Latin-1, which reverses `latin1`."""
     return text.encode("latin-1")
 
 
-@in_python("my_crc32", copies=3)
+@in_python("my_crc32", memory_factor=3)
 def crc32(data: bytes) -> int:
     return zlib.crc32(data)
 

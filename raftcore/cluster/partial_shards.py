@@ -135,7 +135,7 @@ class ShardPlacement:
     learners: tuple[str, ...] = ()
 
 
-def placement_of(membership: Membership, leader: str = "") -> ShardPlacement:
+def describe_placement(membership: Membership, leader: str = "") -> ShardPlacement:
     """Return the `ShardPlacement` that lists the voters and learners of ``membership`` by name."""
     voters = sorted(each.name for each in membership.members if each.id in membership.voters)
     return ShardPlacement(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftcore.cluster.copies import HostReplicas, LeaderReport, RemoteHosts, merge_reports
+from raftcore.cluster.partial_shards import HostReplicas, LeaderReport, RemoteHosts, merge_reports
 from raftcore.cluster.placement import RemoveReplica
 from raftcore.core.types import Index, Member, Membership, NodeId, ShardId, Term
 from raftcore.host.shard_creation import CreatedShard

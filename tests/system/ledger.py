@@ -218,11 +218,10 @@ class Final:
         """
         return 0 < len(self.steps) < MAX_EVENTS
 
-    def was_leased(self, at_us: int) -> bool:
-        """Return True if the task was leased at `at_us`, or if the events for that time were dropped."""
-        before = [step.kind for step in self.steps if step.at_us < at_us]
-        # Events with the same timestamp may have happened before or after that moment.
-        candidates = before[-1:] + [step.kind for step in self.steps if step.at_us == at_us]
+    def was_leased(self, from_us: int, to_us: int) -> bool:
+        """Return True if the task was leased at any time in the range, or if its events were dropped."""
+        before = [step.kind for step in self.steps if step.at_us < from_us]
+        candidates = before[-1:] + [step.kind for step in self.steps if from_us <= step.at_us <= to_us]
         is_unknown = len(before) == 1 and not self.has_all_events
         return is_unknown or not {"leased", "extended"}.isdisjoint(candidates)
 

@@ -61,6 +61,7 @@ from tests.system.ledger import (
     Step,
 )
 from z4sql.delivery.levels import LOW_PRIORITY_INTERVAL
+from z4sql.tasks.events import MAX_EVENTS
 from z4sql.tasks.keys import SEQUENCE_BITS
 
 DISCONNECT_DETAIL = "the consumer disconnected before acknowledging the task"
@@ -454,10 +455,12 @@ class _Ledger:
         The attempt number does not show this, because a redelivery after a lost lease can also be attempt 1.
         """
         final = self._one_peer.get(delivery.task_id)
-        was_lost = final is not None and any(
-            step.kind in {"nacked", "lease_expired"} and step.at_us <= delivery.leased_us
-            for step in final.steps
+        steps = final.steps if final else []
+        was_lost = any(
+            step.kind in {"nacked", "lease_expired"} and step.at_us <= delivery.leased_us for step in steps
         )
+        # The events that were dropped from a long history may include a lost lease.
+        was_lost |= len(steps) >= MAX_EVENTS
         is_repeated = any(
             earlier.token < delivery.token and earlier.request_id == delivery.request_id
             for earlier in self._deliveries[delivery.task_id]
@@ -542,6 +545,15 @@ class _Ledger:
             for difference in found:
                 yield f"I10: {peer}: {difference}"
 
+    def _applied_by_us(self, task: Final) -> int:
+        """Return the latest time at which the creation of `task` can have taken effect.
+
+        The leader timestamps a create when it arrives, but may propose other commands first. The create
+        therefore takes effect between its timestamp and its response or the task's next event.
+        """
+        responses_us = [one.ended_us for one in self._history.creates if one.task_id == task.task_id]
+        return min([NEVER_US, *responses_us, *(step.at_us for step in task.steps[1:])])
+
     def check_unique_keys(self) -> Iterator[str]:
         """Yield a message for each task that was created while another task held its unique key (invariant
         I11).
@@ -554,11 +566,10 @@ class _Ledger:
         for key, tasks in by_key.items():
             # The most recently created task holds the key.
             for former, later in pairwise(sorted(tasks, key=lambda one: one.steps[0].at_us)):
-                created_us = later.steps[0].at_us
+                created_us, applied_us = later.steps[0].at_us, self._applied_by_us(later)
                 replaces = any(one.on_existing == "replace" for one in self._requests[later.request_id])
-                if former.finished_us > created_us + slack_us and not (
-                    replaces and former.was_leased(created_us)
-                ):
+                is_replacement = replaces and former.was_leased(created_us, applied_us)
+                if former.finished_us > max(created_us + slack_us, applied_us) and not is_replacement:
                     yield f"I11: {later.task_id} was created while {former.task_id} held {key}"
 
     def check_unique_key_responses(self) -> Iterator[str]:
@@ -633,7 +644,9 @@ class _Ledger:
                 continue
             holders = [one for one in self._one_peer.values() if one.unique_key == cancel.unique_key]
             holders = sorted((one for one in holders if one.steps), key=lambda one: one.steps[0].at_us)
-            earlier = [one for one in holders if one.steps[0].at_us + slack_us < cancel.invoked_us]
+            earlier = [one for one in holders if self._applied_by_us(one) + slack_us < cancel.invoked_us]
+            # A task without a response or later event was created before its successors.
+            earlier = holders[: holders.index(earlier[-1]) + 1] if earlier else []
             # These tasks may have held the key at some time during the call.
             candidates = earlier[-1:] + [
                 one for one in holders[len(earlier) :] if one.steps[0].at_us <= cancel.ended_us + slack_us

@@ -357,6 +357,13 @@ def test_checker_allows_a_replacement_when_the_lease_event_was_dropped() -> None
     assert case.found == []
 
 
+def test_checker_allows_a_replacement_that_was_applied_after_a_newer_lease() -> None:
+    """The leader may propose a lease between timestamping a create and proposing it."""
+    case = good()
+    move_creation(case, "beside it", 1.9, 2.15)
+    assert case.found == []
+
+
 def test_checker_allows_one_in_ten_starts_at_a_lower_priority() -> None:
     case = good()
     others_start(case, 10)
@@ -589,19 +596,24 @@ def a_store_contradicts_itself(case: Case) -> None:
     case.ending.audits["peer2"].append("ledger 1 2: it is unfinished, and not in the due-time index")
 
 
+def move_creation(case: Case, name: str, created_s: float, responded_s: float) -> None:
+    """Change when the task `name` was timestamped, and when its creation was confirmed."""
+    create = find_create(case, name)
+    create.invoked_us, create.ended_us = at(created_s), at(responded_s)
+    for found in case.finals(name):
+        found.steps[0].at_us = at(created_s)
+
+
 def created_while_another_waits(case: Case) -> None:
-    for found in case.finals("next"):
-        found.steps[0].at_us = at(2.9)
+    move_creation(case, "next", 2.9, 2.91)
 
 
 def created_while_another_runs(case: Case) -> None:
-    for found in case.finals("next"):
-        found.steps[0].at_us = at(3.1)
+    move_creation(case, "next", 3.1, 3.11)
 
 
 def created_instead_of_replacing(case: Case) -> None:
-    for found in case.finals("beside it"):
-        found.steps[0].at_us = at(1.9)
+    move_creation(case, "beside it", 1.9, 1.91)
 
 
 def find_create(case: Case, name: str) -> Created:

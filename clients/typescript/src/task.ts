@@ -52,8 +52,8 @@ export interface TaskMessage {
   group: string;
   limitKey: string;
   uniqueKey: string;
-  batch: string;
-  afterBatch: string;
+  batch?: string;
+  afterBatch?: string;
   batchResult?: Record<BatchState, string>;
   lastRetry: string;
   leaseUntil: string;
@@ -64,7 +64,7 @@ export const MAX_RESULT_BYTES = 65_536;
 
 export function decodeTask(message: TaskMessage, reportProgress: Task["reportProgress"]): Task {
   const { id, namespace, metadata, attempts, lastError } = message;
-  const { priority, group, limitKey, uniqueKey, batch, afterBatch, batchResult } = message;
+  const { priority, group, limitKey, uniqueKey, batch = "", afterBatch = "", batchResult } = message;
   return {
     id,
     namespace,

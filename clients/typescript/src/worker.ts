@@ -216,16 +216,16 @@ class HandlerRunner {
 
   private async lease(maxTasks: number, signal?: AbortSignal): Promise<Delivery[]> {
     let clusterId = "";
-    const request = () => {
+    const request = (isLegacy: boolean) => {
+      const { timeoutMs, processId } = this.options;
       clusterId = this.cluster.id;
       const held = [...this.held.keys()].filter((item) => !item.clusterId || item.clusterId === clusterId);
       return {
         namespaces: this.namespaces,
         consumer: this.options.name,
         leaseMs: this.leaseMs,
-        timeoutMs: this.options.timeoutMs,
-        processId: this.options.processId,
-        maxTasks,
+        // A peer of release 0.2.0 does not enforce the timeout, but the worker still does.
+        ...(isLegacy ? { tasksMax: maxTasks } : { maxTasks, timeoutMs, processId }),
         waitMs: maxTasks ? LONG_POLL_MS : 0,
         session: this.session,
         sessionCall: ++this.calls,

@@ -65,6 +65,15 @@ def test_first_due_time_is_reread_only_when_it_may_have_changed(
     machine.close()
 
 
+def test_first_due_cache_evicts_namespaces_that_are_no_longer_requested(tmp_path: Path) -> None:
+    machine = open_machine(tmp_path / "state", with_due_index=True)
+    reader, dues = TaskReader(machine.store), FirstDueCache()
+    for minute in range(100):
+        dues.since(reader, {f"job{minute}": {}}, NOW_US + minute * 60 * SECOND_US)
+    assert 2 <= len(dues._entries) <= 8, "an entry lives for 2.5 to 7.5 minutes"
+    machine.close()
+
+
 def test_bulk_first_due_times_match_per_namespace_reads(tmp_path: Path) -> None:
     machine = open_machine(tmp_path / "state", with_due_index=True)
     history = History(5, machine)

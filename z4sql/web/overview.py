@@ -475,16 +475,18 @@ class _FirstDue(NamedTuple):
     def is_valid(self, tasks: Mapping[State, int], now_us: int) -> bool:
         """Return True if this cached earliest due time of a namespace can still be used.
 
-        The entry is invalid if it has expired or the namespace's task counts have changed. The entry must
-        also be read again once its due time arrives, because the task may have been postponed in the
-        meantime.
+        The entry is invalid if the namespace's task counts have changed. The entry must also be read again
+        once its due time arrives, because the task may have been postponed in the meantime.
         """
         became_due = self.due_us is not None and self.read_us < self.due_us <= now_us
-        return self.tasks == tasks and now_us <= self.until_us and not became_due
+        return self.tasks == tasks and not became_due
 
 
 class FirstDueCache:
-    """A cache of each namespace's earliest due time, which avoids thousands of reads for every overview."""
+    """A cache of each namespace's earliest due time, which avoids thousands of reads for every overview.
+
+    Each lookup evicts the expired entries, so deleted namespaces do not accumulate.
+    """
 
     def __init__(self) -> None:
         self._entries: dict[str, _FirstDue] = {}
@@ -499,18 +501,21 @@ class FirstDueCache:
             waiting: The namespaces to check, each with its current task counts by state.
             now_us: The time at which a task must be due, in microseconds since the epoch.
         """
+        # Several threads can run this method, so it builds a new dictionary and never changes the shared one.
+        entries = {name: entry for name, entry in self._entries.items() if now_us <= entry.until_us}
         outdated = [
             name
             for name, tasks in waiting.items()
-            if name not in self._entries or not self._entries[name].is_valid(tasks, now_us)
+            if name not in entries or not entries[name].is_valid(tasks, now_us)
         ]
         all_dues = reader.first_dues_us() if len(outdated) > _MAX_SINGLE_READS else None
         for name in outdated:
             due_us = reader.first_due_us(name) if all_dues is None else all_dues.get(name)
             # Add jitter so that the entries do not all expire at the same time.
             until_us = now_us + int(_DUE_TTL_US * (0.5 + random()))  # noqa: S311
-            self._entries[name] = _FirstDue(due_us, waiting[name], now_us, until_us)
-        firsts = {name: self._entries[name].due_us for name in waiting}
+            entries[name] = _FirstDue(due_us, waiting[name], now_us, until_us)
+        self._entries = entries
+        firsts = {name: entries[name].due_us for name in waiting}
         return {name: due_us for name, due_us in firsts.items() if due_us is not None and due_us <= now_us}
 
 

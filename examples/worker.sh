@@ -4,6 +4,7 @@
 #     examples/worker.sh NAMESPACE COMMAND [ARGUMENT...]
 #
 # The command reads the payload from stdin. If it exits with 0, the task is done and stdout is stored as its result.
+# If stdout exceeds the result limit of 64 KiB, the task is dead instead.
 # Exit code 75 snoozes the task, and any other code fails the attempt.
 # The command receives SIGTERM if its lease cannot be confirmed.
 # Set Z4 to the URL of a peer, and Z4_TOKEN to an access token if one is required. Requires curl and jq.
@@ -41,8 +42,10 @@ while true; do
 		sh -c 'echo $$ >"$0" && exec "$@"' "$pid" "$@" >"$output"
 	code=$?
 	kill $renewer
+	[ $code -eq 0 ] && [ "$(wc -c <"$output")" -gt 65536 ] && code=oversized
 	case $code in
-	0) kind=acks fields="{result: \"$(head -c 4096 "$output" | base64 -w 0)\"}" ;;
+	0) kind=acks fields="{result: \"$(base64 -w 0 "$output")\"}" ;;
+	oversized) kind=nacks fields='{dead: true, error: "the output exceeds the result limit of 65536 bytes"}' ;;
 	75) kind=nacks fields='{snooze: true}' ;;
 	*) kind=nacks fields="{error: \"exit code $code\"}" ;;
 	esac

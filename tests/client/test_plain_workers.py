@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
+from tests.system.releases import run_source, source_of
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, TaskFailed
 from z4sql.testing import TestCluster
 
@@ -130,6 +132,35 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
         worker.communicate()
 
 
+@pytest.mark.long
+def test_typescript_worker_runs_tasks_on_the_previous_release(package: Path, tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, free_ports(1), sql=False) as previous:
+        run_source(previous.peers[0], source_of("0.2.0", tmp_path))
+        previous.form()
+        address = previous.peers[0].service_address
+        argv = ["node", "typescript_worker.mjs", address]
+        worker = subprocess.Popen(argv, cwd=package, stdout=subprocess.PIPE, text=True)
+        try:
+            with Client(address) as client:
+                client.namespaces.set("typescript", max_attempts=1)
+                expected = {
+                    "fine": "x 1 4",
+                    "snooze": "x 1 6",
+                    "broken": "dead: TypeError: no route",
+                    "progress": "dead: once more",
+                }
+                for name, outcome in expected.items():
+                    task_id = client.create("typescript", payload=name.encode(), metadata={"name": "x"})
+                    assert wait_for_outcome(client, "typescript", task_id) == outcome
+            worker.send_signal(signal.SIGTERM)
+            output, _ = worker.communicate(timeout=60)
+            assert "progress_rejected" in output and output.splitlines()[-1] == "stopped", output
+            assert "release_failed" not in output
+        finally:
+            worker.kill()
+            worker.communicate()
+
+
 def test_typescript_worker_stops_when_its_request_is_rejected(cluster: TestCluster, package: Path) -> None:
     program = f"""
         import {{ Rejected, Worker }} from "z4-worker";
@@ -149,9 +180,11 @@ def test_shell_worker_settles_tasks_by_exit_code(cluster: TestCluster, tmp_path:
     client.namespaces.set("shell", max_attempts=1)
     program = """read line; case $line in
         bad) exit 1 ;;
+        [0-9]*) head -c "$line" /dev/zero; exit ;;
         later) [ -e later ] || { touch later; exit 75; } ;;
     esac; echo "done with $line" """
-    ids = [client.create("shell", payload=f"{line}\n".encode()) for line in ("größer", "bad", "later")]
+    lines = ("größer", "bad", "later", "65536", "65537")
+    ids = [client.create("shell", payload=f"{line}\n".encode()) for line in lines]
     client.namespaces.set(
         "shell", min_backoff=timedelta(milliseconds=10), max_backoff=timedelta(milliseconds=10)
     )
@@ -167,6 +200,8 @@ def test_shell_worker_settles_tasks_by_exit_code(cluster: TestCluster, tmp_path:
             "done with größer\n",
             "dead: exit code 1",
             "done with later\n",
+            "\0" * 65536,
+            "dead: the output exceeds the result limit of 65536 bytes",
         ]
     finally:
         os.killpg(worker.pid, signal.SIGKILL)

@@ -55,6 +55,11 @@ def add(commands: Commands) -> None:
         "task)",
     )
     parser.add_argument(
+        "--store-result",
+        action="store_true",
+        help="store the program's stdout, up to 64 KiB, as the task's result instead of printing it",
+    )
+    parser.add_argument(
         "--concurrency",
         type=parse_count_argument,
         default=1,
@@ -115,8 +120,12 @@ def _consume(options: argparse.Namespace) -> int:
     import asyncio
 
     namespaces = [read_namespace(options, name) for name in options.names or [None]]
-    for flag, code in (("--dead-on", options.dead_on), ("--snooze-on", options.snooze_on)):
-        if options.program is None and code is not None:
+    for flag, value in (
+        ("--dead-on", options.dead_on),
+        ("--snooze-on", options.snooze_on),
+        ("--store-result", options.store_result or None),
+    ):
+        if options.program is None and value is not None:
             raise CommandError(f"{flag} requires --exec", USAGE)
     if options.program is not None and options.no_ack:
         raise CommandError("--no-ack cannot be combined with --exec", USAGE)
@@ -162,7 +171,9 @@ async def _handle_deliveries(
 
     programs = None
     if options.program is not None:
-        programs = Programs(options.program, options.dead_on, options.snooze_on)
+        programs = Programs(
+            options.program, options.dead_on, options.snooze_on, stores_result=options.store_result
+        )
     in_flight: set[asyncio.Task[None]] = set()
     finished = asyncio.Event()
     async with client.consume(

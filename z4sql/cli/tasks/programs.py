@@ -11,8 +11,8 @@ import sys
 from datetime import timedelta
 from typing import Final, NamedTuple
 
-from z4sql.client import Delivery, Task
-from z4sql.client.consumer.leases import INTERRUPTED, LeaseRenewer
+from z4sql.client import Delivery, Task, Z4Error
+from z4sql.client.consumer.leases import INTERRUPTED, MAX_RESULT_BYTES, LeaseRenewer
 from z4sql.client.tracing import get_traceparent
 from z4sql.client.workers.handlers import DaemonThreads
 from z4sql.times import format_timestamp
@@ -28,10 +28,18 @@ The program's subprocesses may keep the pipe open.
 _LAST_LINE_BYTES: Final = 1_000
 
 
+class _ProgramExit(NamedTuple):
+    """The exit code of a program, the last line of its stderr, and its stdout if that was captured."""
+
+    code: int
+    last_line: str
+    output: bytes
+
+
 class _ProgramRun(NamedTuple):
     """A running ``--exec`` program, which is stopped as soon as its task's lease may have expired."""
 
-    task: asyncio.Task[tuple[int, str]]
+    task: asyncio.Task[_ProgramExit]
 
     def on_lease_lost(self, reason: str) -> None:
         if not self.task.cancelling():
@@ -45,10 +53,15 @@ class Programs:
         command: The shell command. It receives the payload on standard input.
         dead_code: The exit code that marks the task as dead, if any.
         snooze_code: The exit code that snoozes the task, if any.
+        stores_result: Whether to store the command's standard output as the task's result. By default, the
+            command writes to the standard output of this process.
     """
 
-    def __init__(self, command: str, dead_code: int | None, snooze_code: int | None) -> None:
+    def __init__(
+        self, command: str, dead_code: int | None, snooze_code: int | None, *, stores_result: bool = False
+    ) -> None:
         self._command = command
+        self._stores_result = stores_result
         self._dead_code = dead_code
         self._snooze_code = snooze_code
         self._stderr_threads = DaemonThreads("z4t errors", _MAX_THREADS)
@@ -78,12 +91,12 @@ class Programs:
             await delivery.snooze(timedelta(0), INTERRUPTED)
             return
         try:
-            code, last_line = running.result()
+            code, last_line, output = running.result()
         except (OSError, RuntimeError) as problem:
             await delivery.nack(f"cannot start the program: {problem}")
             return
         if code == 0:
-            await delivery.ack()
+            await self._complete(delivery, output)
             return
         if code == self._snooze_code:
             await delivery.snooze(reason=last_line)
@@ -95,11 +108,30 @@ class Programs:
             await delivery.dead(error)
         else:
             await delivery.nack(error)
-        message = f"z4t: task {delivery.task.id}: {error}\n".encode(errors="replace")
+        await self._report(delivery.task, error)
+
+    async def _complete(self, delivery: Delivery, result: bytes) -> None:
+        """Acknowledge a task with its result, or mark the task as dead if the result is too large."""
+        if len(result) > MAX_RESULT_BYTES:
+            # A retry would repeat the work and fail again.
+            error = (
+                f"the program finished, but its output exceeds the result limit of {MAX_RESULT_BYTES} bytes"
+            )
+            await delivery.dead(error)
+            await self._report(delivery.task, error)
+            return
+        try:
+            await delivery.ack(result)
+        except Z4Error as problem:
+            # The limit is lower during an upgrade. The task runs again when its lease expires.
+            await self._report(delivery.task, f"cannot acknowledge the task: {problem}")
+
+    async def _report(self, task: Task, error: str) -> None:
+        message = f"z4t: task {task.id}: {error}\n".encode(errors="replace")
         await asyncio.wrap_future(self._stderr_threads.submit(_write, message))
 
-    async def _run(self, task: Task) -> tuple[int, str]:
-        """Run the command and forward its stderr. Return its exit code and the last line of its stderr."""
+    async def _run(self, task: Task) -> _ProgramExit:
+        """Run the command for `task` and forward its stderr. If this call is canceled, stop the command."""
         last_line = bytearray()
         read_fd, write_fd = os.pipe()
         try:
@@ -113,6 +145,7 @@ class Programs:
             process = await asyncio.create_subprocess_shell(
                 self._command,
                 stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE if self._stores_result else None,
                 stderr=write_fd,
                 env=os.environ | environment(task),
                 start_new_session=True,
@@ -121,13 +154,15 @@ class Programs:
             os.close(write_fd)
         assert process.stdin is not None
         try:
-            await _write_payload(process.stdin, task.payload)
+            _, output = await asyncio.gather(
+                _write_payload(process.stdin, task.payload), _read_output(process.stdout)
+            )
             while process.returncode is None and not forwarder.done():
                 await asyncio.wait([forwarder], timeout=_POLL_INTERVAL_S)
             # Background children may hold stderr open, so wait only briefly for more output.
             await asyncio.wait([forwarder], timeout=_STDERR_GRACE_S)
             code = await process.wait() if process.returncode is None else process.returncode
-            return code, last_line.decode(errors="replace")
+            return _ProgramExit(code, last_line.decode(errors="replace"), output)
         except asyncio.CancelledError:
             await _terminate(process)
             raise
@@ -152,6 +187,17 @@ async def _write_payload(stdin: asyncio.StreamWriter, payload: bytes) -> None:
         await stdin.drain()
         stdin.close()
         await stdin.wait_closed()
+
+
+async def _read_output(stdout: asyncio.StreamReader | None) -> bytes:
+    """Read a program's stdout until EOF, and return at most its first `MAX_RESULT_BYTES` + 1 bytes.
+
+    Return no bytes if `stdout` is None, which means that the output is not captured.
+    """
+    output = bytearray()
+    while stdout is not None and (data := await stdout.read(MAX_RESULT_BYTES)):
+        output += data[: MAX_RESULT_BYTES + 1 - len(output)]
+    return bytes(output)
 
 
 def _forward_stderr(read_fd: int, last_line: bytearray) -> None:

@@ -52,6 +52,6 @@ def test_every_command_has_a_valid_example_of_itself(program: argparse.ArgumentP
 
 
 def test_top_level_help_lists_every_command_once(program: argparse.ArgumentParser) -> None:
-    listed = re.findall(r"^  ([a-z][a-z-]+)  ", program.format_help(), re.MULTILINE)
+    listed = re.findall(r"^  ([a-z][a-z_-]+)  ", program.format_help(), re.MULTILINE)
     commands = [command.prog.split()[1] for command in walk(program) if command.prog.count(" ") == 1]
     assert sorted(listed) == sorted(commands)

@@ -602,6 +602,30 @@ def test_consume_exec_settles_tasks_by_exit_code(
     assert log == sorted(f'{task_id} programs 1 {{"k": "é"}}' for task_id in twice)
 
 
+def test_consume_exec_stores_the_whole_output_or_marks_the_task_dead(
+    cluster: TestCluster, client: Client, run: Run
+) -> None:
+    client.namespaces.set("stored", ack_deadline=timedelta(hours=1))
+    payloads = (b"", b"\xff\n", b"x" * 65_536, b"x" * 65_537, b"x" * 500_000)
+    ids = [client.create("stored", payload=payload) for payload in payloads]
+    consuming = process(cluster, "consume", "stored", "--exec", "cat", "--store-result", "--count", "5")
+    out, err = consuming.communicate(timeout=120)
+    assert (consuming.returncode, out) == (0, ""), err
+    assert tuple(client.wait("stored", task_id) for task_id in ids[:3]) == payloads[:3]
+    for task_id in ids[3:]:
+        task = client.get("stored", task_id)
+        assert task.state == "dead" and "65536" in task.last_error and task_id in err
+    assert run("consume", "stored", "--store-result")[0] == 2
+
+
+@pytest.mark.parametrize("prefix", [(), ("kv",)])
+def test_kv_raft_commands_reach_the_cluster(run: Run, prefix: tuple[str, ...]) -> None:
+    assert run(*prefix, "ping") == (0, "pong\n", "")
+    assert run(*prefix, "remove_node", "peer9") == run("-id", "peer9", "remove-peer")
+    rejected = run(*prefix, "add_node", "peer9", "nowhere")
+    assert rejected[0] != 0 and rejected == run("-id", "peer9", "-p", "nowhere", "add-peer")
+
+
 def test_task_wait_prints_results_and_reports_failures(client: Client, run: Run) -> None:
     client.namespaces.set("left", max_attempts=1)
     first, second, dead, open_ = (client.create("left") for _ in range(4))

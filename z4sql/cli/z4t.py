@@ -26,6 +26,7 @@ _TOPICS: Final = {
     "membership": ("member", "add-peer", "remove-peer", "leader", "drain", "voters"),
     "shards and backups": ("shard", "replica", "plan", "backup"),
     "tools": ("bench", "fault", "completion"),
+    "kv-raft syntax": ("ping", "add_node", "remove_node"),
 }
 
 

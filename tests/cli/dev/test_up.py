@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import astuple
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from z4sql.cli.dev import up
 pytestmark = pytest.mark.fast
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "cluster.yaml"
+CONTROLLERS = "artifact:\n  cluster:\n    controllers:\n"
 
 
 @pytest.fixture(autouse=True)
@@ -29,6 +31,27 @@ def test_example_file_defines_three_peers_and_a_reader() -> None:
         "tags": "reader",
     }
     assert (plan.peers["peer1"].ports.service, plan.peers["peer2"].ports.sql) == (6355, 3307)
+
+
+def test_controllers_become_peers_and_fields_of_other_programs_are_ignored(tmp_path: Path) -> None:
+    file = tmp_path / "config.yaml"
+    file.write_text("""
+        settings: {election_timeout: 2s}
+        artifact:
+          cleanupOnFailure: true
+          cluster:
+            name: test
+            controllers:
+              - {address: 127.0.0.1, port: 35001, rest: 8001, metric: ":2200", wwwroot: /srv/pages}
+              - {address: localhost, port: 35002}
+          pool: {name: web, servers: [{address: 10.0.0.1, port: 80}]}
+    """)
+    peers = up.read(file).peers
+    assert {name: astuple(peer.ports) for name, peer in peers.items()} == {
+        "peer1": (8001, 35001, 3306, 2200),
+        "peer2": (6455, 35002, 3307, 2113),
+    }
+    assert peers["peer2"].settings == {"cluster_name": "test", "election_timeout": "2s"}
 
 
 def test_empty_values_are_unset_and_a_tilde_expands_to_the_home_directory(tmp_path: Path) -> None:
@@ -60,6 +83,13 @@ def test_empty_values_are_unset_and_a_tilde_expands_to_the_home_directory(tmp_pa
         ("peers:\n  a: {fault_injection: {x: y}}\n", ":2: a.fault_injection must be a scalar or a list"),
         ("peers:\n  a:\n  b: {sql_port: 3306}\n", ":3: b: sql_port 3306 conflicts with a: sql_port 3306"),
         ("peers:\n  a: {sql_port: 0}\n", ":2: a: sql_port 0 is invalid"),
+        ("artifact:\n", ":1: missing field `cluster` in artifact"),
+        ("artifact:\npeers: {a: }\n", ":2: `peers` cannot be combined with `artifact`"),
+        (CONTROLLERS, ":3: artifact.cluster.controllers must be a list"),
+        (CONTROLLERS + "    - prot: 1\n", ":4: artifact.cluster.controllers[0]: unknown field 'prot'"),
+        (CONTROLLERS + "    - rest: http\n", ":4: artifact.cluster.controllers[0].rest: must be a port"),
+        (CONTROLLERS + "    - address: 10.0.0.7\n", ":4: artifact.cluster.controllers[0].address: "),
+        (CONTROLLERS + "    - port: 9\n    - rest: 9\n", ":5: peer2: service_port 9 conflicts with peer1"),
         ("peers:\n  a b:\n", ":2: a b: must be 1 to 255 bytes of printable characters without spaces"),
     ],
 )

@@ -14,6 +14,7 @@ from z4sql.cli.base.errors import FAILED, OK
 from z4sql.cli.base.output import bytes_json, clean, print_json
 from z4sql.cli.base.parser import Commands, add_command, parse_count_argument, parse_duration_argument
 from z4sql.cli.base.terminal import data_stdout
+from z4sql.cli.cluster.members import add_kv_raft_commands
 
 if TYPE_CHECKING:
     from z4sql.client import Key, KeyChange
@@ -96,6 +97,7 @@ def add(commands: Commands) -> None:
             metavar="NAME",
             help=f"key-value shard to use; see `z4t shard create` (default: {_SHARD})",
         )
+    add_kv_raft_commands(verbs, "z4t kv")
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """Commands that inspect a cluster and change its membership.
 
-They are ``z4t info``, ``health``, ``add-peer``, ``remove-peer`` and ``check``.
+They are ``z4t info``, ``health``, ``add-peer``, ``remove-peer`` and ``check``. The commands ``ping``,
+``add_node`` and ``remove_node`` offer the same operations in the syntax of the kv-raft client.
 """
 
 from __future__ import annotations
@@ -36,10 +37,11 @@ if TYPE_CHECKING:
 _TIMEOUT_S = 60.0
 _RETRY_PERIOD_S = 3.0
 """How long `call_admin` keeps retrying after a peer becomes unavailable, in seconds."""
+_FORCE_HELP = "remove the peer even if the cluster loses quorum"
 
 
 def add(commands: Commands) -> None:
-    """Register ``info``, ``health``, ``add-peer``, ``remove-peer`` and ``check``."""
+    """Register the commands that inspect a cluster and change its membership."""
     add_command(
         commands,
         "info",
@@ -68,9 +70,7 @@ def add(commands: Commands) -> None:
         "remove a peer from the cluster",
         example="z4t -id peer2 remove-peer",
     )
-    remove_parser.add_argument(
-        "--force", action="store_true", help="remove the peer even if the cluster loses quorum"
-    )
+    remove_parser.add_argument("--force", action="store_true", help=_FORCE_HELP)
     for parser in (add_parser, remove_parser):
         add_member_flags(parser, suppress=True)
     add_command(
@@ -80,6 +80,34 @@ def add(commands: Commands) -> None:
         "compare the replicas' state hashes; exit with 1 if they differ, 4 if unknown",
         example="z4t check -timeout 2m",
     )
+    add_kv_raft_commands(commands, "z4t")
+
+
+def add_kv_raft_commands(commands: Commands, prefix: str) -> None:
+    """Register ``ping``, ``add_node`` and ``remove_node``, whose names and arguments are those of kv-raft.
+
+    Args:
+        commands: The subcommands of the parent parser.
+        prefix: The words that precede these commands on a command line, such as ``z4t kv``.
+    """
+    add_command(commands, "ping", _ping, "same as health, but print pong", example=f"{prefix} ping")
+    peer_id = {"dest": "member_id", "metavar": "NAME", "help": "ID of the peer"}
+    add_command(
+        commands,
+        "add_node",
+        lambda options: _add_member(options, options.member_id, options.member_address),
+        "same as add-peer, with positional arguments",
+        example=f"{prefix} add_node peer2 peer2:6356",
+        about=peer_id,
+    ).add_argument("member_address", metavar="HOST:PORT", help="Raft address of the peer")
+    add_command(
+        commands,
+        "remove_node",
+        lambda options: _remove_member(options, options.member_id),
+        "same as remove-peer, with a positional argument",
+        example=f"{prefix} remove_node peer2",
+        about=peer_id,
+    ).add_argument("--force", action="store_true", help=_FORCE_HELP)
 
 
 def add_member_flags(parser: argparse.ArgumentParser, *, suppress: bool) -> None:
@@ -189,35 +217,52 @@ def _member_json(member: pb.Server) -> dict[str, object]:
 
 
 def _health(options: argparse.Namespace) -> None:
-    from z4sql.proto import z4_pb2 as pb
-
-    call_admin(options, Rpc.CHECK_HEALTH, pb.CheckHealthRequest(), pb.Status())
+    _check_health(options)
     print("healthy")
 
 
+def _ping(options: argparse.Namespace) -> None:
+    _check_health(options)
+    print("pong")
+
+
+def _check_health(options: argparse.Namespace) -> None:
+    from z4sql.proto import z4_pb2 as pb
+
+    call_admin(options, Rpc.CHECK_HEALTH, pb.CheckHealthRequest(), pb.Status())
+
+
 def _add_peer(options: argparse.Namespace) -> None:
+    _require_flags(options, ("-p HOST:PORT", options.peer_address), ("-id NAME", options.id))
+    _add_member(options, options.id, options.peer_address)
+
+
+def _add_member(options: argparse.Namespace, member_id: str, address: str) -> None:
     """Add a peer and wait until it has caught up.
 
     Without ``--timeout``, the call lasts as long as the peer makes progress. Cancelling it undoes the
     addition.
     """
-    _require_flags(options, ("-p HOST:PORT", options.peer_address), ("-id NAME", options.id))
     from google.protobuf.empty_pb2 import Empty
 
     from z4sql.proto import z4_pb2 as pb
 
-    request = pb.AddClusterMemberRequest(member_address=options.peer_address, member_id=options.id)
+    request = pb.AddClusterMemberRequest(member_address=address, member_id=member_id)
     call_admin(options, Rpc.ADD_CLUSTER_MEMBER, request, Empty(), timeout_s=None, needs_leader=True)
     print("peer added")
 
 
 def _remove_peer(options: argparse.Namespace) -> None:
     _require_flags(options, ("-id NAME", options.id))
+    _remove_member(options, options.id)
+
+
+def _remove_member(options: argparse.Namespace, member_id: str) -> None:
     from google.protobuf.empty_pb2 import Empty
 
     from z4sql.proto import z4_pb2 as pb
 
-    request = pb.RemoveClusterMemberRequest(member_id=options.id, force=options.force)
+    request = pb.RemoveClusterMemberRequest(member_id=member_id, force=options.force)
     call_admin(options, Rpc.REMOVE_CLUSTER_MEMBER, request, Empty(), needs_leader=True)
     print("peer removed")
 

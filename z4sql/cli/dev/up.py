@@ -1,6 +1,7 @@
 """``z4 up FILE``: runs a local cluster described by a YAML file until it is interrupted.
 
 It is intended for development and application tests. `examples/cluster.yaml` shows all supported fields.
+The file may instead list its peers under ``artifact.cluster.controllers``, as the Rocinante server does.
 """
 
 from __future__ import annotations
@@ -28,15 +29,18 @@ from z4sql.cli.dev.local_cluster import (
     find_busy_ports,
     is_serving_sql,
 )
-from z4sql.server.config import PREFIX, ConfigError, check_setting, load
+from z4sql.server.config import PREFIX, ConfigError, check_setting, is_loopback, load
 from z4sql.testing import ClusterFailed
 
-_FIELDS: Final = ("data", "settings", "peers")
+_FIELDS: Final = ("data", "settings", "peers", "artifact")
 _DERIVED_SETTINGS: Final = (
     *("peer_id", "peer_advertise_addr", "join", "bootstrap_cluster", "db_data_dir", "peer_data_dir"),
 )
 """Settings that ``z4 up`` derives itself, so the file must not specify them."""
 _PORTS: Final = {"service_port": "service", "peer_port": "peer", "sql_port": "sql", "metrics_port": "metrics"}
+_CONTROLLER_PORTS: Final = {"port": "peer_port", "rest": "service_port", "metric": "metrics_port"}
+"""Maps each port field of an entry in ``artifact.cluster.controllers`` to the corresponding setting."""
+_CONTROLLER_FIELDS: Final = ("address", *_CONTROLLER_PORTS, "wwwroot")
 _POLL_S: Final = 0.2
 _DIRECT_OPENER: Final = build_opener(ProxyHandler({}))
 """A URL opener that ignores proxy environment variables, because a proxy cannot reach loopback."""
@@ -225,29 +229,69 @@ class _Reader:
         for name, (key, _) in found.items():
             if name not in _FIELDS:
                 raise self._error(key, f"unknown field {name!r} (valid: {', '.join(_FIELDS)})")
-        if "peers" not in found:
-            raise self._error(root, "missing field `peers`")
         shared = self._settings(found["settings"][1], "settings") if "settings" in found else {}
-        peers = dict(self._fields(found["peers"][1], "peers"))
-        if not peers:
-            raise self._error(found["peers"][1], "`peers` is empty; define at least one peer")
+        if "artifact" not in found:
+            peers = self._peers(self._require(root, "peers", "the file"))
+        elif "peers" not in found:
+            peers = self._controllers(self._require(found["artifact"][1], "cluster", "artifact"))
+        else:
+            raise self._error(found["peers"][0], "`peers` cannot be combined with `artifact`; remove one")
         data = None
         if "data" in found and not _is_empty(found["data"][1]):
             data = Path(self._text(found["data"][1], "data")).expanduser()
         plans: dict[str, PeerPlan] = {}
-        for (name, (key, node)), defaults in zip(peers.items(), default_ports(len(peers)), strict=True):
-            settings = {**shared, **self._settings(node, name)}
-            plans[name] = self._peer(name, key, settings, defaults)
+        for (name, (key, own)), defaults in zip(peers.items(), default_ports(len(peers)), strict=True):
+            plans[name] = self._peer(name, key, shared | own, defaults)
         self._check_ports(plans)
         return ClusterPlan(data, plans)
 
-    def _peer(
-        self, name: str, key: yaml.Node, setting_nodes: Mapping[str, tuple[yaml.Node, str]], ports: PeerPorts
-    ) -> PeerPlan:
-        for setting, (_, text) in setting_nodes.items():
+    def _peers(self, node: yaml.Node) -> dict[str, tuple[yaml.Node, dict[str, str]]]:
+        """Return the key node and the settings of each entry in ``peers``, by peer name."""
+        peers = {name: (key, self._settings(own, name)) for name, (key, own) in self._fields(node, "peers")}
+        if not peers:
+            raise self._error(node, "`peers` is empty; define at least one peer")
+        return peers
+
+    def _controllers(self, cluster: yaml.Node) -> dict[str, tuple[yaml.Node, dict[str, str]]]:
+        """Return the node and the settings of each controller in ``artifact.cluster``, by peer name.
+
+        Controllers have no names, so the peers are named ``peer1``, ``peer2`` and so on.
+        """
+        where = "artifact.cluster"
+        controllers = self._require(cluster, "controllers", where)
+        if not isinstance(controllers, yaml.SequenceNode) or not controllers.value:
+            raise self._error(controllers, f"{where}.controllers must be a list of at least one controller")
+        name = dict(self._fields(cluster, where)).get("name")
+        shared = {"cluster_name": self._text(name[1], f"{where}.name")} if name else {}
+        return {
+            f"peer{index + 1}": (node, shared | self._controller_ports(node, f"{where}.controllers[{index}]"))
+            for index, node in enumerate(controllers.value)
+        }
+
+    def _controller_ports(self, node: yaml.Node, where: str) -> dict[str, str]:
+        """Validate one entry of ``artifact.cluster.controllers``, and return its ports by setting name."""
+        ports = {}
+        for name, (key, value) in self._fields(node, where):
+            if name not in _CONTROLLER_FIELDS:
+                raise self._error(
+                    key, f"{where}: unknown field {name!r} (valid: {', '.join(_CONTROLLER_FIELDS)})"
+                )
+            text = self._text(value, f"{where}.{name}")
+            if name == "address" and not is_loopback(text) and text != "0.0.0.0":  # noqa: S104 - not bound
+                raise self._error(
+                    key, f"{where}.address: `z4 up` runs all peers on this machine; use 127.0.0.1"
+                )
+            if setting := _CONTROLLER_PORTS.get(name):
+                # The metrics port is written as a bind address, such as ":2112".
+                ports[setting] = text.rpartition(":")[2]
+                self._check_setting(key, f"{where}.{name}", setting, ports[setting])
+        return ports
+
+    def _peer(self, name: str, key: yaml.Node, texts: Mapping[str, str], ports: PeerPorts) -> PeerPlan:
+        for setting, text in texts.items():
             if setting in _PORTS:
                 ports = replace(ports, **{_PORTS[setting]: int(text)})
-        settings = {setting: text for setting, (_, text) in setting_nodes.items() if setting not in _PORTS}
+        settings = {setting: text for setting, text in texts.items() if setting not in _PORTS}
         try:
             check_setting("peer_id", name)
             has_sql = load({"peer_id": name, **settings}, {}).sql_enabled
@@ -255,19 +299,21 @@ class _Reader:
             raise self._error(key, f"{name}: {problem}") from None
         return PeerPlan(key.start_mark.line + 1, ports, settings, has_sql)
 
-    def _settings(self, node: yaml.Node, where: str) -> dict[str, tuple[yaml.Node, str]]:
-        """Validate a mapping of settings, and return each one's key node and value by name."""
+    def _settings(self, node: yaml.Node, where: str) -> dict[str, str]:
+        """Validate a mapping of settings, and return their unparsed values by name."""
         settings = {}
         for name, (key, value) in self._fields(node, where):
             if name in _DERIVED_SETTINGS:
                 raise self._error(key, f"{where}.{name} is set automatically; remove it")
-            text = self._text(value, f"{where}.{name}")
-            try:
-                check_setting(name, text)
-            except ValueError as problem:
-                raise self._error(key, f"{where}.{name}: {problem}") from None
-            settings[name] = key, text
+            settings[name] = self._text(value, f"{where}.{name}")
+            self._check_setting(key, f"{where}.{name}", name, settings[name])
         return settings
+
+    def _check_setting(self, key: yaml.Node, where: str, setting: str, text: str) -> None:
+        try:
+            check_setting(setting, text)
+        except ValueError as problem:
+            raise self._error(key, f"{where}: {problem}") from None
 
     def _check_ports(self, plans: Mapping[str, PeerPlan]) -> None:
         owners: dict[int, str] = {}
@@ -302,6 +348,13 @@ class _Reader:
                 raise self._error(key, f"{where} has a duplicate key {name!r}")
             names.add(name)
             yield name, (key, value)
+
+    def _require(self, node: yaml.Node, name: str, where: str) -> yaml.Node:
+        """Return the value of the field `name` in a mapping, or raise `FileError` if it is missing."""
+        entry = dict(self._fields(node, where)).get(name)
+        if entry is None:
+            raise self._error(node, f"missing field `{name}` in {where}")
+        return entry[1]
 
     def _text(self, node: yaml.Node, where: str) -> str:
         """Return a scalar as it is written in the file, or a list's items joined with commas."""

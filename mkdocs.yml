@@ -110,6 +110,7 @@ nav:
           - how-to/deploy-as-a-service.md
           - how-to/use-the-c-accelerator.md
           - how-to/manage-voters-and-replicas.md
+          - how-to/run-on-a-slow-network.md
           - how-to/monitor-a-cluster.md
           - how-to/back-up-and-restore.md
           - how-to/recover-from-failures.md

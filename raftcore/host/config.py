@@ -179,6 +179,15 @@ class HostConfig:
         """The path of the file that records how much of the log is synced."""
         return self.watermark_file or self.data_dir.with_name(self.data_dir.name + "-watermark")
 
+    @property
+    def latency_allowance_s(self) -> float:
+        """The time that is added to the timeouts for connecting to another host, in seconds.
+
+        Those timeouts suit a local network. An election timeout above the default indicates a slower network,
+        so the allowance is the difference between the two. It is never negative.
+        """
+        return max(0, self.core.election_timeout_us - CoreConfig().election_timeout_us) / 1e6
+
     def on_disk(self, disk_bytes: int) -> HostConfig:
         """Return a copy of these settings with the log's size limits reduced to fit a small disk.
 

@@ -55,6 +55,7 @@ class HostContext:
                 listen=config.listen,
                 max_message_bytes=max(config.core.max_append_bytes, config.core.max_entry_bytes)
                 + _MESSAGE_OVERHEAD_BYTES,
+                latency_allowance_s=config.latency_allowance_s,
                 server_tls=config.server_tls,
                 client_tls=config.client_tls,
                 secrets=config.secrets,

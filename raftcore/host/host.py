@@ -791,7 +791,7 @@ class Host:
             if item.id in voters and item.id != status.node
         }
         readings: dict[str, ClockReading] = {}
-        waiting, left_s = set(requests), timeout_s
+        waiting, left_s = set(requests), timeout_s + self.config.latency_allowance_s
         try:
             while waiting:
                 ended, waiting = await asyncio.wait(

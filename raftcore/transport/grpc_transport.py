@@ -145,6 +145,11 @@ class GrpcTransportConfig:
     retain_s: float = 10.0
     stall_timeout_s: float = 10.0
     """How long a snapshot transfer may make no progress before it is aborted, in seconds."""
+    latency_allowance_s: float = 0.0
+    """The time that is added to every timeout that covers opening a connection, in seconds.
+
+    A handshake takes several round trips, so it needs this allowance on a slow network.
+    """
     server_tls: SSLContext | None = None
     client_tls: Tls | None = None
     secrets: SecretSource = tuple
@@ -328,8 +333,9 @@ class GrpcTransport:
         )
         self._call_channels[address] = channel, close_timer
         metadata = (*self.metadata(address), (_METHOD, method))
+        allowance_s = self._config.latency_allowance_s
         try:
-            async with asyncio.timeout(min(timeout_s, _CONNECT_TIMEOUT_S)):
+            async with asyncio.timeout(min(timeout_s, _CONNECT_TIMEOUT_S) + allowance_s):
                 call = await channel.call(f"/{SERVICE}/Call", metadata)
         except (OSError, ValueError) as error:
             raise Unreachable(f"{address} cannot be reached: {str(error) or 'timed out'}") from error
@@ -434,7 +440,7 @@ class GrpcTransport:
     ) -> bytes:
         client, problem = self.client(address), "timed out"
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(timeout_s + self._config.latency_allowance_s):
                 while True:
                     try:
                         return await client.call_unary(f"/{SERVICE}/{method}", request, metadata)
@@ -774,13 +780,14 @@ class _PeerStream:
     async def _run(self) -> None:
         config, loop = self._config, asyncio.get_running_loop()
         backoff_s = config.initial_backoff_s
+        connect_timeout_s = _CONNECT_TIMEOUT_S + config.latency_allowance_s
         while True:
             await self._wanted.wait()
             client = self._transport.client(self._address)
             started_s = loop.time()
             on_stable: asyncio.TimerHandle | None = None
             try:
-                async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+                async with asyncio.timeout(connect_timeout_s):
                     call = await client.call(
                         f"/{SERVICE}/{self._method}", self._transport.metadata(self._address), self.write
                     )
@@ -803,7 +810,7 @@ class _PeerStream:
                 self._call = None
                 client.close()
             self._drop()
-            if loop.time() - started_s > _CONNECT_TIMEOUT_S:
+            if loop.time() - started_s > connect_timeout_s:
                 backoff_s = config.initial_backoff_s
             await asyncio.sleep(backoff_s)
             backoff_s = min(backoff_s * 2, config.max_backoff_s)

@@ -170,7 +170,7 @@ class History:
         self.life = LifecycleCommands(self.builder)
         host = SimpleNamespace(
             time=peer.time,
-            config=SimpleNamespace(name=peer.name),
+            config=SimpleNamespace(name=peer.name, latency_allowance_s=0.0),
             status=lambda: SimpleNamespace(
                 membership=SimpleNamespace(voters=frozenset(item.name for item in self.peers))
             ),

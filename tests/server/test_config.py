@@ -6,9 +6,30 @@ from pathlib import Path
 
 import pytest
 
-from z4sql.server.config import RENAMED_SETTINGS, ConfigError, load, split_address, unknown_variables
+from z4sql.client.consumer import stream
+from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S
+from z4sql.server.config import (
+    RENAMED_SETTINGS,
+    ConfigError,
+    check_setting,
+    load,
+    split_address,
+    unknown_variables,
+)
 
 pytestmark = pytest.mark.fast
+
+
+def test_no_valid_election_timeout_lets_a_consumer_outlast_its_session() -> None:
+    """A consumer of a deposed leader must give up its tasks before the new leader releases them.
+
+    The old leader can confirm contact until it steps down, an election timeout and a heartbeat after it lost
+    its quorum. Another peer may have a much shorter election timeout, and replace it almost immediately.
+    """
+    slack_s = FAILOVER_RECONNECT_TIMEOUT_S - stream._CONTACT_S - stream._RECONNECT_S
+    for name in ("election_timeout", "heartbeat_interval"):
+        with pytest.raises(ValueError, match="must be a duration from"):
+            check_setting(name, f"{slack_s / 2}s")
 
 
 def test_precedence_is_flags_then_variables_then_file_then_defaults(tmp_path: Path) -> None:
@@ -34,6 +55,11 @@ def test_precedence_is_flags_then_variables_then_file_then_defaults(tmp_path: Pa
         ("Z4_PEER_ADVERTISE_ADDR", "localhost"),
         ("Z4_PEER_ADVERTISE_ADDR", "::1:6356"),
         ("Z4_PEER_ID", "a b"),
+        ("Z4_HEARTBEAT_INTERVAL", "0"),
+        ("Z4_HEARTBEAT_INTERVAL", "201ms"),
+        ("Z4_ELECTION_TIMEOUT", "299ms"),
+        ("Z4_ELECTION_TIMEOUT", "5001ms"),
+        pytest.param("Z4_ELECTION_TIMEOUT", "600", id="a number without a unit means seconds"),
         ("Z4_METRICS_HOST", "everywhere"),
         ("Z4_DISK_RESERVE", "a lot"),
         ("Z4_DISK_RESERVE", "5%"),

@@ -10,6 +10,7 @@ import grpc
 import pytest
 from grpc import StatusCode
 
+from raftcore import CoreConfig
 from raftcore.core.types import ShardId
 from raftcore.kv._pb import kv_pb2 as kv
 from raftcore.kv.errors import NotTheLeader
@@ -45,7 +46,7 @@ class Cluster:
         members = [SimpleNamespace(name=one) for one in NAMES]
         is_cut_off = name == NAMES[0]
         host = SimpleNamespace(
-            config=SimpleNamespace(name=name),
+            config=SimpleNamespace(name=name, core=CoreConfig()),
             leader=lambda _shard: None if is_cut_off else members[1],
             status=lambda _shard: SimpleNamespace(membership=SimpleNamespace(members=members)),
             contact_gap_us=lambda _shard: contact_gap_us if is_cut_off else 0,

@@ -68,7 +68,8 @@ class ClockSynchronizer:
 
         Call this when the peer's Raft role or state changes. No comparison is needed if the leader is certain
         of the cluster time, or if it is the only voter and the cluster's clock needs no correction.
-        Otherwise, writes wait until `run` has compared the voters' clocks.
+        Otherwise, writes wait until `run` has compared the voters' clocks. On a slow network, a new leader is
+        never certain of the cluster time.
         """
         machine = self._state.machine
         if machine is None or self._leadership.is_ready_leader:
@@ -79,7 +80,8 @@ class ClockSynchronizer:
         if not self._leadership.is_caught_up:
             return
         self._compare_at_us = 0
-        if not time.is_uncertain:
+        # On a slow network, a follower's time trails noticeably. A later correction would shorten new leases.
+        if not time.is_uncertain and not self._host.config.latency_allowance_s:
             self._begin()
         elif len(self._voters()) == 1 and not agree([time.own()], 0, machine.clock.offset_us).offset_us:
             self._apply_consensus({}, machine)
@@ -173,6 +175,9 @@ class ClockSynchronizer:
         else:
             time.advance_to(time.monotonic_us() + agreed.monotonic_us)
         wall_clock_us = agreed.monotonic_us + offset_us + agreed.offset_us
+        # Cluster time can trail by the network delay. That is not a skew of this peer's own clock.
+        delay_us = min((reply.uncertainty_us for reply in responses.values()), default=0)
+        clocks[self._host.config.name] = own._replace(uncertainty_us=delay_us)
         skewed_clocks = {name: reply.differs_us(wall_clock_us) for name, reply in clocks.items()}
         skewed_clocks = {
             name: ahead_us for name, ahead_us in skewed_clocks.items() if abs(ahead_us) > STEP_US

@@ -18,8 +18,8 @@ from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import Leadership
 
 _CURRENT_S: Final = 2.0
-_ELECTION_US: Final = 3_000_000
-"""Longest expected duration of a leader election, in microseconds.
+_ELECTION_TIMEOUTS: Final = 5
+"""Longest expected duration of a leader election, in election timeouts.
 
 Calls are not forwarded for this long after contact with the leader is lost, because the other peers are
 unlikely to know a new leader yet.
@@ -132,7 +132,8 @@ class KvStores:
         if status is None:
             return self._channels_to(self._registry.replica_hosts(shard))
         contact_gap_us = self._host.contact_gap_us(shard)
-        if contact_gap_us is not None and contact_gap_us < _ELECTION_US:
+        election_us = _ELECTION_TIMEOUTS * self._host.config.core.election_timeout_us
+        if contact_gap_us is not None and contact_gap_us < election_us:
             return []
         # This peer may be partitioned from the leader but able to reach the other members.
         return self._channels_to([member.name for member in status.membership.members])

@@ -24,6 +24,11 @@ _CATCH_UP_S: Final = 0.5
 
 The value is below the 1-second timeout of a Kubernetes probe.
 """
+_BARRIER_TIMEOUT_S: Final = 5.0
+"""How long one attempt to catch up with the leader may take, in seconds.
+
+On a slow network, an attempt outlasts the readiness check that started it, and a later check sees its result.
+"""
 _POLL_S: Final = 1.0
 
 _log = structlog.get_logger()
@@ -211,7 +216,7 @@ class Health:
         Concurrent readiness probes share one attempt.
         """
         try:
-            await self._host.barrier(_CATCH_UP_S)
+            await self._host.barrier(_BARRIER_TIMEOUT_S)
         except RaftError:
             return
         self._caught_up = True

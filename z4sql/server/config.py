@@ -23,6 +23,7 @@ from z4sql.urls import Redactor
 PREFIX: Final = "Z4_"
 _PEER_PORT: Final = 6356
 _LOOPBACK: Final = "localhost"
+_MIN_HEARTBEATS_PER_ELECTION: Final = 3
 
 
 class ConfigError(Exception):
@@ -196,6 +197,24 @@ def _parse_interval(text: object) -> timedelta:
     return parse_duration(str(text))
 
 
+def _parse_heartbeat_interval(text: object) -> timedelta:
+    # A peer is reported as unreachable after 3 s without contact, which must span several heartbeats.
+    return _parse_duration_between(text, "10ms", "1s")
+
+
+def _parse_election_timeout(text: object) -> timedelta:
+    # A deposed leader can confirm contact with its consumers for one more election timeout. They must stop
+    # relying on that contact before the new leader releases their tasks (see `z4sql.delivery.sessions`).
+    return _parse_duration_between(text, "100ms", "5s")
+
+
+def _parse_duration_between(text: object, minimum: str, maximum: str) -> timedelta:
+    duration = parse_duration(str(text))
+    if not parse_duration(minimum) <= duration <= parse_duration(maximum):
+        raise ValueError(f"must be a duration from {minimum} to {maximum}, such as 300ms")
+    return duration
+
+
 def _parse_text(text: object) -> str:
     return str(text).strip()
 
@@ -276,6 +295,19 @@ class Settings:
         "form a new cluster with this peer as its only member",
         details="The setting is ignored if the peer already has state, or while another cluster lists this "
         "peer as a member. This setting cannot be combined with `Z4_JOIN`.",
+    )
+    heartbeat_interval: timedelta = _setting(
+        _parse_heartbeat_interval,
+        "100ms",
+        "time between the leader's heartbeats, from 10ms to 1s",
+        details="It must be at most a third of `Z4_ELECTION_TIMEOUT`.",
+    )
+    election_timeout: timedelta = _setting(
+        _parse_election_timeout,
+        "600ms",
+        "minimum time without contact with the leader before a peer starts an election, from 100ms to 5s",
+        details="Set the same value on every peer. See [Run a cluster on a slow "
+        "network](../how-to/run-on-a-slow-network.md).",
     )
     db_data_dir: Path = _setting(
         _parse_path,
@@ -595,6 +627,12 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Setting
         raise ConfigError(
             f"{PREFIX}FAULT_INJECTION is only for test clusters and cannot be combined with "
             f"{PREFIX}ACCESS_FILE or TLS certificates"
+        )
+    if settings.election_timeout < _MIN_HEARTBEATS_PER_ELECTION * settings.heartbeat_interval:
+        raise ConfigError(
+            f"{PREFIX}ELECTION_TIMEOUT ({settings.election_timeout.total_seconds():g}s) must be at least "
+            f"{_MIN_HEARTBEATS_PER_ELECTION} times {PREFIX}HEARTBEAT_INTERVAL "
+            f"({settings.heartbeat_interval.total_seconds():g}s), or a late heartbeat would cause an election"
         )
     if settings.is_reader and settings.bootstrap_cluster:
         raise ConfigError(

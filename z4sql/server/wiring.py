@@ -8,9 +8,10 @@ directory and no port, and they start no task. `z4sql.server.peer.Peer` does tha
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import timedelta
 
 from h2rpc.grpc_app import GrpcApp
-from raftcore import Host, HostClocks, HostConfig
+from raftcore import CoreConfig, Host, HostClocks, HostConfig
 from raftcore.cluster.bus import Bus
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.cluster.registry import Registry
@@ -118,6 +119,10 @@ def build_cluster(
         address=settings.peer_advertise_addr,
         listen=f"{settings.bind_host}:{settings.peer_port}",
         data_dir=settings.peer_data_dir,
+        core=CoreConfig(
+            election_timeout_us=settings.election_timeout // timedelta(microseconds=1),
+            heartbeat_interval_us=settings.heartbeat_interval // timedelta(microseconds=1),
+        ),
         snapshot_dir=settings.db_data_dir / "snapshots",
         watermark_file=settings.db_data_dir / WATERMARK_FILE,
         join=settings.join,

@@ -14,7 +14,7 @@ PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder 
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-single bench-consensus bench-backups bench-stalls screenshots proto \
-	test-celery bench-celery docs settings-doc compose_up compose_down clean
+	bench-archive test-celery bench-celery docs settings-doc compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -148,6 +148,10 @@ bench: $(STAMP)
 ## Benchmark queries against MySQL.
 bench-reads: $(STAMP) $(MYSQL)
 	$(BIN)/python -m benchmarks.reads $(ARGS)
+
+## Benchmark searches in an archive of five million tasks.
+bench-archive: $(STAMP)
+	$(BIN)/python -m benchmarks.archive $(ARGS)
 
 ## Benchmark Raft, failover, restarts and snapshots against etcd.
 bench-consensus: $(STAMP)

@@ -102,6 +102,7 @@ nav:
           - how-to/use-the-command-line.md
           - how-to/call-the-http-api.md
           - how-to/archive-tasks.md
+          - how-to/search-archived-tasks.md
       - Share keys:
           - how-to/use-the-key-value-store.md
           - how-to/create-a-dedicated-store.md

@@ -71,14 +71,15 @@ LAYERS = {
     "sql.lowering": "sql.errors sql.memory sql.values sql.context sql.parser sql.catalog sql.binder "
     "sql.planner",
     "sql.engine": "sql.errors sql.memory sql.lowering",
-    "sql.scan": "h2rpc raftcore versions times changefeed tasks sql.errors sql.values sql.context "
+    "sql.scan": "h2rpc raftcore versions times changefeed tasks archive sql.errors sql.values sql.context "
     "sql.catalog sql.planner",
-    "sql.executor": "raftcore tasks sql.errors sql.memory sql.values sql.context sql.parser sql.catalog "
-    "sql.binder sql.planner sql.lowering sql.engine sql.scan",
+    "sql.executor": "raftcore tasks archive sql.errors sql.memory sql.values sql.context sql.parser "
+    "sql.catalog sql.binder sql.planner sql.lowering sql.engine sql.scan",
     "sql.statements": "access sql.errors sql.values sql.context sql.parser sql.catalog sql.lowering sql.scan "
     "sql.executor",
     "sql.wire": "h2rpc access sql.errors sql.values sql.context sql.catalog sql.executor sql.statements",
-    "sql": "access runtime sql.memory sql.catalog sql.engine sql.scan sql.executor sql.statements sql.wire",
+    "sql": "access runtime archive sql.memory sql.catalog sql.engine sql.scan sql.executor sql.statements "
+    "sql.wire",
     "rpc": "h2rpc raftcore raftcore.kv raftcore.cluster times urls proto access tasks delivery",
     "cluster": "raftcore raftcore.kv raftcore.cluster versions proto tasks runtime rpc",
     "backup": "h2rpc raftcore raftcore.kv raftcore.cluster versions tasks cluster",

@@ -35,6 +35,9 @@ SECURED = (
     "prometheus.monitor=true",
     "prometheus.alerts=true",
     "storage.class=fast",
+    "archive.location=/var/archive/tasks",
+    "archive.credentialsSecret=archive-keys",
+    "archive.existingClaim=archive",
 )
 Manifest = dict[str, Any]
 
@@ -101,6 +104,15 @@ def test_all_pods_have_the_same_settings_and_find_each_other(values: tuple[str, 
     assert addresses[:-1] == list(settings.join)
     headless = next(one for one in manifests if one["metadata"]["name"] == peers["spec"]["serviceName"])
     assert headless["spec"]["publishNotReadyAddresses"], "nobody is ready before they have found each other"
+
+
+def test_helm_chart_gives_peers_read_only_access_to_the_archive() -> None:
+    pod = only(rendered(SECURED), "StatefulSet")["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    assert {"name": "Z4_ARCHIVE_LOCATION", "value": "/var/archive/tasks"} in container["env"]
+    assert container["envFrom"] == [{"secretRef": {"name": "archive-keys"}}]
+    assert {"name": "archive", "mountPath": "/var/archive", "readOnly": True} in container["volumeMounts"]
+    assert "archive" in [volume["name"] for volume in pod["volumes"]]
 
 
 def test_helm_chart_renders_large_numbers_without_exponents() -> None:

@@ -24,7 +24,7 @@ import z4sql.testing
 from z4sql.cli import z4, z4t
 from z4sql.cli.base.parser import create_common_flags
 from z4sql.proto.rpcs import Idempotency, Rpc
-from z4sql.sql.catalog.z4_tables import TABLES, VIEWS
+from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES, VIEWS
 
 # isort: split
 from google.protobuf.descriptor_pb2 import (
@@ -261,6 +261,12 @@ def _render_sql_tables() -> Iterator[str]:
             for column in table.columns
         ]
         yield _render_table(("Column", "Type", "Nullable", "Description"), rows)
+    yield f"## `{ARCHIVED_TASKS.name}`"
+    yield (
+        "Finished tasks in the archive. This table exists only if the peer has the setting "
+        "`Z4_ARCHIVE_LOCATION`. It has the same columns and requires the same bounds as `tasks`. See "
+        "[Search archived tasks](../how-to/search-archived-tasks.md)."
+    )
     yield "## Views"
     yield "The views have the columns of `tasks`, cover all namespaces and need no bounds."
     rows = [

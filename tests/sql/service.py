@@ -10,6 +10,7 @@ from functools import cache
 import pyarrow as pa
 
 from tests.sql.planner_tables import NOW_US
+from z4sql.archive.reader import ArchiveReader
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
@@ -68,10 +69,11 @@ def _engine() -> Engine:
 
 
 def create_service(
-    machine: TaskMachine, settings: QuerySettings | None = None
+    machine: TaskMachine, settings: QuerySettings | None = None, *, archive_location: str = ""
 ) -> tuple[QueryService, DirectCopy]:
     copy = DirectCopy(machine)
-    return QueryService(copy, _engine(), Z4Catalog(), settings), copy
+    archive = ArchiveReader(archive_location) if archive_location else None
+    return QueryService(copy, _engine(), Z4Catalog(has_archive=archive is not None), settings, archive), copy
 
 
 async def run_query(

@@ -48,7 +48,7 @@ def to_record_batch(tasks: Sequence[Task], schema: pa.Schema = SCHEMA) -> pa.Rec
     for field in schema:
         match field.name:
             case "metadata":
-                values: list[Any] = [json.dumps(task.metadata, ensure_ascii=False) for task in tasks]
+                values: list[Any] = [_format_metadata(task.metadata) for task in tasks]
             case "namespace_name":
                 values = [task.namespace for task in tasks]
             case "group_name":
@@ -59,6 +59,12 @@ def to_record_batch(tasks: Sequence[Task], schema: pa.Schema = SCHEMA) -> pa.Rec
                     values = [value or None for value in values]
         columns.append(pa.array(values, field.type))
     return pa.RecordBatch.from_arrays(columns, schema=schema)
+
+
+def _format_metadata(metadata: Mapping[str, str]) -> str:
+    """Return metadata as the JSON text that the table `tasks` has, with keys sorted by length and bytes."""
+    keys = sorted(metadata, key=lambda key: (len(key.encode()), key))
+    return json.dumps({key: metadata[key] for key in keys}, ensure_ascii=False)
 
 
 class ParquetWriter:

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from z4sql.access.tls import CLIENT_AUTH_MODES, TlsFiles
 from z4sql.times import parse_duration
-from z4sql.urls import Redactor
+from z4sql.urls import Redactor, is_ambiguous
 
 PREFIX: Final = "Z4_"
 _PEER_PORT: Final = 6356
@@ -223,6 +223,12 @@ def _parse_path(text: object) -> Path:
     return Path(str(text))
 
 
+def _parse_archive_location(text: object) -> str:
+    if is_ambiguous(str(text)):
+        raise ValueError("percent-encode /, ?, # and @ in the credentials, and @ in the path and query")
+    return str(text)
+
+
 def _parse_file(text: object) -> Path:
     path = Path(str(text))
     try:
@@ -344,6 +350,13 @@ class Settings:
         details="The SQL replica is the copy of the tasks that SQL queries read. An idle replica applies no "
         "writes and releases its disk space. The next query waits while the replica is recreated from a new "
         "checkpoint of the peer's data, so its results are as up to date as usual.",
+    )
+    archive_location: str | None = _setting(
+        _parse_archive_location,
+        None,
+        "directory or URL of the archive to serve as the SQL table archived_tasks",
+        details="Use the location that you pass to `z4 archive --to`. The peer only reads it. See "
+        "[Search archived tasks](../how-to/search-archived-tasks.md).",
     )
     debug_logging_enabled: bool = _setting(
         _parse_boolean,

@@ -15,6 +15,7 @@ sys.meta_path.insert(0, ImportBlocker("pandas", "rich"))
 with pause_garbage_collection():
     from z4sql.access.tls import TlsFiles
     from z4sql.sql.process import ProcessOptions, run
+    from z4sql.sql.supervisor import ARCHIVE_VARIABLE
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -88,6 +89,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     tls = [options.pop(f"tls_{part}") for part in ("cert", "key", "ca")]
     if any(tls) and not all(tls):
         parser.error("--tls-cert, --tls-key and --tls-ca must be specified together")
+    options["archive_location"] = os.environ.get(ARCHIVE_VARIABLE, "")
     return run(ProcessOptions(**options, tls=TlsFiles(*tls) if all(tls) else None))
 
 

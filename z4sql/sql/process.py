@@ -73,6 +73,7 @@ class ProcessOptions:
             clients, or None to disable it.
         memory_limit_mb: The engine's memory limit, shared by all running queries.
         idle_seconds: The time without queries after which the copy stops following the peer, or 0 for never.
+        archive_location: The directory or URL of the archive to serve as ``archived_tasks``, or "" for none.
     """
 
     feed: Path
@@ -82,6 +83,7 @@ class ProcessOptions:
     memory_limit_mb: int = 512
     max_queries: int = 8
     idle_seconds: int = 0
+    archive_location: str = ""
     debug: bool = False
     access_file: Path | None = None
     tls: TlsFiles | None = None
@@ -117,8 +119,16 @@ async def _serve(options: ProcessOptions) -> int:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     replica = SqlReplica(options.feed, options.feed.with_name("copy"), idle_after_s=options.idle_seconds)
     engine = Engine(options.memory_limit_mb)
-    catalog = Z4Catalog()
-    queries = QueryService(replica, engine, catalog, QuerySettings(max_concurrency=options.max_queries))
+    archive = None
+    if options.archive_location:
+        # Arrow's Parquet and object store libraries would add to the memory of every other peer.
+        from z4sql.archive.reader import ArchiveReader
+
+        archive = ArchiveReader(options.archive_location)
+    catalog = Z4Catalog(has_archive=archive is not None)
+    queries = QueryService(
+        replica, engine, catalog, QuerySettings(max_concurrency=options.max_queries), archive
+    )
     connections = ConnectionRegistry()
     book = UserStore(options.access_file) if options.access_file else None
     facts: dict[str, str | int | float | None] = {"hostname": socket.gethostname()}

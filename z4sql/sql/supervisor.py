@@ -23,6 +23,11 @@ ALLOCATOR_ENVIRONMENT: Final = {"DUCKDB_JE_MALLOC_CONF": "retain:false,dirty_dec
 By default it retains all memory that any query has used, so the process would stay at its memory limit
 permanently. See ``opt.retain`` in jemalloc(3).
 """
+ARCHIVE_VARIABLE: Final = "Z4_ARCHIVE_LOCATION"
+"""The environment variable that passes the archive's location to the SQL process.
+
+The location may contain credentials, which other users of the machine could read on a command line.
+"""
 
 _log = structlog.get_logger()
 
@@ -37,6 +42,7 @@ class SqlSupervisor:
         port: int,
         *,
         idle_s: int = 0,
+        archive_location: str | None = None,
         debug: bool = False,
         security: Sequence[str] = (),
         command: Sequence[str] | None = None,
@@ -49,6 +55,7 @@ class SqlSupervisor:
             host: The address on which to listen for MySQL clients.
             port: The port for MySQL clients, or 0 to pick a free port.
             idle_s: The time without queries after which the replica becomes idle, or 0 for never.
+            archive_location: The directory or URL of the archive to serve as ``archived_tasks``, if any.
             debug: Whether the process logs at debug level.
             security: Additional command-line flags for authentication and TLS.
             command: A command to run instead of ``python -m z4sql.sql``.
@@ -69,6 +76,7 @@ class SqlSupervisor:
             *(("--report",) if on_counts else ()),
             *security,
         ]
+        self._environment = ALLOCATOR_ENVIRONMENT | {ARCHIVE_VARIABLE: archive_location or ""}
         self._task: asyncio.Task[None] | None = None
         self._process: asyncio.subprocess.Process | None = None
         self._ready = asyncio.Event()
@@ -140,7 +148,7 @@ class SqlSupervisor:
             *self._command,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            env=os.environ | ALLOCATOR_ENVIRONMENT,
+            env=os.environ | self._environment,
         )
         assert process.stdout is not None
         while line := await process.stdout.readline():

@@ -35,6 +35,16 @@ resources:
 # Additional environment variables, such as Z4_DEBUG_LOGGING_ENABLED: "true". See docs/reference/settings.md.
 settings: {}
 
+# The archive that `z4 archive` writes. If a location is set, the peers serve it as the SQL table archived_tasks and
+# the console searches it. See docs/how-to/search-archived-tasks.md.
+archive:
+  # A URL such as s3://company/tasks, or a directory below /var/archive if existingClaim is set.
+  location: ""
+  # Name of a Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  credentialsSecret: ""
+  # Name of a PersistentVolumeClaim that every peer mounts read-only at /var/archive.
+  existingClaim: ""
+
 # Full backups, with one file for each day of the week. An empty schedule disables them.
 backup:
   schedule: "0 3 * * *"

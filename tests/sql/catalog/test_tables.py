@@ -36,13 +36,13 @@ class View:
 def rows(database: str, name: str) -> list[dict[str, object]]:
     table = CATALOG.table(database, name)
     assert table is not None
-    found: list[dict[str, object]] = static_rows(table, View()).to_pylist()
+    found: list[dict[str, object]] = static_rows(table, View(), CATALOG).to_pylist()
     return found
 
 
 @pytest.mark.parametrize("table", SYSTEM, ids=lambda table: f"{table.database}.{table.name}")
 def test_rows_have_the_defined_columns_and_types(table: TableDefinition) -> None:
-    found = static_rows(table, View())
+    found = static_rows(table, View(), CATALOG)
     assert found.column_names == [column.name for column in table.columns]
     assert [field.type for field in found.schema] == [arrow_type(column.type) for column in table.columns]
     required = [column.name for column in table.columns if not column.nullable]
@@ -54,7 +54,7 @@ def test_z4_tables_have_no_static_rows(name: str) -> None:
     table = CATALOG.table("z4", name)
     assert table is not None
     with pytest.raises(KeyError):
-        static_rows(table, View())
+        static_rows(table, View(), CATALOG)
 
 
 def test_names_are_case_insensitive_and_have_aliases() -> None:

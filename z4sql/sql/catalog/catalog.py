@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import Final
 
 from z4sql.sql.catalog.definitions import read_tables
-from z4sql.sql.catalog.z4_tables import DATABASE, TABLE_ALIASES, TABLES
+from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, DATABASE, TABLE_ALIASES, TABLES
 from z4sql.sql.values.types import TableDefinition
 
 _VIEWS: Final = ("information_schema", "sys")
@@ -49,8 +49,9 @@ class Z4Catalog:
     Database and table names are case-insensitive.
     """
 
-    def __init__(self) -> None:
-        self._tables = {**SYSTEM_TABLES, DATABASE: TABLES}
+    def __init__(self, *, has_archive: bool = False) -> None:
+        """Build the catalog. It includes the table ``archived_tasks`` only if ``has_archive`` is true."""
+        self._tables = {**SYSTEM_TABLES, DATABASE: (*TABLES, ARCHIVED_TASKS) if has_archive else TABLES}
         self._by_name = {
             (database, table.name.lower()): table
             for database, tables in self._tables.items()

@@ -69,6 +69,18 @@ TASK_EVENTS = replace(
     one_row_per_key=False,
     aliases={"queue": "namespace", "id": "task_id"},
 )
+ARCHIVED_TASKS = replace(
+    TASKS,
+    name="archived_tasks",
+    comment="Finished tasks in the archive (read-only)",
+    columns=tuple(replace(column, key="") for column in TASKS.columns),
+    one_row_per_key=False,
+)
+"""The table that a peer serves if it is configured with the location of an archive.
+
+It has the same columns as `TASKS`, so that the two can be combined with UNION. It has no primary key, because
+a task is archived each time it finishes.
+"""
 BATCHES = _DEFINITIONS["batches"]
 NAMESPACES, LANES, SCHEDULES = (_DEFINITIONS[name] for name in ("namespaces", "lanes", "schedules"))
 LIVE = tuple(

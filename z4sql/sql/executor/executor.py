@@ -9,14 +9,14 @@ from collections.abc import Callable, Mapping, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
-from typing import Final, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, ParamSpec, Protocol, TypeVar
 
 import pyarrow as pa
 from sqlglot import exp
 
 from raftcore import RaftError
 from z4sql.sql.binder.bind import bind
-from z4sql.sql.catalog.z4_tables import BATCHES, DATABASE, LANES, SCHEDULES, VIEWS
+from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, BATCHES, DATABASE, LANES, SCHEDULES, VIEWS
 from z4sql.sql.context import Catalog, Consistency, StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import Interrupted, SqlError, TimedOut
@@ -32,6 +32,7 @@ from z4sql.sql.lowering.statement import Lowered, lower
 from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded
 from z4sql.sql.planner.plan import KeyAggregate, Plan, Shortcut, explain_plan
 from z4sql.sql.planner.requests import ScanRequest, TableSource
+from z4sql.sql.scan.archive_scan import ArchiveSource
 from z4sql.sql.scan.builder import QueryActivity, ReplicaSource, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import Dependencies, ReplicaView
@@ -48,6 +49,9 @@ from z4sql.sql.scan.store_scan import (
 )
 from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us
 from z4sql.sql.values.types import ResultColumn, TableDefinition
+
+if TYPE_CHECKING:
+    from z4sql.archive.reader import ArchiveReader
 
 _STALE_TIMEOUT_S: Final = 10.0
 _LIVE_TABLE_TIMEOUT_S: Final = 5.0
@@ -112,8 +116,15 @@ class QueryService:
     """Executes parsed SELECT statements. An instance must be used from a single event loop."""
 
     def __init__(
-        self, replica: QueryReplica, engine: Engine, catalog: Catalog, settings: QuerySettings | None = None
+        self,
+        replica: QueryReplica,
+        engine: Engine,
+        catalog: Catalog,
+        settings: QuerySettings | None = None,
+        archive: ArchiveReader | None = None,
     ) -> None:
+        """Create the service. ``archive`` is required if ``catalog`` has the table ``archived_tasks``."""
+        self._archive = archive
         self._replica = replica
         self._engine = engine
         self._catalog = catalog
@@ -445,7 +456,10 @@ class QueryService:
                 continue
             else:
                 scan = scans[name]
-                if use.table.name != "tasks":
+                if use.table is ARCHIVED_TASKS:
+                    assert self._archive is not None
+                    reads = ArchiveSource(self._archive, limits)
+                elif use.table.name != "tasks":
                     reads = EventSource(source)
                 elif cached.can_serve(scan):
                     reads = cached
@@ -467,7 +481,8 @@ def _dependencies(planned: Plan, lowered: Lowered, view: ReplicaView) -> Depende
     tasks, the query's text and the session settings in the statement cache key.
     """
     tables = [use.table for use in lowered.sources.values()]
-    if not lowered.steady or not all(table.bounded for table in tables):
+    # The archive changes without any write to the store.
+    if not lowered.steady or not all(table.bounded and table is not ARCHIVED_TASKS for table in tables):
         return None
     ranges = planned.ranges
     return (

@@ -27,13 +27,14 @@ from z4sql.sql.binder.bind import (
     table_column,
 )
 from z4sql.sql.binder.expression_types import Types
-from z4sql.sql.catalog.z4_tables import DATABASE, VIEWS
+from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, DATABASE, VIEWS
 from z4sql.sql.context import StatementContext
 from z4sql.sql.parser.nodes import conjuncts, function_name, strip_parentheses
 from z4sql.sql.planner.enclosure import Values
 from z4sql.sql.planner.fold import NO_ENGINE, ConstantFolder, Evaluator
 from z4sql.sql.planner.predicates import DELIVER_AT, ID, NAMESPACE, TRUE, Bounds, Predicates, resolve_pending
 from z4sql.sql.planner.requests import (
+    ANY_TIME,
     MAX_TIMESTAMP_US,
     MIN_TIMESTAMP_US,
     ScanRequest,
@@ -83,6 +84,8 @@ class TablePlan:
     """The indexes of the conditions that are TRUE for every row in the ranges and need not be evaluated."""
     first: TopN | None = None
     """The query's ORDER BY and LIMIT if the scan may omit rows beyond the limit, otherwise None."""
+    finished_us: tuple[int, int] = ANY_TIME
+    """For archived tasks, a half-open range that contains the ``finished_at`` of every matching row."""
 
     @property
     def has_both_ends(self) -> bool:
@@ -95,7 +98,14 @@ class TablePlan:
     def request(self, columns: tuple[str, ...]) -> ScanRequest:
         """Return the scan request that reads ``columns`` according to this plan."""
         return ScanRequest(
-            self.ranges, columns, self.needles, self.ids, self.descending, self.batch_rows, first=self.first
+            self.ranges,
+            columns,
+            self.needles,
+            self.ids,
+            self.descending,
+            self.batch_rows,
+            first=self.first,
+            finished_us=self.finished_us,
         )
 
 
@@ -245,7 +255,20 @@ class Planner:
             exact_with_needles=bounds.ids is None
             and all(item.exact or pattern is not None for item, pattern in zip(found, needles, strict=True)),
             implied=tuple(at for at, item in enumerate(found) if item.exact and item.ids is None),
+            finished_us=self._bound_finished_at(table, table_conditions),
         )
+
+    def _bound_finished_at(
+        self, table: TableReference, table_conditions: list[exp.Expression]
+    ) -> tuple[int, int]:
+        """Return the half-open range to which the conditions restrict the finish time of archived tasks."""
+        column = table.column("finished_at")
+        if column is None or table.definition is not ARCHIVED_TASKS:
+            return ANY_TIME
+        # The analysis of deliver_at applies to any timestamp column that is never NULL.
+        found = [self._bounds(condition, table, {column: DELIVER_AT}) for condition in table_conditions]
+        intervals = resolve_pending(reduce(and_, found, TRUE), self._folder).region.others
+        return (intervals[0][0], intervals[-1][1]) if intervals else (MIN_TIMESTAMP_US, MIN_TIMESTAMP_US)
 
     def _namespaces(
         self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
@@ -417,6 +440,9 @@ def _table(table: TablePlan, context: StatementContext) -> list[tuple[str, str]]
     ]
     read = read or ["skipped: no row can satisfy the condition"]
     steps = [(f"scan {table.alias}", detail) for detail in (*read, *["newest first"] * table.descending)]
+    if table.finished_us != ANY_TIME:
+        first, last = (_format_timestamp(time_us, context) for time_us in table.finished_us)
+        steps.append((f"partitions {table.alias}", f"days with finished_at in [{first}, {last})"))
     return steps + [(f"filter {table.alias}", f"metadata contains {needle!r}") for needle in table.needles]
 
 

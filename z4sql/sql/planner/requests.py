@@ -10,6 +10,7 @@ import pyarrow as pa
 
 MIN_TIMESTAMP_US = -(1 << 63) + 1
 MAX_TIMESTAMP_US = (1 << 63) - 1
+ANY_TIME: Final = (MIN_TIMESTAMP_US, MAX_TIMESTAMP_US)
 
 ROWS: Final = "rows alike"
 """The name of a virtual column that counts the rows that are equal in all other requested columns.
@@ -64,6 +65,8 @@ class ScanRequest:
             Later batches grow to the scan's normal size.
         first: If set, the caller needs only the first N rows in this order, although the scan may return
             more.
+        finished_us: The half-open range of ``finished_at`` outside of which the caller needs no rows. Only a
+            scan of the archive uses it, to skip the files of other days.
     """
 
     ranges: tuple[TimeRange, ...]
@@ -73,6 +76,7 @@ class ScanRequest:
     descending: bool = False
     batch_rows: int = 16_384
     first: TopN | None = None
+    finished_us: tuple[int, int] = ANY_TIME
 
     def of(self, columns: tuple[str, ...]) -> ScanRequest:
         """Return a copy of this request that reads ``columns`` instead."""

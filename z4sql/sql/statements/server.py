@@ -369,7 +369,7 @@ class Front:
             query is parsed and not source.hints and ":=" not in source.text and INTO not in parsed.meta
         )
         result = await self._runner.run(
-            query, source.text, context, lambda table: static_rows(table, view), keep=verbatim
+            query, source.text, context, lambda table: static_rows(table, view, self._catalog), keep=verbatim
         )
         set_by = assigned_columns(query, len(result.columns))
 

@@ -27,35 +27,33 @@ _CREATED = datetime(2025, 1, 1)
 _SYSTEM_COLLATION = "utf8mb3_general_ci"
 _WITH_UTF8MB4 = frozenset({DATABASE, "performance_schema"})
 _TABLE_COLLATIONS = {"mysql": "utf8mb3_bin"}
-_CATALOG = Z4Catalog()
 
 
-def static_rows(definition: TableDefinition, view: ServerState) -> pa.Table:
+def static_rows(definition: TableDefinition, view: ServerState, catalog: Z4Catalog) -> pa.Table:
     """Return the rows of a system table, with the Arrow types that `z4sql.sql.values.types` defines.
 
     Args:
         view: The server state visible to the session, for tables such as the process list.
+        catalog: The databases and tables that ``information_schema`` describes.
 
     Raises:
         KeyError: If the table is in the `z4` database, whose rows come from the store.
     """
     if definition.database == DATABASE:
         raise KeyError(definition.name)
-    if (definition.database, definition.name.lower()) in _SERVER_STATE_TABLES:
-        return _rows(definition, view)
-    return _fixed_rows(definition)
+    generate = _SERVER_STATE_TABLES.get((definition.database, definition.name.lower()))
+    if generate is None:
+        return _fixed_rows(definition, catalog)
+    return _to_arrow(definition, list(generate(view)))
 
 
 @cache
-def _fixed_rows(definition: TableDefinition) -> pa.Table:
-    return _rows(definition, None)
-
-
-def _rows(definition: TableDefinition, view: ServerState | None) -> pa.Table:
+def _fixed_rows(definition: TableDefinition, catalog: Z4Catalog) -> pa.Table:
     generate = _FIXED.get((definition.database, definition.name.lower()))
-    rows = list(generate()) if generate is not None else []
-    if view is not None:
-        rows = list(_SERVER_STATE_TABLES[definition.database, definition.name.lower()](view))
+    return _to_arrow(definition, [] if generate is None else list(generate(catalog)))
+
+
+def _to_arrow(definition: TableDefinition, rows: Sequence[Row]) -> pa.Table:
     columns = [
         pa.array([row[index] if index < len(row) else None for row in rows], arrow_type(column.type))
         for index, column in enumerate(definition.columns)
@@ -70,13 +68,13 @@ def get_column_collation(column: ColumnDefinition, table: TableDefinition) -> st
     return column.type.collation.value if table.database in _WITH_UTF8MB4 else _SYSTEM_COLLATION
 
 
-def _all_tables() -> Iterator[TableDefinition]:
-    for database in _CATALOG.databases():
-        yield from _CATALOG.tables(database)
+def _all_tables(catalog: Z4Catalog) -> Iterator[TableDefinition]:
+    for database in catalog.databases():
+        yield from catalog.tables(database)
 
 
-def _schemata() -> Iterator[Row]:
-    for database in _CATALOG.databases():
+def _schemata(catalog: Z4Catalog) -> Iterator[Row]:
+    for database in catalog.databases():
         system = database == "information_schema"
         character_set = "utf8mb3" if system else "utf8mb4"
         collation = _SYSTEM_COLLATION if system else Collation.AI_CI.value
@@ -88,8 +86,8 @@ _ROW_FORMATS = {"InnoDB": "Dynamic", "PERFORMANCE_SCHEMA": "Dynamic", None: None
 _NO_VOLUME = (0, 0, 0, 0, 0, 0)
 
 
-def _tables() -> Iterator[Row]:
-    for table in _all_tables():
+def _tables(catalog: Z4Catalog) -> Iterator[Row]:
+    for table in _all_tables(catalog):
         named = ("def", table.database, table.name)
         if table.view and table.database != "information_schema":
             yield *named, "VIEW", *(None,) * 10, _CREATED, *(None,) * 5, "VIEW"
@@ -102,9 +100,9 @@ def _tables() -> Iterator[Row]:
         )
 
 
-def _partitions() -> Iterator[Row]:
+def _partitions(catalog: Z4Catalog) -> Iterator[Row]:
     """Yield the rows of INFORMATION_SCHEMA.PARTITIONS. As in MySQL, an unpartitioned table has one row."""
-    for table in _all_tables():
+    for table in _all_tables(catalog):
         if not table.view:
             times = (_CREATED, None, None)
             yield "def", table.database, table.name, *(None,) * 10, *_NO_VOLUME, *times, None, "", "", None
@@ -145,8 +143,8 @@ def _column_row(table: TableDefinition, column: ColumnDefinition, position: int)
     )
 
 
-def _statistics() -> Iterator[Row]:
-    for table in _CATALOG.tables(DATABASE):
+def _statistics(catalog: Z4Catalog) -> Iterator[Row]:
+    for table in catalog.tables(DATABASE):
         for name, unique, columns in KEYS.get(table.name, ()):
             for position, column in enumerate(columns, 1):
                 yield (
@@ -155,27 +153,27 @@ def _statistics() -> Iterator[Row]:
                 )
 
 
-def _key_column_usage() -> Iterator[Row]:
-    for table in _CATALOG.tables(DATABASE):
+def _key_column_usage(catalog: Z4Catalog) -> Iterator[Row]:
+    for table in catalog.tables(DATABASE):
         for name, unique, columns in KEYS.get(table.name, ()):
             if unique:
                 for position, column in enumerate(columns, 1):
                     yield "def", DATABASE, name, "def", DATABASE, table.name, column, position
 
 
-def _table_constraints() -> Iterator[Row]:
-    for table in _CATALOG.tables(DATABASE):
+def _table_constraints(catalog: Z4Catalog) -> Iterator[Row]:
+    for table in catalog.tables(DATABASE):
         for name, unique, _ in KEYS.get(table.name, ()):
             if unique:
                 yield "def", DATABASE, name, DATABASE, table.name, "PRIMARY KEY", "YES"
 
 
-def _plugins() -> Iterator[Row]:
+def _plugins(_: Z4Catalog) -> Iterator[Row]:
     for name in ("mysql_native_password", "caching_sha2_password"):
         yield name, "1.0", "ACTIVE", "AUTHENTICATION", "2.1", None, None, "z4", "", "GPL", "FORCE"
 
 
-def _views() -> Iterator[Row]:
+def _views(_: Z4Catalog) -> Iterator[Row]:
     for name, view in sorted(VIEWS.items()):
         named = ("def", DATABASE, name, view.select, "NONE", "NO", VIEW_DEFINER.replace("`", ""), "INVOKER")
         yield *named, "utf8mb4", Collation.AI_CI.value
@@ -219,19 +217,21 @@ def _user(view: ServerState) -> Iterator[Row]:
     yield "%", view.user, "Y", *denied, *("",) * 4, *limits, *password, "N", "N", None, None, None, None
 
 
-_FIXED: dict[tuple[str, str], Callable[[], Iterable[Row]]] = {
-    ("information_schema", "character_sets"): lambda: CHARACTER_SETS,
-    ("information_schema", "collations"): lambda: COLLATIONS,
-    ("information_schema", "collation_character_set_applicability"): lambda: (row[:2] for row in COLLATIONS),
-    ("information_schema", "columns"): lambda: (
+_FIXED: dict[tuple[str, str], Callable[[Z4Catalog], Iterable[Row]]] = {
+    ("information_schema", "character_sets"): lambda _: CHARACTER_SETS,
+    ("information_schema", "collations"): lambda _: COLLATIONS,
+    ("information_schema", "collation_character_set_applicability"): lambda _: (
+        row[:2] for row in COLLATIONS
+    ),
+    ("information_schema", "columns"): lambda catalog: (
         _column_row(table, column, position)
-        for table in _all_tables()
+        for table in _all_tables(catalog)
         for position, column in enumerate(table.columns, 1)
     ),
-    ("information_schema", "engines"): lambda: [
+    ("information_schema", "engines"): lambda _: [
         ("InnoDB", "DEFAULT", "z4 task store (read-only)", "NO", "NO", "NO")
     ],
-    ("information_schema", "keywords"): lambda: (
+    ("information_schema", "keywords"): lambda _: (
         (word, int(word in RESERVED_KEYWORDS)) for word in ALL_KEYWORDS
     ),
     ("information_schema", "key_column_usage"): _key_column_usage,
@@ -240,25 +240,25 @@ _FIXED: dict[tuple[str, str], Callable[[], Iterable[Row]]] = {
     ("information_schema", "schemata"): _schemata,
     ("information_schema", "statistics"): _statistics,
     ("information_schema", "tables"): _tables,
-    ("information_schema", "columns_extensions"): lambda: (
+    ("information_schema", "columns_extensions"): lambda catalog: (
         ("def", table.database, table.name, column.name)
-        for table in _all_tables()
+        for table in _all_tables(catalog)
         for column in table.columns
     ),
-    ("information_schema", "schemata_extensions"): lambda: (
-        ("def", database, "") for database in _CATALOG.databases()
+    ("information_schema", "schemata_extensions"): lambda catalog: (
+        ("def", database, "") for database in catalog.databases()
     ),
-    ("information_schema", "tables_extensions"): lambda: (
-        ("def", table.database, table.name) for table in _all_tables()
+    ("information_schema", "tables_extensions"): lambda catalog: (
+        ("def", table.database, table.name) for table in _all_tables(catalog)
     ),
     ("information_schema", "table_constraints"): _table_constraints,
-    ("information_schema", "table_constraints_extensions"): lambda: (
+    ("information_schema", "table_constraints_extensions"): lambda catalog: (
         ("def", DATABASE, name, table.name)
-        for table in _CATALOG.tables(DATABASE)
+        for table in catalog.tables(DATABASE)
         for name, *_ in KEYS.get(table.name, ())
     ),
     ("information_schema", "views"): _views,
-    ("mysql", "time_zone_name"): lambda: (
+    ("mysql", "time_zone_name"): lambda _: (
         (name, number) for number, name in enumerate(sorted(available_timezones()), 1)
     ),
 }

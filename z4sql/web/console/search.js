@@ -1,6 +1,7 @@
 // Translates search input and URL parameters into SQL on `tasks`. Each query is bounded by namespace and time range.
 
 import { decodeList } from "./links.js";
+import { ARCHIVE_QUERY_OPTIONS, hasArchive } from "./archive.js";
 import { placeholders, queryRows, queryPage } from "./api.js";
 import { parseTimeInput, toSqlTimestamp } from "./times.js";
 
@@ -229,16 +230,21 @@ export async function fetchTasks(parts, columns, limit, [filter, values = []]) {
   return results.slice(0, limit);
 }
 
+// Return the namespace and ID of the task with this ID, or null. The archive is searched only if the task is not live.
 export async function findTaskById(id) {
   const names = (await fetchNamespaces()).map(({ name }) => name),
     requested = id.trim().toUpperCase();
-  for (let index = 0; index < names.length; index += MAX_NAMESPACES_PER_QUERY) {
-    const part = names.slice(index, index + MAX_NAMESPACES_PER_QUERY);
-    const [results] = await queryRows(
-      `SELECT namespace, id FROM tasks WHERE namespace IN (${placeholders(part)}) AND id = ?`,
-      [...part, requested],
-    );
-    if (results) return results;
-  }
-  return null;
+  const findIn = async (table, options) => {
+    for (let index = 0; index < names.length; index += MAX_NAMESPACES_PER_QUERY) {
+      const part = names.slice(index, index + MAX_NAMESPACES_PER_QUERY);
+      const [results] = await queryRows(
+        `SELECT namespace, id FROM ${table} WHERE namespace IN (${placeholders(part)}) AND id = ? LIMIT 1`,
+        [...part, requested],
+        options,
+      );
+      if (results) return results;
+    }
+    return null;
+  };
+  return (await findIn("tasks")) ?? ((await hasArchive()) ? findIn("archived_tasks", ARCHIVE_QUERY_OPTIONS) : null);
 }

@@ -1,5 +1,6 @@
 // The task view, which explains a task's status and shows its history, data and available actions.
 
+import { ARCHIVED_TASK_QUERY, fetchArchivedTask } from "./archive.js";
 import { timeline } from "./charts.js";
 import { showDialog, actionButton, confirmAction, h, stateIcon, panel } from "./dom.js";
 import { encodeListItem, toNamespace, toSql, toTask, toTasks } from "./links.js";
@@ -288,10 +289,22 @@ const rethrowWithRetention = async (error, namespace) => {
   throw error;
 };
 
+// Return an archived task and its explanation. If `error` is not "not found", or the task is not archived, rethrow it.
+async function fallBackToArchive(error, namespace, id) {
+  const task = error.status === 404 && (await fetchArchivedTask(namespace, id));
+  if (!task) return rethrowWithRetention(error, namespace);
+  const lines = [
+    `Archived: ${task.state} after ${plural(task.attempts, "attempt")}`,
+    "The task is no longer in the cluster. This is its read-only copy from the archive.",
+    ...(task.lastError ? [`Last error: ${task.lastError}`] : []),
+  ];
+  return [task, { lines, error: task.lastError }];
+}
+
 export async function taskView({ names: [namespaceName, id] }, { hasRole, runAction, copy }) {
   const get = () => call("Collection/GetTask", { namespace: namespaceName, taskId: id });
   const [task, { lines, error }] = await Promise.all([get(), fetchExplanation(namespaceName, id)]).catch((error) =>
-    rethrowWithRetention(error, namespaceName),
+    fallBackToArchive(error, namespaceName, id),
   );
   const now = Date.now(),
     due = parseTimestamp(task.nextAttemptAt ?? task.deliverAt),
@@ -426,9 +439,11 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
           .join(""),
       )
       .join("\n");
+  const sql = inlineParams(task.isArchived ? ARCHIVED_TASK_QUERY : TASK_QUERY, [namespaceName, id]),
+    canChange = hasRole("produce") && !task.isArchived;
   return {
     title: `${namespaceName} …${id.slice(-7)}`,
-    refreshInterval_s: open ? 2 : 10,
+    refreshInterval_s: task.isArchived ? 0 : open ? 2 : 10,
     nodes: [
       h(
         "div",
@@ -444,7 +459,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
         ),
         h("span", { class: "grow" }),
         h("span", { class: "live" }),
-        h("a", { class: "button optional", href: toSql(inlineParams(TASK_QUERY, [namespaceName, id])) }, "Open as SQL"),
+        h("a", { class: "button optional", href: toSql(sql) }, "Open as SQL"),
         h(
           "button",
           {
@@ -469,7 +484,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
           h(
             "div",
             { class: "actions" },
-            hasRole("produce") && [
+            canChange && [
               task.state === "scheduled" && [
                 actionButton("Run now", runNow, "main"),
                 actionButton("Reschedule", () => {
@@ -484,13 +499,15 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
               open ? actionButton("Cancel", cancel, "danger") : actionButton("Delete", remove, "danger"),
             ],
           ),
-          hasRole("produce") && task.state === "scheduled" && rescheduleForm,
+          canChange && task.state === "scheduled" && rescheduleForm,
         ),
       ),
       h(
         "div",
         { class: "columns task" },
-        panel("History", `${zoneName()}, newest first`, renderHistory(task)),
+        task.isArchived
+          ? panel("History", "", h("p", { class: "placeholder muted" }, "The archive does not store a task's events."))
+          : panel("History", `${zoneName()}, newest first`, renderHistory(task)),
         h(
           "div",
           {},

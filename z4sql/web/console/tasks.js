@@ -1,5 +1,6 @@
 // The task search view, with counts by state, a chart and bulk actions.
 
+import { ARCHIVE_QUERY_OPTIONS, hasArchive } from "./archive.js";
 import { BULK_ACTIONS, runBulkAction, findEligibleTasks } from "./bulk_actions.js";
 import { barsFromRows, taskHistogram } from "./charts.js";
 import { actionButton, emptyState, h, stateIcon, stateBadge, table } from "./dom.js";
@@ -26,6 +27,7 @@ import {
 const PAGE_SIZE = 50,
   MAX_CHARTED_NAMESPACES = 50,
   SEARCH_TIMEOUT_S = 30,
+  ARCHIVE_PROGRESS_DELAY_MS = 500,
   MAX_EXPORTED_TASKS = 10_000,
   MAX_SUGGESTIONS = 5000;
 const STEPS_S = [1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10_800, 21_600, 86_400, 604_800];
@@ -250,6 +252,50 @@ const countNewerTasks = async ([at, id], ahead, search, state) => {
   );
   return n;
 };
+
+// Return a page of archived tasks that match a search, except for `liveTasks`, or null if the peer has no archive.
+async function searchArchive(parts, state, liveTasks) {
+  if (!(await hasArchive().catch(() => false))) return null;
+  const found = { tasks: [], sql: "" };
+  for (const { where, params } of parts) {
+    const text = `SELECT ${COLUMNS} FROM archived_tasks WHERE ${where}${stateFilter(state)} ORDER BY deliver_at DESC, id DESC LIMIT ${PAGE_SIZE + 1 + liveTasks.length}`,
+      rows = await queryRows(text, params, ARCHIVE_QUERY_OPTIONS);
+    found.tasks.push(...rows.filter(({ id }) => !liveTasks.some((task) => task.id === id)));
+    if (rows.length) found.sql ||= inlineParams(text, params);
+    if (found.tasks.length > PAGE_SIZE) break;
+  }
+  return found;
+}
+
+// The most recent search of the archive. It can take seconds, so an automatic refresh reuses its result.
+let archiveSearch = null;
+
+// Render the archived tasks that match a search. They load asynchronously, so that they do not delay the live tasks.
+function archivedTasksPanel(parts, state, liveTasks, force) {
+  if (force || archiveSearch?.address !== location.hash)
+    archiveSearch = { address: location.hash, result: searchArchive(parts, state, liveTasks) };
+  const node = h("section", { class: "panel spaced archived", hidden: true });
+  const show = (content, sql) => {
+    const link = sql && h("a", { class: "button quiet", href: toSql(sql) }, "Open archive search as SQL");
+    node.replaceChildren(h("header", {}, h("h2", {}, "Archived tasks"), h("span", { class: "grow" }), link), ...content);
+    node.hidden = false;
+  };
+  const note = (text) => h("p", { class: "placeholder muted", role: "status" }, text);
+  const timer = setTimeout(() => show([note("Searching the archive...")]), ARCHIVE_PROGRESS_DELAY_MS);
+  archiveSearch.result
+    .finally(() => clearTimeout(timer))
+    .then(
+      (found) => {
+        if (!found) return node.remove();
+        const { tasks, sql } = found;
+        if (!tasks.length) return show([note("No other matching tasks in the archive.")]);
+        const more = tasks.length > PAGE_SIZE ? [note(`First ${PAGE_SIZE} tasks. Narrow the search to see others.`)] : [];
+        show([taskTable(tasks.slice(0, PAGE_SIZE)), ...more], sql);
+      },
+      (error) => show([note(`Cannot search the archive: ${error.message}`)]),
+    );
+  return node;
+}
 
 export async function taskListView({ query }, { hasRole, runAction, force, reload, reportProgress }) {
   // Ignore invalid time bounds.
@@ -547,6 +593,11 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
               ),
           ),
       ),
+      isExhaustive &&
+        !more &&
+        !list.stopped &&
+        (filters.q.length > 0 || filters.from) &&
+        archivedTasksPanel(parts, filters.state, results, force),
     ],
   };
 }

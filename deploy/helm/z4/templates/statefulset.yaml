@@ -67,9 +67,16 @@ spec:
             - name: Z4_HTTP_ORIGINS
               value: "http://{{ $name }}:6355,http://{{ $name }}.{{ .Release.Namespace }}:6355,http://{{ $name }}.{{ .Release.Namespace }}.svc:6355"
             {{- end }}
+            {{- with .Values.archive.location }}
+            - {name: Z4_ARCHIVE_LOCATION, value: {{ . | quote }}}
+            {{- end }}
             {{- range $setting, $value := .Values.settings }}
             - {name: {{ $setting }}, value: {{ include "z4.text" $value | quote }}}
             {{- end }}
+          {{- with .Values.archive.credentialsSecret }}
+          envFrom:
+            - secretRef: {name: {{ . | quote }}}
+          {{- end }}
           ports:
             - {name: service, containerPort: 6355}
             - {name: peers, containerPort: 6356}
@@ -91,11 +98,18 @@ spec:
             {{- if .Values.secret }}
             - {name: secret, mountPath: /etc/z4, readOnly: true}
             {{- end }}
+            {{- if .Values.archive.existingClaim }}
+            - {name: archive, mountPath: /var/archive, readOnly: true}
+            {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
         {{- if .Values.secret }}
         - name: secret
           secret: {secretName: {{ .Values.secret }}, defaultMode: 0440}
+        {{- end }}
+        {{- with .Values.archive.existingClaim }}
+        - name: archive
+          persistentVolumeClaim: {claimName: {{ . | quote }}, readOnly: true}
         {{- end }}
       {{- with .Values.nodeSelector }}
       nodeSelector: {{- toYaml . | nindent 8 }}

@@ -1,0 +1,238 @@
+"""Tests for the table ``archived_tasks``: its rows, the files that it skips, its grants and its limits."""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet
+import pytest
+from deltalake import DeltaTable, WriterProperties, write_deltalake
+from structlog.testing import capture_logs
+
+from tests.sql.planner_tables import NOW_US
+from tests.sql.service import create_service, run_query
+from tests.tasks.stores import add_tasks, open_machine
+from z4sql.access.users import Grant
+from z4sql.archive.parquet import SCHEMA
+from z4sql.archive.paths import format_folder_name
+from z4sql.sql.context import ResourceLimits, StatementContext
+from z4sql.sql.errors import SqlError
+from z4sql.sql.executor.executor import QueryService
+from z4sql.sql.parser.grammar import parse
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest, TimeRange
+from z4sql.sql.scan.store_scan import TaskSource
+from z4sql.sql.values.temporal import EPOCH, MICROSECOND
+from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.model import NewTask
+
+pytestmark = pytest.mark.fast
+
+Row = dict[str, Any]
+START = datetime(2026, 3, 1)
+NAMESPACES = ("shop.a", "shop.b", "mail/ü=1", "007", "x" * 255)
+USERS = ("ada", "Ada", "ada ", "äda", 'a"d\\a', "a.a", "a\na", "bob", "ſam", "sam")
+ALWAYS = "deliver_at >= '2000-01-01'"
+FORMATS = ("parquet", "parquet-0.2.0", "delta")
+
+
+def to_us(time: datetime) -> int:
+    return (time - EPOCH) // MICROSECOND
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TaskMachine]:
+    """Provide a store with 300 tasks that are due in the five days from `START`."""
+    opened, rng = open_machine(tmp_path_factory.mktemp("state")), random.Random(1)
+    tasks = [
+        NewTask(
+            rng.choice(NAMESPACES),
+            {"user_id": rng.choice(USERS), "n": str(number % 3)},
+            b'{"n": %d}' % number,
+            to_us(START + timedelta(hours=rng.randrange(120), microseconds=rng.choice((0, 999)))),
+            group=rng.choice(("", "", "sam")),
+        )
+        for number in range(300)
+    ]
+    add_tasks(opened, tasks)
+    yield opened
+    opened.close()
+
+
+@pytest.fixture(scope="module")
+def rows(machine: TaskMachine) -> list[Row]:
+    """Return the stored tasks with finish times, which may precede `deliver_at` as for a canceled task."""
+    ranges = tuple(TimeRange(name, MIN_TIMESTAMP_US, MAX_TIMESTAMP_US) for name in NAMESPACES)
+    batches, rng = TaskSource(machine.store).scan(ScanRequest(ranges, tuple(SCHEMA.names))), random.Random(2)
+    return [
+        row | {"finished_at": row["deliver_at"] + timedelta(days=rng.choice((-2, 0, 0, 0, 0, 3)))}
+        for batch in batches
+        for row in batch.to_pylist()
+    ]
+
+
+def write_archive(root: Path, kind: str, rows: list[Row]) -> None:
+    """Write `rows` in one of `FORMATS`, in row groups that are small enough for many to be skipped."""
+    if kind == "delta":
+        days = pa.array([row["finished_at"].date() for row in rows])
+        table = pa.Table.from_pylist(rows, SCHEMA).append_column("day", days)
+        properties = WriterProperties(max_row_group_size=8)
+        for part in (table[:200], table[200:250], table[250:]):
+            write_deltalake(root, part, mode="append", partition_by=["day"], writer_properties=properties)
+        # Compaction leaves obsolete files behind, and changes the Arrow types of the columns.
+        DeltaTable(root).optimize.compact([("day", "<", "2026-03-04")], writer_properties=properties)
+        return
+    for namespace, day in {(row["namespace"], row["finished_at"].date()) for row in rows}:
+        part = [row for row in rows if (row["namespace"], row["finished_at"].date()) == (namespace, day)]
+        if kind == "parquet-0.2.0":
+            part = [row | {"metadata": reverse_keys(row["metadata"])} for row in part]
+        table = pa.Table.from_pylist(part, SCHEMA).rename_columns({"namespace": "namespace_name"})
+        if kind == "parquet-0.2.0":
+            is_truncated = len(namespace) > 245
+            table = table.drop_columns(
+                ["progress", "batch", "after_batch", *["namespace_name"] * (not is_truncated)]
+            )
+        folder = root / format_folder_name(namespace) / f"day={day}"
+        folder.mkdir(parents=True, exist_ok=True)
+        pyarrow.parquet.write_table(
+            table, folder / f"{len(list(folder.iterdir()))}.parquet", row_group_size=8
+        )
+        (folder / "_unfinished.part").write_text("not Parquet")
+
+
+def reverse_keys(metadata: str) -> str:
+    return json.dumps(dict(reversed(json.loads(metadata).items())), ensure_ascii=False)
+
+
+@pytest.fixture(params=FORMATS)
+def kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def service(machine: TaskMachine, rows: list[Row], kind: str, tmp_path: Path) -> Iterator[QueryService]:
+    """Provide a query service whose archive, in `tmp_path`, holds the same tasks as its store."""
+    write_archive(tmp_path, kind, rows)
+    created, _ = create_service(machine, archive_location=str(tmp_path))
+    yield created
+    created.close()
+
+
+def quote(text: str) -> str:
+    return "'" + text.replace("\\", "\\\\") + "'"
+
+
+def random_condition(rng: random.Random, rows: list[Row]) -> str:
+    def names() -> str:
+        return f"namespace IN ({', '.join(map(quote, rng.sample([*NAMESPACES, '..', '7'], 3)))})"
+
+    def time() -> str:
+        return f"deliver_at {rng.choice(('<', '<=', '>', '>=', '='))} '{rng.choice(rows)['deliver_at']}'"
+
+    user, ids = quote(rng.choice(USERS)), ", ".join(quote(row["id"]) for row in rng.sample(rows, 5))
+    bounds = (
+        f"{names()} AND {time()}",
+        f"({names()} AND {time()} OR {names()} AND {time()} AND {time()})",
+        f"{names()} AND id IN ({ids})",
+    )
+    filters = (
+        "TRUE",
+        f"metadata->>'$.user_id' = {user}",
+        f"metadata->>'$.user_id' = {user} COLLATE utf8mb4_0900_ai_ci",
+        f"metadata->>'$.user_id' IN ({user}, 'bob')",
+        f"(metadata->>'$.user_id' = {user} OR group_name = {user})",
+        f"JSON_EXTRACT(metadata, '$.user_id') = {user} AND metadata->>'$.n' = '1'",
+        "payload_json->>'$.n' < 100",
+    )
+    return f"{rng.choice(bounds)} AND {rng.choice(filters)}"
+
+
+async def test_archive_returns_the_same_rows_as_live_tasks(service: QueryService, rows: list[Row]) -> None:
+    rng, found = random.Random(3), 0
+    for _ in range(20):
+        query = rng.choice(
+            (
+                "SELECT namespace, id, deliver_at, metadata, payload, result FROM {} WHERE {} ORDER BY id",
+                "SELECT id, batch FROM {} WHERE {} ORDER BY deliver_at DESC, id DESC LIMIT 7",
+                "SELECT COUNT(*), MIN(deliver_at) FROM {} WHERE {}",
+            )
+        )
+        condition = random_condition(rng, rows)
+        expected = await run_query(service, query.format("tasks", condition))
+        assert await run_query(service, query.format("archived_tasks", condition)) == expected, condition
+        found += len(expected)
+    assert found > 50
+
+
+async def test_files_of_other_days_are_not_opened(
+    service: QueryService, rows: list[Row], tmp_path: Path
+) -> None:
+    for path in tmp_path.glob("**/day=*/*.parquet"):
+        if path.parent.name != "day=2026-03-03":
+            path.write_text("not Parquet")
+    query = f"SELECT COUNT(*) FROM archived_tasks WHERE namespace = 'shop.a' AND {ALWAYS} AND "
+    count = sum(row["namespace"] == "shop.a" and row["finished_at"].day == 3 for row in rows)
+    for day in (
+        "DATE(finished_at) = '2026-03-03'",
+        "finished_at >= '2026-03-03' AND finished_at < '2026-03-04'",
+    ):
+        assert await run_query(service, query + day) == [(count,)]
+    with capture_logs() as events, pytest.raises(SqlError) as raised:
+        await run_query(service, query + "finished_at BETWEEN '2026-03-03' AND '2026-03-04'")
+    assert raised.value.code == 1030 and str(tmp_path) not in str(raised.value)
+    assert "day=2026-03-04" in events[0]["last_file"]
+
+
+async def test_repeated_query_sees_new_files(
+    service: QueryService, rows: list[Row], kind: str, tmp_path: Path
+) -> None:
+    text = f"SELECT COUNT(*) FROM archived_tasks WHERE namespace = 'shop.a' AND {ALWAYS}"
+    first = await service.run(parse(text), text, StatementContext(NOW_US), keep=True)
+    (count,) = [batch[0][0].as_py() async for batch in first.batches]
+    assert first.dependencies is None, "the result must not be cached"
+    write_archive(tmp_path, kind, rows)
+    assert await run_query(service, text) == [(2 * count,)]
+
+
+@pytest.mark.parametrize("kind", ["delta"])
+async def test_deleted_rows_of_a_delta_table_are_not_returned(service: QueryService, tmp_path: Path) -> None:
+    DeltaTable(tmp_path).delete("namespace = 'shop.a'")
+    query = f"SELECT DISTINCT namespace FROM archived_tasks WHERE namespace IN ('shop.a', '007') AND {ALWAYS}"
+    assert await run_query(service, query) == [("007",)]
+
+
+@pytest.mark.parametrize("kind", ["parquet"])
+async def test_namespace_named_like_a_truncated_folder_cannot_read_it(service: QueryService) -> None:
+    lookalike = format_folder_name("x" * 255).removeprefix("namespace=")
+    query = f"SELECT id FROM archived_tasks WHERE namespace = '{lookalike}' AND {ALWAYS}"
+    assert await run_query(service, query) == []
+
+
+@pytest.mark.parametrize("kind", ["delta"])
+async def test_bounds_grants_and_limits_apply(service: QueryService, tmp_path: Path) -> None:
+    async def error_code(condition: str, **context: Any) -> int:
+        with pytest.raises(SqlError) as raised:
+            query = f"SELECT COUNT(*) FROM archived_tasks WHERE {condition}"
+            await run_query(service, query, StatementContext(NOW_US, **context))
+        return raised.value.code
+
+    bounded = f"namespace = 'shop.a' AND {ALWAYS}"
+    assert await error_code(ALWAYS) == 1104
+    assert await error_code("namespace = 'shop.a' AND finished_at > '2026-03-01'") == 1104
+    assert await error_code(bounded, grant=Grant(("shop.b",))) == 1142
+    assert await error_code(bounded, limits=ResourceLimits(max_scanned_rows=10)) == 1104
+    shutil.rmtree(tmp_path)
+    assert await error_code(bounded) == 1030
+
+
+async def test_table_does_not_exist_without_an_archive(machine: TaskMachine) -> None:
+    service, _ = create_service(machine)
+    with pytest.raises(SqlError) as raised:
+        await run_query(service, f"SELECT id FROM archived_tasks WHERE namespace = 'a' AND {ALWAYS}")
+    assert raised.value.code == 1146

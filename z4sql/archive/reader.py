@@ -1,0 +1,105 @@
+"""Finds and opens the data files of an archive, in either the plain Parquet or the Delta Lake format."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from datetime import date
+from pathlib import PurePosixPath
+from typing import Final, NamedTuple
+from urllib.parse import unquote
+
+import pyarrow as pa
+import pyarrow.fs
+import pyarrow.parquet
+
+from z4sql.archive.destination import ArchiveError, Destination
+from z4sql.archive.paths import DAY_PREFIX, format_folder_name
+from z4sql.urls import Redactor
+
+_BUFFER_BYTES: Final = 1 << 20
+"""The size of each read from a file. Without a buffer, Arrow loads all of a row group's column at once."""
+_LOG_PRECISION_US: Final = 1_000
+"""The precision of the timestamps in a Delta log, which truncates them to milliseconds."""
+
+
+class ArchiveFile(NamedTuple):
+    """A Parquet file of an archive, and the facts about it that are known without opening it.
+
+    Attributes:
+        files: The file system that holds the file.
+        path: The file's full path in that file system.
+        namespace: The namespace in whose folder the file is stored, or "" for a file of a Delta table.
+        deliver_at_us: Inclusive lower and upper bounds on the tasks' ``deliver_at``, or None if unknown.
+    """
+
+    files: pyarrow.fs.FileSystem
+    path: str
+    namespace: str = ""
+    deliver_at_us: tuple[int, int] | None = None
+
+    @property
+    def day(self) -> date | None:
+        """The UTC date on which the file's tasks finished, or None if the file is not in a day's folder."""
+        with suppress(ValueError):
+            return date.fromisoformat(PurePosixPath(self.path).parent.name.partition(DAY_PREFIX)[2])
+        return None
+
+    def open(self) -> pyarrow.parquet.ParquetFile:
+        """Open the file and read its footer. The caller must close the result."""
+        return pyarrow.parquet.ParquetFile(
+            self.path, filesystem=self.files, buffer_size=_BUFFER_BYTES, pre_buffer=False
+        )
+
+
+class ArchiveReader:
+    """Read-only access to the archive in a directory or at a URL such as ``s3://bucket/prefix``.
+
+    Attributes:
+        redactor: Removes the URL's credentials from error messages.
+    """
+
+    def __init__(self, location: str) -> None:
+        self._location = location
+        self.redactor = Redactor([location])
+
+    def list_files(self, namespaces: Iterable[str]) -> Iterator[ArchiveFile]:
+        """Yield the files that may contain tasks of ``namespaces``. They may also contain other tasks.
+
+        Each call connects to the storage again, so it sees new files and renewed credentials.
+
+        Raises:
+            ArchiveError: If the archive does not exist or its format is not supported.
+            OSError: If the storage cannot be read.
+        """
+        archive = Destination(self._location)
+        if archive.is_delta_table():
+            yield from self._list_delta_files(archive)
+            return
+        if archive.files.get_file_info(str(archive.root)).type is not pyarrow.fs.FileType.Directory:
+            raise ArchiveError(f"archive {archive.location} not found")
+        for namespace in namespaces:
+            folder = str(archive.root / format_folder_name(namespace))
+            selector = pyarrow.fs.FileSelector(folder, allow_not_found=True, recursive=True)
+            for entry in archive.files.get_file_info(selector):
+                if entry.is_file and entry.extension == "parquet" and entry.base_name[0] not in "._":
+                    yield ArchiveFile(archive.files, entry.path, namespace)
+
+    def _list_delta_files(self, archive: Destination) -> Iterator[ArchiveFile]:
+        """Yield the files of a Delta table's latest version. The folders also hold obsolete files."""
+        from z4sql.archive.delta import open_table  # The deltalake library is optional.
+
+        table = open_table(self._location)
+        if table.protocol().min_reader_version > 1:
+            raise ArchiveError("Delta tables with deletion vectors or column mapping are not supported")
+        actions = pa.table(table.get_add_actions(flatten=True))
+        earliest, latest = (
+            actions[name].cast(pa.int64()).to_pylist()
+            if name in actions.column_names
+            else [None] * len(actions)
+            for name in ("min.deliver_at", "max.deliver_at")
+        )
+        for path, min_us, max_us in zip(actions["path"].to_pylist(), earliest, latest, strict=True):
+            is_known = None not in (min_us, max_us)
+            bounds = (min_us - _LOG_PRECISION_US, max_us + _LOG_PRECISION_US) if is_known else None
+            yield ArchiveFile(archive.files, str(archive.root / unquote(path)), deliver_at_us=bounds)

@@ -1,0 +1,241 @@
+"""Reads the table ``archived_tasks`` from the Parquet files of an archive, in bounded memory.
+
+The query engine has no access to files. It receives Arrow batches, as it does for live tasks.
+
+A scan skips data at three levels. It skips files by their namespace and day, and row groups by their
+statistics. In each remaining row group, it first reads only the columns that select rows, and reads the other
+columns only if a row is selected.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import reduce
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import structlog
+from numpy.typing import NDArray
+
+from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS
+from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.planner.requests import ScanRequest
+from z4sql.sql.scan.limits import QueryLimits
+from z4sql.sql.values.temporal import DAY_US, EPOCH
+from z4sql.sql.values.types import arrow_type
+from z4sql.tasks.record import metadata_json
+
+if TYPE_CHECKING:
+    from pyarrow.parquet import ParquetFile
+
+    from z4sql.archive.reader import ArchiveFile, ArchiveReader
+
+_TYPES: Final = {column.name: arrow_type(column.type) for column in ARCHIVED_TASKS.columns}
+_BATCH_ROWS: Final = 8_192
+_LONG_BATCH_ROWS: Final = 128
+"""The number of rows to read at a time if they include payloads or results, which can each have 1 MiB."""
+_STORED_COLUMNS: Final = {
+    "namespace": ("namespace", "namespace_name"),
+    "lateness_ms": ("deliver_at", "last_attempt_at"),
+}
+"""The file columns from which an SQL column is derived, if it is not stored under its own name."""
+
+_log = structlog.get_logger()
+
+
+class ArchiveSource:
+    """A `TableSource` that reads archived tasks for one query."""
+
+    def __init__(self, archive: ArchiveReader, limits: QueryLimits) -> None:
+        self._archive = archive
+        self._limits = limits
+
+    def schema(self, columns: tuple[str, ...]) -> pa.Schema:
+        return pa.schema([(name, _TYPES[name]) for name in columns])
+
+    def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
+        """Yield the requested tasks in no particular order. No file is accessed until iteration starts.
+
+        Only the selected rows count toward the query's row limit, because a file may also hold the tasks of
+        namespaces that the user is not allowed to see.
+
+        Raises:
+            SqlError: If a query limit is reached, or if the archive cannot be read (1030).
+        """
+        if not request.ranges:
+            return
+        selection, path = _Selection(request), None
+        try:
+            for file in self._archive.list_files(selection.namespaces):
+                self._limits.check(0)
+                if selection.may_match_file(file):
+                    path = file.path
+                    yield from self._scan_file(file, selection, request.columns)
+        except (SqlError, MemoryError):
+            raise
+        except Exception as error:
+            # The cause can reveal the archive's location and other namespaces, so only the log includes it.
+            _log.error(
+                "archive_read_failed", last_file=path, reason=self._archive.redactor.redact(str(error))
+            )
+            raise mysql_error(1030, "cannot read the archive; see archive_read_failed in the log") from None
+
+    def _scan_file(
+        self, file: ArchiveFile, selection: _Selection, columns: tuple[str, ...]
+    ) -> Iterator[pa.RecordBatch]:
+        with file.open() as parquet:
+            for index in range(parquet.num_row_groups):
+                group = _RowGroup(parquet, index, file.namespace, self._limits)
+                rows = selection.find_rows(group)
+                self._limits.check(len(rows))
+                for batch in group.read(rows, columns):
+                    yield pa.record_batch(
+                        [group.column(batch, name) for name in columns], self.schema(columns)
+                    )
+
+
+class _RowGroup:
+    """One row group of an archive file. Its methods take the column names of ``archived_tasks``."""
+
+    def __init__(self, parquet: ParquetFile, index: int, namespace: str, limits: QueryLimits) -> None:
+        """Wrap row group ``index``. ``namespace`` applies if the file does not store the tasks' namespace."""
+        self._parquet = parquet
+        self._index = index
+        self._namespace = namespace
+        self._limits = limits
+        self._metadata = parquet.metadata.row_group(index)
+        self._positions = {path[0]: at for at, path in enumerate(parquet.reader.column_paths)}
+        self.row_count: int = self._metadata.num_rows
+
+    def min_max(self, name: str) -> tuple[Any, Any] | None:
+        """Return inclusive bounds on a column's values, or None if the file does not record any.
+
+        Strings are returned as bytes, and timestamps as microseconds.
+        """
+        statistics = (
+            self._metadata.column(self._positions[name]).statistics if name in self._positions else None
+        )
+        if statistics is None or not statistics.has_min_max:
+            return None
+        # A tool that merges files may have changed the unit of their timestamps.
+        is_usable = statistics.physical_type == "BYTE_ARRAY" or "microseconds" in str(statistics.logical_type)
+        return (statistics.min_raw, statistics.max_raw) if is_usable else None
+
+    def read(self, rows: NDArray[np.int64], columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        """Yield batches of the stored data from which `column` derives ``columns``.
+
+        Args:
+            rows: The indexes of the rows to return, in ascending order.
+            columns: The names of the columns that the caller needs.
+        """
+        needed = {stored for name in columns for stored in _STORED_COLUMNS.get(name, (name,))}
+        batch_rows = _LONG_BATCH_ROWS if needed & {"payload", "result"} else _BATCH_ROWS
+        # A batch needs at least one column to have a length.
+        stored = sorted(needed & self._positions.keys()) or ["deliver_at"]
+        batches = self._parquet.iter_batches(batch_rows, [self._index], stored, use_threads=False)
+        while len(rows):
+            self._limits.check(0)
+            batch = next(batches)
+            if count := np.searchsorted(rows, len(batch)):
+                schema = pa.schema([(name, _TYPES.get(name, pa.string())) for name in batch.schema.names])
+                converted = batch.cast(schema, safe=False)
+                yield converted if count == len(batch) else converted.take(rows[:count])
+            rows = rows[count:] - len(batch)
+
+    def column(self, batch: pa.RecordBatch, name: str) -> pa.Array:
+        """Return a column of ``archived_tasks`` for a batch from `read`, with the values that `tasks` had."""
+        if name == "namespace":
+            stored = next((batch[key] for key in _STORED_COLUMNS[name] if key in self._positions), None)
+            return pa.repeat(self._namespace, len(batch)) if stored is None else stored
+        if name == "lateness_ms":
+            due, started = (self.column(batch, key).cast(pa.int64()) for key in _STORED_COLUMNS[name])
+            return pc.divide(pc.max_element_wise(pc.subtract(started, due), 0, skip_nulls=False), 1_000)
+        if name not in self._positions:
+            return pa.nulls(len(batch), _TYPES[name])
+        values = batch[name]
+        if name == "result":
+            return pc.if_else(pc.equal(values, b""), None, values)
+        if name == "metadata" and "batch" not in self._positions:
+            # Release 0.2.0 wrote the keys in arbitrary order, but queries compare metadata as text.
+            return pa.array([metadata_json(json.loads(text)) for text in values.to_pylist()], pa.string())
+        return values
+
+
+class _Selection:
+    """The conditions of a `ScanRequest`, in a form that can be tested against files and row groups.
+
+    Attributes:
+        namespaces: The requested namespaces, sorted.
+    """
+
+    def __init__(self, request: ScanRequest) -> None:
+        self._request = request
+        edges: dict[str, list[int]] = defaultdict(list)
+        for time_range in request.ranges:
+            edges[time_range.namespace] += time_range.from_us, time_range.to_us
+        self.namespaces = sorted(edges)
+        self._namespaces_by_edges: dict[tuple[int, ...], list[str]] = defaultdict(list)
+        """The namespaces that share each set of time ranges, given as alternating starts and ends."""
+        for namespace, times in edges.items():
+            self._namespaces_by_edges[tuple(times)].append(namespace)
+        self._sorted_values = {"namespace": [namespace.encode() for namespace in self.namespaces]}
+        if request.ids is not None:
+            self._sorted_values["id"] = sorted(task_id.encode() for task_id in request.ids)
+
+    def may_match_file(self, file: ArchiveFile) -> bool:
+        """Return False if the file's day or its range of ``deliver_at`` rules out all of its tasks."""
+        if (day := file.day) is not None:
+            start_us, (from_us, to_us) = (day - EPOCH.date()).days * DAY_US, self._request.finished_us
+            if start_us >= to_us or start_us + DAY_US <= from_us:
+                return False
+        return self._overlaps(file.deliver_at_us)
+
+    def find_rows(self, group: _RowGroup) -> NDArray[np.int64]:
+        """Return the indexes of the rows that are in the requested ranges and pass the request's filters."""
+        rows = np.arange(group.row_count if self._may_match_group(group) else 0)
+        for columns, test in self._tests(group):
+            if len(rows):
+                rows = rows[np.concatenate([np.asarray(test(batch)) for batch in group.read(rows, columns)])]
+        return rows
+
+    def _may_match_group(self, group: _RowGroup) -> bool:
+        for name, values in self._sorted_values.items():
+            bounds = group.min_max(name)
+            if bounds is not None and bisect_left(values, bounds[0]) == bisect_right(values, bounds[1]):
+                return False
+        return self._overlaps(group.min_max("deliver_at"))
+
+    def _overlaps(self, deliver_at_us: tuple[int, int] | None) -> bool:
+        """Return whether a requested range may overlap these inclusive bounds. None means unknown bounds."""
+        return deliver_at_us is None or any(
+            edges[0] <= deliver_at_us[1] and deliver_at_us[0] < edges[-1]
+            for edges in self._namespaces_by_edges
+        )
+
+    def _tests(self, group: _RowGroup) -> Iterable[tuple[Sequence[str], Callable[[pa.RecordBatch], Any]]]:
+        """Yield the tests that a row must pass, the most selective first, each with the columns it reads."""
+        if self._request.ids is not None:
+            yield ["id"], lambda batch: pc.is_in(group.column(batch, "id"), pa.array(self._request.ids))
+        if self._request.needles:
+            yield ["metadata"], self._has_needles
+        yield ["namespace", "deliver_at"], lambda batch: self._is_in_ranges(group, batch)
+
+    def _has_needles(self, batch: pa.RecordBatch) -> pa.Array:
+        # Arrow searches twice as fast for a regular expression as for a substring.
+        patterns = [re.escape(needle.decode()) for needle in self._request.needles]
+        return reduce(pc.and_, [pc.match_substring_regex(batch["metadata"], pattern) for pattern in patterns])
+
+    def _is_in_ranges(self, group: _RowGroup, batch: pa.RecordBatch) -> NDArray[np.bool_]:
+        namespaces = group.column(batch, "namespace")
+        times_us = group.column(batch, "deliver_at").cast(pa.int64()).to_numpy()
+        found = np.zeros(len(batch), np.bool_)
+        for edges, names in self._namespaces_by_edges.items():
+            is_in_time = np.searchsorted(edges, times_us, "right") % 2 == 1
+            found |= is_in_time & np.asarray(pc.is_in(namespaces, pa.array(names)))
+        return found

@@ -1,0 +1,21 @@
+// Looks up tasks in the SQL table `archived_tasks`, which exists only if the peer is configured with an archive.
+
+import { queryRows } from "./api.js";
+
+// Reading files, possibly from an object store, takes much longer than reading live tasks.
+export const ARCHIVE_QUERY_OPTIONS = { timeout_ms: 30_000 };
+export const ARCHIVED_TASK_QUERY =
+  "SELECT * FROM archived_tasks WHERE namespace = ? AND id = ? ORDER BY finished_at DESC LIMIT 1";
+
+export const hasArchive = async () => (await queryRows("SHOW TABLES LIKE 'archived\\_tasks'")).length > 0;
+
+// Return the latest archived copy of a task in the format of `Collection/GetTask`, or null if there is none.
+export async function fetchArchivedTask(namespace, id) {
+  if (!(await hasArchive().catch(() => false))) return null;
+  const [row] = await queryRows(ARCHIVED_TASK_QUERY, [namespace, id.toUpperCase()], ARCHIVE_QUERY_OPTIONS);
+  if (!row) return null;
+  const fields = Object.entries(row)
+    .filter(([, value]) => value !== null)
+    .map(([name, value]) => [name.replace(/_(.)/g, (_, letter) => letter.toUpperCase()), value]);
+  return { ...Object.fromEntries(fields), metadata: JSON.parse(row.metadata), group: row.group_name, isArchived: true };
+}

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from tests.samples import examples
 from tests.sql.wire.peer import EVERY_KIND, batch_of
+from z4sql.sql.errors import SqlError
 from z4sql.sql.values.text_encoding import render_text
 from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
 from z4sql.sql.wire import resultset as binary_rows
@@ -154,6 +155,17 @@ def test_binary_rows_match_a_reference_encoder(drawn: tuple[Any, list[SqlType]],
     batch, types = drawn
     got = joined(encode_binary_rows(batch, types, sequence))
     assert got == expected(binary_payloads(batch, types), sequence)
+
+
+@pytest.mark.parametrize("repeats", [1, binary_rows.FEW_ROWS])
+def test_binary_rows_encode_a_union_of_signed_and_unsigned_integers(repeats: int) -> None:
+    """DuckDB returns such a union as decimals. Trino's query for table statistics contains one."""
+    values, types = [-(2**63), None, 2**63 - 1] * repeats, [SqlType(Kind.INT)]
+    wide, narrow = (batch_of(n=pa.array(values, type_)) for type_ in (pa.decimal128(38), pa.int64()))
+    assert joined(encode_binary_rows(wide, types, 0)) == expected(binary_payloads(narrow, types), 0)
+    with pytest.raises(SqlError) as raised:
+        encode_binary_rows(batch_of(n=pa.array([2**63] * repeats, pa.decimal128(38))), types, 0)
+    assert raised.value.code == 1690
 
 
 LENGTHS = (0, 1, 250, 251, 65_535, 65_536, 1 << 20, (1 << 24) - 5, (1 << 24) - 4, 17 << 20)

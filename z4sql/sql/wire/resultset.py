@@ -17,7 +17,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from z4sql.sql.errors import SqlError
+from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.executor.result import Ok, Packets, Result, ResultSet, SmallResult, size_bytes
 from z4sql.sql.statements.session import SessionView
 from z4sql.sql.values.text_encoding import encode_short_column, encode_values, render_text
@@ -385,6 +385,12 @@ def _normalize(column: pa.Array, sql_type: SqlType) -> pa.Array:
         return pc.if_else(pc.is_finite(column), column, pa.scalar(None, pa.float64()))
     if kind is Kind.BOOL:
         return column.cast(pa.int8())
+    if kind in _NUMBER_TYPES and pa.types.is_decimal(column.type):
+        # A mix of signed and unsigned integers, as in a UNION, leaves DuckDB as a 128-bit number.
+        try:
+            return column.cast(pa.from_numpy_dtype(np.dtype(_NUMBER_TYPES[kind])))
+        except pa.ArrowInvalid:
+            raise mysql_error(1690) from None
     if kind in _NUMBER_TYPES or kind in _INSTANTS or kind is Kind.TIME:
         return column
     return as_binary(render_text(column, sql_type))

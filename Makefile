@@ -14,7 +14,7 @@ PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder 
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-single bench-consensus bench-backups bench-stalls screenshots proto \
-	bench-archive test-celery bench-celery docs settings-doc compose_up compose_down clean
+	bench-archive test-celery test-engines bench-celery docs settings-doc compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -96,6 +96,21 @@ test-clients: $(STAMP)
 ## Run the integration suites of Celery and kombu on z4. Downloads them into .celery/, and needs redis-server.
 test-celery: $(STAMP)
 	$(BIN)/python -m tests.contrib.celery.upstream $(ARGS)
+
+## Test the recipes for ClickHouse, Spark and Trino. Downloads 1.5 GB, and needs micromamba.
+test-engines: .engines/.installed $(VENV)/.engines-installed
+	$(BIN)/pytest -q tests/engines $(ARGS)
+
+# Trino, Java, and SeaweedFS as an S3-compatible server. Spark uses this Java and Trino's copy of Connector/J.
+.engines/.installed:
+	rm -rf .engines
+	MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet --prefix $(CURDIR)/.engines \
+		--override-channels --channel conda-forge trino-server=434 seaweedfs=4.18
+	touch $@
+
+$(VENV)/.engines-installed: $(STAMP)
+	$(BIN)/pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt pyspark
+	touch $@
 
 ## Run each fuzz target for FUZZ_S seconds. Findings are saved in .fuzz/.
 FUZZ_S ?= 60

@@ -103,6 +103,7 @@ nav:
           - how-to/call-the-http-api.md
           - how-to/archive-tasks.md
           - how-to/search-archived-tasks.md
+          - how-to/query-several-clusters.md
       - Share keys:
           - how-to/use-the-key-value-store.md
           - how-to/create-a-dedicated-store.md
@@ -116,6 +117,7 @@ nav:
           - how-to/back-up-and-restore.md
           - how-to/recover-from-failures.md
           - how-to/upgrade-a-cluster.md
+          - how-to/scale-beyond-one-cluster.md
       - Protect data:
           - how-to/secure-a-cluster.md
           - how-to/set-quotas.md

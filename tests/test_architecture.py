@@ -78,8 +78,8 @@ LAYERS = {
     "sql.statements": "access sql.errors sql.values sql.context sql.parser sql.catalog sql.lowering sql.scan "
     "sql.executor",
     "sql.wire": "h2rpc access sql.errors sql.values sql.context sql.catalog sql.executor sql.statements",
-    "sql": "access runtime archive sql.memory sql.catalog sql.engine sql.scan sql.executor sql.statements "
-    "sql.wire",
+    "sql": "access runtime archive sql.memory sql.context sql.catalog sql.engine sql.scan sql.executor "
+    "sql.statements sql.wire",
     "rpc": "h2rpc raftcore raftcore.kv raftcore.cluster times urls proto access tasks delivery",
     "cluster": "raftcore raftcore.kv raftcore.cluster versions proto tasks runtime rpc",
     "backup": "h2rpc raftcore raftcore.kv raftcore.cluster versions tasks cluster",

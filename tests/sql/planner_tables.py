@@ -9,12 +9,14 @@ from functools import cache
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import bind
+from z4sql.sql.catalog import z4_tables
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.constants import Evaluation
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.plan import Plan, Planner, TablePlan
 from z4sql.sql.scan.limits import QueryLimits
+from z4sql.sql.scan.store_scan import build_table
 from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
 
 NAME = SqlType(Kind.STRING, 255, collation=Collation.BIN_0900)
@@ -44,6 +46,7 @@ NAMESPACES = TableDefinition(
         ColumnDefinition("paused", SqlType(Kind.BOOL), "tinyint(1)"),
     ),
 )
+_NAMESPACE_ROWS = build_table(z4_tables.NAMESPACES, [{"name": name, "paused": False} for name in "ab"])
 
 
 class Tables:
@@ -74,7 +77,7 @@ def planned(
 ) -> tuple[Plan, exp.Expression]:
     query = parse(sql)
     context = StatementContext(NOW_US, zone, user_variables=variables or {})
-    evaluation = Evaluation(_engine(), QueryLimits())
+    evaluation = Evaluation(_engine(), QueryLimits(), _NAMESPACE_ROWS)
     return Planner(bind(query, Tables(), "z4"), sql, context, evaluation).plan(), query
 
 

@@ -21,6 +21,7 @@ from z4sql.times import parse_duration
 from z4sql.urls import Redactor, is_ambiguous
 
 PREFIX: Final = "Z4_"
+_MAX_PREVIEW_ROWS: Final = 2_000
 _PEER_PORT: Final = 6356
 _LOOPBACK: Final = "localhost"
 _MIN_HEARTBEATS_PER_ELECTION: Final = 3
@@ -119,6 +120,12 @@ def _parse_port(text: object) -> int:
 def _parse_seconds(text: object) -> int:
     if not str(text).isdecimal():
         raise ValueError("must be a whole number of seconds, 0 or greater")
+    return int(str(text))
+
+
+def _parse_preview_rows(text: object) -> int:
+    if not str(text).isdecimal() or int(str(text)) > _MAX_PREVIEW_ROWS:
+        raise ValueError(f"must be a number of rows from 0 to {_MAX_PREVIEW_ROWS}")
     return int(str(text))
 
 
@@ -350,6 +357,13 @@ class Settings:
         details="The SQL replica is the copy of the tasks that SQL queries read. An idle replica applies no "
         "writes and releases its disk space. The next query waits while the replica is recreated from a new "
         "checkpoint of the peer's data, so its results are as up to date as usual.",
+    )
+    sql_preview_rows: int = _setting(
+        _parse_preview_rows,
+        "0",
+        f"largest LIMIT, from 0 to {_MAX_PREVIEW_ROWS}, with which a query may read `tasks` without a filter",
+        details="Many SQL tools preview a table with `SELECT * FROM tasks LIMIT n`, which is rejected by "
+        "default. See [Previewing a table](../how-to/connect-sql-clients.md#previewing-a-table).",
     )
     archive_location: str | None = _setting(
         _parse_archive_location,

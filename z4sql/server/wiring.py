@@ -154,6 +154,7 @@ def build_cluster(
         settings.bind_host,
         settings.sql_port,
         idle_s=settings.sql_idle_seconds,
+        preview_rows=settings.sql_preview_rows,
         archive_location=settings.archive_location,
         debug=settings.debug_logging_enabled,
         security=security.sql_flags(),

@@ -61,6 +61,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         default=0,
         help="time without queries after which the replica becomes idle, or 0 for never (default: 0)",
     )
+    parser.add_argument(
+        "--preview-rows",
+        type=int,
+        default=0,
+        help="largest LIMIT with which a query may read tasks without a filter (default: 0)",
+    )
     parser.add_argument("--debug", action="store_true", help="log at debug level")
     parser.add_argument(
         "--access-file",

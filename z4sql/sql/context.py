@@ -38,6 +38,8 @@ class ResourceLimits:
     max_result_bytes: int = 4 << 30
     select_limit: int | None = None
     """Maximum rows returned by a query that has no LIMIT clause. None means no limit, and 0 means no rows."""
+    preview_rows: int = 0
+    """The largest LIMIT, including any OFFSET, with which a query may read tasks without a filter."""
 
 
 class ReplicaPosition(Protocol):

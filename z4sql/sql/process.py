@@ -32,6 +32,7 @@ from z4sql.access.users import UserStore
 from z4sql.runtime.logging import configure_logging
 from z4sql.runtime.tuning import tune_memory
 from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.context import ResourceLimits
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.memory import process_memory
@@ -73,6 +74,7 @@ class ProcessOptions:
             clients, or None to disable it.
         memory_limit_mb: The engine's memory limit, shared by all running queries.
         idle_seconds: The time without queries after which the copy stops following the peer, or 0 for never.
+        preview_rows: The largest LIMIT with which a query may read tasks without a filter.
         archive_location: The directory or URL of the archive to serve as ``archived_tasks``, or "" for none.
     """
 
@@ -83,6 +85,7 @@ class ProcessOptions:
     memory_limit_mb: int = 512
     max_queries: int = 8
     idle_seconds: int = 0
+    preview_rows: int = 0
     archive_location: str = ""
     debug: bool = False
     access_file: Path | None = None
@@ -137,6 +140,7 @@ async def _serve(options: ProcessOptions) -> int:
         catalog,
         connections,
         lambda: time.time_ns() // 1000,
+        limits=ResourceLimits(preview_rows=options.preview_rows),
         users=book or NO_ACCOUNTS,
         position=replica,
         facts=facts,

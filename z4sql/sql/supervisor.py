@@ -42,6 +42,7 @@ class SqlSupervisor:
         port: int,
         *,
         idle_s: int = 0,
+        preview_rows: int = 0,
         archive_location: str | None = None,
         debug: bool = False,
         security: Sequence[str] = (),
@@ -55,6 +56,7 @@ class SqlSupervisor:
             host: The address on which to listen for MySQL clients.
             port: The port for MySQL clients, or 0 to pick a free port.
             idle_s: The time without queries after which the replica becomes idle, or 0 for never.
+            preview_rows: The largest LIMIT with which a query may read tasks without a filter.
             archive_location: The directory or URL of the archive to serve as ``archived_tasks``, if any.
             debug: Whether the process logs at debug level.
             security: Additional command-line flags for authentication and TLS.
@@ -72,6 +74,7 @@ class SqlSupervisor:
             *("--feed", str(socket_path), "--json", str(self.json_socket)),
             *("--host", host, "--port", str(port)),
             *(("--idle-seconds", str(idle_s)) if idle_s else ()),
+            *(("--preview-rows", str(preview_rows)) if preview_rows else ()),
             *(("--debug",) if debug else ()),
             *(("--report",) if on_counts else ()),
             *security,

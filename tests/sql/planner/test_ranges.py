@@ -383,7 +383,7 @@ def test_outer_predicate_bounds_every_union_branch() -> None:
         "OR deliver_at >= '2022-04-16')",
         "SELECT 1 FROM tasks WHERE namespace = 'a' AND deliver_at < created_at",
         "SELECT 1 FROM tasks WHERE namespace = 'a' AND deliver_at < NOW() - INTERVAL RAND() * 9 DAY",
-        "SELECT 1 FROM tasks WHERE namespace LIKE 'a%' AND deliver_at < '2022-04-16'",
+        "SELECT 1 FROM tasks WHERE namespace NOT LIKE 'a%' AND deliver_at < '2022-04-16'",
         "SELECT 1 FROM tasks WHERE namespace > 'a' AND deliver_at < '2022-04-16'",
         "SELECT 1 FROM tasks WHERE LOWER(namespace) = 'a' AND deliver_at < '2022-04-16'",
         "SELECT 1 FROM tasks WHERE COALESCE(namespace = 'a', 1) AND deliver_at < '2022-04-16'",

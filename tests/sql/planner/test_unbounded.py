@@ -7,8 +7,8 @@ import pytest
 from tests.sql.planner_tables import planned
 from z4sql.sql.errors import Unbounded
 
-TIME = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW()"
-NAME = "namespace = 'my_namespace'"
+TIME = "deliver_at >= '1900-01-01'"
+NAME = "namespace LIKE '%'"
 
 
 def unbounded_error(sql: str) -> str:
@@ -76,8 +76,7 @@ def test_error_includes_the_corrected_query(sql: str, start: str, corrected: str
     message = unbounded_error(sql)
     assert message.startswith(start)
     assert message.endswith(f". Suggested query: {corrected}")
-    if "my_namespace" not in corrected or "SELECT 1" not in corrected:
-        planned(corrected)
+    planned(corrected)
 
 
 def test_error_names_the_unbounded_or_branch() -> None:
@@ -157,38 +156,8 @@ def test_every_reference_is_corrected_and_the_result_is_accepted(sql: str, corre
 
 
 def test_error_points_to_on_clause_and_counts_remaining_references() -> None:
-    outer = unbounded_error("SELECT 1 FROM namespaces n LEFT JOIN tasks t ON n.name = t.namespace")
-    assert f'add "AND {prefixed("t")}" to its ON. Suggested query' in outer
+    outer = unbounded_error("SELECT 1 FROM namespaces n LEFT JOIN tasks t ON n.name > t.namespace")
+    assert f'add "AND {prefixed("t")}" to its ON.' in outer
     many = unbounded_error(" UNION ALL ".join(["SELECT 1 FROM tasks"] * 200))
-    assert many.endswith("; and for 196 more")
+    assert "; and for 196 more." in many and "Suggested" not in many
     assert len(many) < 1000
-
-
-@pytest.mark.parametrize(
-    ("condition", "meant"),
-    [
-        ("MONTH(deliver_at) = 3", "deliver_at >= '2022-03-01' AND deliver_at < '2022-04-01'"),
-        ("DAYNAME(deliver_at) = 'Monday'", "deliver_at >= '2022-04-18' AND deliver_at < '2022-04-19'"),
-        (
-            "DATE_FORMAT(deliver_at, '%d%m%Y') = '02032021'",
-            "deliver_at >= '2021-03-02' AND deliver_at < '2021-03-03'",
-        ),
-        ("(deliver_at > '2021-03-02') + 0 = 1", "deliver_at >= '2021-03-02'"),
-        (
-            "(DATE(deliver_at) = '2021-03-02' OR id = 'x')",
-            "deliver_at >= '2021-03-02' AND deliver_at < '2021-03-03'",
-        ),
-        (
-            "NOT (DATE(deliver_at) <> '2021-03-02' AND id = 'x')",
-            "deliver_at >= '2021-03-02' AND deliver_at < '2021-03-03'",
-        ),
-        ("HOUR(deliver_at) = 8", TIME),
-        ("deliver_at < created_at", TIME),
-        ("deliver_at <> '2021-03-02'", TIME),
-    ],
-)
-def test_suggested_bounds_match_the_days_in_the_condition(condition: str, meant: str) -> None:
-    sql = f"SELECT id FROM tasks WHERE namespace = 'a' AND {condition}"
-    message = unbounded_error(sql)
-    assert message.endswith(f". Suggested query: {sql} AND {meant}")
-    planned(f"{sql} AND {meant}")

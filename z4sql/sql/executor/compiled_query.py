@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, tzinfo
 from typing import Final, cast
 
+import pyarrow as pa
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import bind, get_column
@@ -150,6 +151,8 @@ class CompiledQuery:
 
         This is False if translating the query read a session setting that is not part of the cache key.
         """
+        self.namespaces: pa.Table | None = None
+        """The rows of the `namespaces` table that determined the plan, if any. See `pin_namespaces`."""
         self._parameter_nodes: dict[int, exp.Literal] = {}
         """The literal node of each parameter, keyed by its index among the literals in the statement text."""
         self._plain: _PlainRange | None = None
@@ -166,6 +169,15 @@ class CompiledQuery:
     def tables(self) -> list[TableDefinition]:
         """The tables that the query reads. The list is empty until `runnable` has been called."""
         return [use.table for one in self._runnable.values() for use in one.lowered.sources.values()]
+
+    def pin_namespaces(self, rows: pa.Table) -> None:
+        """Record that the plan was derived from ``rows``, the current contents of the `namespaces` table.
+
+        The query must then read these same rows, because a newer row could select a namespace that the plan
+        does not scan. Neither the query nor its result can be cached.
+        """
+        self.namespaces = rows
+        self.keeps = False
 
     def runnable(self, planned: Plan, context: StatementContext) -> RunnableQuery | None:
         """Return the query translated for DuckDB, ready to run with the plan ``planned``.

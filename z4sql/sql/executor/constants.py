@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 import pyarrow as pa
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import bind
+from z4sql.sql.catalog.z4_tables import NAMESPACES
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine, RunningQuery
 from z4sql.sql.errors import NoDatabase, SqlError, UnknownColumn, UnknownDatabase, UnknownTable, Unsupported
@@ -38,31 +40,37 @@ Values of these types have special rules for comparison with a column.
 """
 
 
-class _PeriodCatalog:
-    """A catalog with a single table, which lists time periods.
+class NamespacesNeeded(Exception):
+    """Raised when planning a query requires the rows of the `namespaces` table, but none were provided."""
 
-    The planner tests a condition against these periods to find out which ones the query must scan.
-    """
+
+@dataclass(slots=True, frozen=True)
+class _SingleTableCatalog:
+    """A catalog that contains only the table against whose rows the planner tests a condition."""
+
+    definition: TableDefinition
 
     def databases(self) -> list[str]:
-        return [_PERIODS.database]
+        return [self.definition.database]
 
     def table(self, database: str, name: str) -> TableDefinition | None:
-        return _PERIODS if name == PERIOD else None
+        return self.definition if name == self.definition.name else None
 
     def tables(self, database: str) -> list[TableDefinition]:
-        return [_PERIODS]
+        return [self.definition]
 
 
 class Evaluation:
     """Evaluates the constant expressions of one query in the engine, subject to the query's ``limits``.
 
+    ``namespaces`` holds the rows of the `namespaces` table that the user may read, if they have been loaded.
     Use an instance from one thread. Only `stop` may be called from other threads.
     """
 
-    def __init__(self, engine: Engine, limits: QueryLimits) -> None:
+    def __init__(self, engine: Engine, limits: QueryLimits, namespaces: pa.Table | None = None) -> None:
         self._engine = engine
         self._limits = limits
+        self._namespaces = namespaces
         self._running: RunningQuery | None = None
 
     def values(self, query: exp.Expression, context: StatementContext) -> list[Constant | None] | None:
@@ -74,7 +82,7 @@ class Evaluation:
             SqlError: If evaluation fails. The full query would fail with the same error.
         """
         try:
-            lowered = lower(bind(query.copy(), _PeriodCatalog(), context.database), context)
+            lowered = lower(bind(query.copy(), _SingleTableCatalog(_PERIODS), context.database), context)
         except _OF_ROWS:
             return None
         if not lowered.steady or lowered.sources or lowered.columns[0].type.kind in _WITHOUT_VALUE:
@@ -94,10 +102,31 @@ class Evaluation:
         not_false = exp.Not(this=exp.Is(this=exp.Paren(this=condition), expression=exp.false()))
         select = exp.select(not_false).from_(exp.to_table(PERIOD))
         try:
-            lowered = lower(bind(select, _PeriodCatalog(), context.database), context)
+            lowered = lower(bind(select, _SingleTableCatalog(_PERIODS), context.database), context)
         except _OF_ROWS:
             return None
         return (lambda periods: self._test_periods(lowered, periods)) if lowered.steady else None
+
+    def find_namespaces(self, condition: exp.Expression, context: StatementContext) -> list[str] | None:
+        """Return the names of the namespaces that the user may read and that satisfy ``condition``.
+
+        ``condition`` is an expression over the columns of the `namespaces` table. Return None if it is
+        nondeterministic or the engine cannot evaluate it.
+
+        Raises:
+            NamespacesNeeded: If this object was created without ``namespaces``.
+        """
+        if self._namespaces is None:
+            raise NamespacesNeeded
+        select = exp.select(exp.column("name")).from_(exp.to_table(NAMESPACES.name)).where(condition.copy())
+        try:
+            lowered = lower(bind(select, _SingleTableCatalog(NAMESPACES), NAMESPACES.database), context)
+        except _OF_ROWS:
+            return None
+        if not lowered.steady:
+            return None
+        batches = self._batches(lowered, dict.fromkeys(lowered.sources, self._namespaces))
+        return [name for batch in batches for name in batch.column(0).to_pylist()]
 
     def stop(self, reason: SqlError) -> None:
         """Cancel the evaluation in progress, making it fail with ``reason``."""

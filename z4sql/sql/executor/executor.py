@@ -16,13 +16,13 @@ from sqlglot import exp
 
 from raftcore import RaftError
 from z4sql.sql.binder.bind import bind
-from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, BATCHES, DATABASE, LANES, SCHEDULES, VIEWS
+from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, BATCHES, DATABASE, LANES, NAMESPACES, SCHEDULES, VIEWS
 from z4sql.sql.context import Catalog, Consistency, StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import Interrupted, SqlError, TimedOut
 from z4sql.sql.executor.admission import Admission
 from z4sql.sql.executor.compiled_query import CompiledQuery, PlannedRun, RunnableQuery, without_scan_order
-from z4sql.sql.executor.constants import Evaluation
+from z4sql.sql.executor.constants import Evaluation, NamespacesNeeded
 from z4sql.sql.executor.grants import filter_granted_rows, require_granted
 from z4sql.sql.executor.projection import SMALL_RESULT_ROWS
 from z4sql.sql.executor.query_run import QueryRun, ScannedRelation
@@ -343,13 +343,38 @@ class QueryService:
     ) -> CompiledQuery:
         """Bind and plan a query.
 
-        If the text is long or planning needs the engine, this takes a query slot and runs in a thread so that
-        the event loop is not blocked.
+        If the text is long or planning needs the engine, the work runs in a thread so that the event loop is
+        not blocked. The list of namespaces is read from the store only if the plan depends on it.
         """
         if len(text) <= _SHORT:
             with suppress(EngineNeeded):
                 return CompiledQuery(query, text, self._catalog, context, NO_ENGINE)
-        evaluation = Evaluation(self._engine, limits)
+        with suppress(NamespacesNeeded):
+            return await self._compile_in_thread(query, text, context, limits)
+        with self._replica.activity.query():
+            await self._catch_up(context, limits)
+            with self._replica.acquire() as view:
+                rows = filter_granted_rows(
+                    NAMESPACES, build_namespaces_table(NAMESPACES, view.store), context
+                )
+        compiled = await self._compile_in_thread(query, text, context, limits, rows)
+        compiled.pin_namespaces(rows)
+        return compiled
+
+    async def _compile_in_thread(
+        self,
+        query: exp.Expression,
+        text: str,
+        context: StatementContext,
+        limits: QueryLimits,
+        namespaces: pa.Table | None = None,
+    ) -> CompiledQuery:
+        """Take a query slot, and bind and plan a query in a thread with the help of the engine.
+
+        Raises:
+            NamespacesNeeded: If the plan depends on which namespaces exist and ``namespaces`` is None.
+        """
+        evaluation = Evaluation(self._engine, limits, namespaces)
         await self._admission.take(context.user, limits.remaining_s)
         try:
             return await _run_in_thread(
@@ -544,6 +569,8 @@ def _whole_table(table: TableDefinition, view: ReplicaView, request: _Request) -
         raise SqlError(f"Internal error: table '{table.name}' is missing from the query plan")
     if table.database == "z4":
         live_rows = request.live_rows.get(table.name)
+        if table.name == NAMESPACES.name and request.compiled.namespaces is not None:
+            return request.compiled.namespaces
         if table.name == LANES.name:
             return build_lanes_table(table, view.store)
         if table.name == BATCHES.name:

@@ -23,7 +23,15 @@ from typing import Final, TypeVar
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import BoundColumn, TableReference, build_standalone_query, get_column, origins
+from z4sql.sql.binder.bind import (
+    BoundColumn,
+    TableReference,
+    build_standalone_query,
+    conditions,
+    get_column,
+    origins,
+)
+from z4sql.sql.catalog.z4_tables import NAMESPACES
 from z4sql.sql.parser.nodes import build_call, function_name, is_closed, join_with_and, strip_parentheses
 from z4sql.sql.planner.fold import (
     FULL_PERIOD,
@@ -683,11 +691,15 @@ _Within = tuple[TableReference | None, ...]
 class Values:
     """Determines the possible values of the columns and subqueries of one query.
 
-    ``read`` maps each table that has already been planned to the ranges that it will scan.
+    Attributes:
+        read: The ranges that will be scanned, for each table that has already been planned.
+        can_list_namespaces: Whether the names of the existing namespaces may be looked up. The lookup is slow
+            and its result cannot be reused by a later run of the query.
     """
 
     folder: ConstantFolder
     read: Mapping[TableReference, Sequence[TimeRange]]
+    can_list_namespaces: bool = False
 
     def times(self, node: exp.Expression, within: _Within = (), *, at: int = 0) -> Enclosure | None:
         """Return time bounds for the non-NULL values of a column, or of column ``at`` of a subquery.
@@ -748,12 +760,25 @@ class Values:
         return [max(first, FULL_PERIOD[0]), min(last, FULL_PERIOD[1] - 1)]
 
     def _read_names(self, column: BoundColumn) -> frozenset[str] | None:
+        if self.can_list_namespaces and _is_namespace_name(column):
+            return self._list_namespaces(column.table)
         ranges = self.read.get(column.table)
         return (
             frozenset({time_range.namespace for time_range in ranges})
             if ranges and column.name == "namespace"
             else None
         )
+
+    def _list_namespaces(self, table: TableReference) -> frozenset[str] | None:
+        """Return the names that ``table``, a reference to the `namespaces` table, can contribute to a query.
+
+        Only conditions that depend on no other table are applied, so the result may include too many names.
+        """
+        # On the nullable side of an outer join, a row that fails a condition can still affect the result.
+        usable = [] if table.optional else [node for node in conditions(table) if _reads_only(node, table)]
+        renamed = [exp.Paren(this=node.transform(_unqualify)) for node in usable]
+        found = self.folder.find_namespaces(join_with_and([exp.true(), *renamed]))
+        return found or self.folder.find_namespaces(exp.true())
 
     def _time_span(self, node: exp.Expression, within: _Within) -> list[int] | None:
         """Return the earliest and latest local time of an expression in microseconds, or None if unknown."""
@@ -790,6 +815,27 @@ class Values:
             query.set("limit", exp.Limit(expression=exp.Literal.number(_MAX_LIST_VALUES + 1)))
         listed = self.folder.evaluate_list(query) or []
         return listed if len(listed) <= _MAX_LIST_VALUES else []
+
+
+def _is_namespace_name(column: BoundColumn) -> bool:
+    definition = column.table.definition
+    return definition is not None and (definition.database, definition.name, column.name) == (
+        NAMESPACES.database,
+        NAMESPACES.name,
+        "name",
+    )
+
+
+def _reads_only(condition: exp.Expression, table: TableReference) -> bool:
+    """Return whether ``condition`` has no subquery and uses only columns of ``table``."""
+    columns = map(get_column, condition.find_all(exp.Column))
+    return condition.find(exp.Query) is None and all(one and one.table is table for one in columns)
+
+
+def _unqualify(node: exp.Expression) -> exp.Expression:
+    """Return a column reference without its table qualifier, and any other node unchanged."""
+    column = get_column(node) if isinstance(node, exp.Column) else None
+    return node if column is None else exp.column(column.name)
 
 
 def _text(constant: Constant | None) -> str | None:

@@ -36,6 +36,7 @@ from z4sql.sql.values.temporal import (
     transitions,
     try_temporal,
 )
+from z4sql.tasks.model import MAX_NAMESPACE_BYTES
 
 _FIRST_US: Final = (datetime(1, 1, 1) - EPOCH) // MICROSECOND
 _LAST_US: Final = (datetime(9999, 12, 31, 23, 59, 59, 999_999) - EPOCH) // MICROSECOND
@@ -337,6 +338,14 @@ class Evaluator(Protocol):
         """
         ...
 
+    def find_namespaces(self, condition: exp.Expression, context: StatementContext) -> list[str] | None:
+        """Return the names of the namespaces that the user may read and that satisfy ``condition``.
+
+        ``condition`` is an expression over the columns of the `namespaces` table. Return None if it is
+        nondeterministic or cannot be evaluated.
+        """
+        ...
+
 
 class EngineNeeded(Exception):
     """Raised when planning a query requires the engine, which is slow, but no engine was provided."""
@@ -356,8 +365,13 @@ class NoEngine:
         """Raise `EngineNeeded` instead of evaluating the condition."""
         raise EngineNeeded
 
+    def find_namespaces(self, condition: exp.Expression, context: StatementContext) -> list[str] | None:
+        """Raise `EngineNeeded` instead of looking up the namespaces."""
+        raise EngineNeeded
+
 
 NO_ENGINE: Final = NoEngine()
+_IMPOSSIBLE_NAMESPACE: Final = "?" * (MAX_NAMESPACE_BYTES + 1)
 
 
 class ConstantFolder:
@@ -371,6 +385,7 @@ class ConstantFolder:
         self._engine = engine
         self._folded: dict[exp.Expression, Constant | None] = {}
         self._periods: dict[exp.Expression, list[Period] | None] = {}
+        self._namespaces: dict[exp.Expression, frozenset[str] | None] = {}
         self.zone = context.time_zone
 
     def fold(self, node: exp.Expression) -> Constant | None:
@@ -416,6 +431,22 @@ class ConstantFolder:
             can_hold = self.compile_period_test(condition)
             self._periods[condition] = None if can_hold is None else find_periods(can_hold)
         return self._periods[condition]
+
+    def find_namespaces(self, condition: exp.Expression) -> frozenset[str] | None:
+        """Return the names of the namespaces that the user may read and that satisfy ``condition``.
+
+        ``condition`` is an expression over the columns of the `namespaces` table. Return None if it cannot be
+        evaluated. Results are cached.
+
+        The result always includes one name that is too long to exist and is therefore never scanned. As a
+        result, the planner accepts or rejects a query regardless of whether any namespace matches.
+        """
+        if self._engine is not None and condition not in self._namespaces:
+            names = self._engine.find_namespaces(condition, self._context)
+            self._namespaces[condition] = (
+                None if names is None else frozenset({*names, _IMPOSSIBLE_NAMESPACE})
+            )
+        return self._namespaces.get(condition)
 
     def naive(self, constant: Constant) -> DateTime | None:
         """Convert ``constant`` to the local time that is used when comparing it with a TIMESTAMP column.

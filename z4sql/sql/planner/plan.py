@@ -32,7 +32,18 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.parser.nodes import conjuncts, function_name, strip_parentheses
 from z4sql.sql.planner.enclosure import Values
 from z4sql.sql.planner.fold import NO_ENGINE, ConstantFolder, Evaluator
-from z4sql.sql.planner.predicates import DELIVER_AT, ID, NAMESPACE, TRUE, Bounds, Predicates, resolve_pending
+from z4sql.sql.planner.predicates import (
+    ALL_TIME,
+    DELIVER_AT,
+    ID,
+    NAMESPACE,
+    NEVER,
+    TRUE,
+    Bounds,
+    Predicates,
+    Region,
+    resolve_pending,
+)
 from z4sql.sql.planner.requests import (
     ANY_TIME,
     MAX_TIMESTAMP_US,
@@ -42,7 +53,7 @@ from z4sql.sql.planner.requests import (
     TopN,
     member_column,
 )
-from z4sql.sql.planner.unbounded import UnboundedReference, suggest_time_bounds, unbounded
+from z4sql.sql.planner.unbounded import UnboundedReference, unbounded
 from z4sql.sql.values.json_paths import path_legs
 from z4sql.sql.values.temporal import from_utc_us, naive_text
 from z4sql.sql.values.types import Collation, Kind, SqlType, TableDefinition
@@ -147,6 +158,7 @@ class Planner:
         """Create a planner. ``text`` is the query's source text, which is used in error messages."""
         self._bound = bound
         self._text = text
+        self._context = context
         self._folder = ConstantFolder(context, engine)
         self._types = Types(context)
         self._conditions: dict[str, tuple[TableReference, list[exp.Expression], _Roles]] = {}
@@ -214,7 +226,9 @@ class Planner:
             if table_plan is None
         ]
         if references:
-            raise unbounded(references, self._text)
+            if self._preview_rows is None:
+                raise unbounded(references, self._text)
+            found = self._plan_preview(self._preview_rows, references)
         plans = {name: table_plan for name, table_plan in found.items() if table_plan is not None}
         tables = [table.definition for table in self._bound.tables if table.definition is not None]
         return replace(
@@ -228,6 +242,35 @@ class Planner:
             stored=any(table.database == DATABASE for table in tables),
         )
 
+    @cached_property
+    def _preview_rows(self) -> int | None:
+        """The LIMIT plus OFFSET of a query that only lists the first rows of one table, otherwise None.
+
+        SQL tools send such a query, without any condition or order, to preview a table.
+        """
+        block, *others = self._bound.blocks
+        if others or len(block.tables) != 1 or block.select is not self._bound.query:
+            return None
+        return _SingleTableQuery(block).preview_rows
+
+    def _plan_preview(self, rows: int, references: list[UnboundedReference]) -> dict[str, TablePlan | None]:
+        """Plan a query that lists the first ``rows`` rows of a table that the user may read.
+
+        Raises:
+            Unbounded: If the server does not allow a preview of that many rows (1104).
+        """
+        allowed_rows = self._context.limits.preview_rows
+        if rows > allowed_rows:
+            raise unbounded(references, self._text, allowed_preview_rows=allowed_rows)
+        table = references[0].table
+        assert table.definition is not None
+        names = self._folder.find_namespaces(exp.true()) or ()
+        ranges = Region(dict.fromkeys(names, ALL_TIME), NEVER).ranges()
+        plan = TablePlan(
+            table.relation, table.definition, table.alias.lower(), ranges, batch_rows=rows, exact=True
+        )
+        return {table.relation: plan}
+
     def _table_plan(
         self, name: str, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
     ) -> TablePlan | None:
@@ -236,7 +279,7 @@ class Planner:
         Return None if the conditions do not restrict both the namespace and `deliver_at`.
         """
         assert table.definition is not None
-        found = [self._bounds(condition, table, roles) for condition in table_conditions]
+        _, found = self._analyze(table, table_conditions, roles)
         bounds = resolve_pending(reduce(and_, found, TRUE), self._folder)
         if not bounds.has_namespace or not bounds.has_deliver_at:
             return None
@@ -266,7 +309,7 @@ class Planner:
         if column is None or table.definition is not ARCHIVED_TASKS:
             return ANY_TIME
         # The analysis of deliver_at applies to any timestamp column that is never NULL.
-        found = [self._bounds(condition, table, {column: DELIVER_AT}) for condition in table_conditions]
+        _, found = self._analyze(table, table_conditions, {column: DELIVER_AT})
         intervals = resolve_pending(reduce(and_, found, TRUE), self._folder).region.others
         return (intervals[0][0], intervals[-1][1]) if intervals else (MIN_TIMESTAMP_US, MIN_TIMESTAMP_US)
 
@@ -274,23 +317,35 @@ class Planner:
         self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
     ) -> frozenset[str] | None:
         """Return the namespaces to which the conditions restrict a view, or None if there is no limit."""
-        bounds = reduce(and_, [self._bounds(condition, table, roles) for condition in table_conditions], TRUE)
+        bounds = reduce(and_, self._analyze(table, table_conditions, roles)[1], TRUE)
         if not bounds.has_namespace:
             return None
         return frozenset(time_range.namespace for time_range in bounds.region.ranges())
 
-    def _bounds(self, condition: exp.Expression, table: TableReference, roles: _Roles) -> Bounds:
+    def _analyze(
+        self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
+    ) -> tuple[Predicates, list[Bounds]]:
+        """Return an analyzer for conditions on ``table``, and the bounds of each of ``table_conditions``.
+
+        The existing namespaces are looked up only if the conditions do not name the namespaces to read.
+        """
+
         def role(node: exp.Column) -> tuple[str, bool] | None:
             column = table_column(node, table)
             found = None if column is None else roles.get(column)
             return None if found is None or column is None else (found, column.table is table)
 
-        return Predicates(self._folder, role, Values(self._folder, self._read)).bounds(condition)
+        for can_list_namespaces in (False, True):
+            predicates = Predicates(self._folder, role, Values(self._folder, self._read, can_list_namespaces))
+            found = [predicates.bounds(condition) for condition in table_conditions]
+            if reduce(and_, found, TRUE).has_namespace:
+                break
+        return predicates, found
 
     def _describe_unbounded(
         self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
     ) -> UnboundedReference:
-        found = [self._bounds(condition, table, roles) for condition in table_conditions]
+        predicates, found = self._analyze(table, table_conditions, roles)
         bounds = resolve_pending(reduce(and_, found, TRUE), self._folder)
         branches: list[str] = []
         for number, condition in enumerate(table_conditions):
@@ -300,18 +355,15 @@ class Planner:
             rest = reduce(and_, found[:number] + found[number + 1 :], TRUE)
             open_arms = []
             for arm in arms:
-                whole = resolve_pending(rest & self._bounds(arm, table, roles), self._folder)
+                whole = resolve_pending(rest & predicates.bounds(arm), self._folder)
                 if not (whole.has_namespace and whole.has_deliver_at):
                     open_arms.append(arm)
             if 0 < len(open_arms) < len(arms):
                 branches = [_format_branch(arm) for arm in open_arms]
         missing = [NAMESPACE] if not bounds.has_namespace else []
-        if bounds.has_deliver_at:
-            return UnboundedReference(table, missing, branches)
-        suggestion = suggest_time_bounds(
-            self._folder, table_conditions, lambda node: table_column(node, table) == table.column(DELIVER_AT)
-        )
-        return UnboundedReference(table, [*missing, DELIVER_AT], branches, suggestion)
+        if not bounds.has_deliver_at:
+            missing.append(DELIVER_AT)
+        return UnboundedReference(table, missing, branches)
 
     def _optimize_single_table(self, plans: dict[str, TablePlan]) -> Plan:
         """Combine the per-table ``plans`` into the plan for the whole query.
@@ -569,6 +621,13 @@ class _SingleTableQuery:
             isinstance(node, (exp.AggFunc, exp.Window, exp.Query)) and node is not self._block.select
             for node in self._block.select.walk()
         )
+
+    @property
+    def preview_rows(self) -> int | None:
+        """LIMIT plus OFFSET if the query lists rows without filtering or sorting them, otherwise None."""
+        if self._limit is None or not self.streams or self.is_ordered or self._arguments.get("where"):
+            return None
+        return self._limit + (self._offset or 0)
 
     @cached_property
     def first_rows(self) -> int:

@@ -296,12 +296,12 @@ class Predicates:
                 if negated or all(side is None or isinstance(side, Null) for side in sides):
                     return UNKNOWN
                 return self._compare("=", node.this, node.expression)
-            case exp.Is() if isinstance(node.expression, exp.Boolean) and not negated:
-                return replace(self.bounds(node.this, negated=not node.expression.this), exact=False)
-            case exp.Like():
-                return self._like(node, negated)
+            case exp.Is():
+                return self._is(node, negated)
+            case exp.Like() if not negated and not node.args.get("negate"):
+                return self._like(node)
             case exp.Anonymous() if function_name(node) == "REGEXP_LIKE" and not negated:
-                return self._matches(node.expressions)
+                return self._matches(node)
             case exp.Anonymous() if function_name(node) == "FIND_IN_SET" and not negated:
                 return self._find_in_set(node.expressions)
         operator = COMPARISONS.get(type(node))
@@ -317,6 +317,14 @@ class Predicates:
             return NEVER_TRUE
         if isinstance(constant, Number):
             return TRUE if bool(constant.value) != negated else NEVER_TRUE
+        return UNKNOWN
+
+    def _is(self, node: exp.Expression, negated: bool) -> Bounds:
+        """Return the bounds for IS NULL, IS TRUE or IS FALSE."""
+        if isinstance(node.expression, exp.Null) and _is_never_null(strip_parentheses(node.this)):
+            return TRUE if negated else NEVER_TRUE
+        if isinstance(node.expression, exp.Boolean) and not negated:
+            return replace(self.bounds(node.this, negated=not node.expression.this), exact=False)
         return UNKNOWN
 
     def _in(self, node: exp.Expression, negated: bool) -> Bounds:
@@ -372,26 +380,43 @@ class Predicates:
             return self._named(self._values.names(query, at=at))
         return self._can_hold("=", node, self._values.times(query, at=at))
 
-    def _like(self, node: exp.Expression, negated: bool) -> Bounds:
-        """Return the bounds that follow from the literal prefix of a LIKE pattern."""
+    def _like(self, node: exp.Expression) -> Bounds:
+        """Return the bounds for LIKE: the matching namespaces, or the times with the pattern's prefix."""
         pattern = self._folder.fold(node.expression)
-        if negated or node.args.get("negate") or node.args.get("escape") or not isinstance(pattern, Text):
-            return UNKNOWN
+        if node.args.get("escape") or not isinstance(pattern, Text):
+            return self._match_namespaces(node)
         text, role = pattern.value, self._role(node.this) if isinstance(node.this, exp.Column) else None
         if role is not None and role[0] == DELIVER_AT:
             text = _WILD_BEFORE_YEAR.sub("", text)
         elif role is not None and not _WILD.search(text):
             return self._compare("=", node.this, node.expression)
-        return self._starts_with(node.this, _WILD.split(text)[0])
+        found = self._starts_with(node.this, _WILD.split(text)[0])
+        return self._match_namespaces(node) if found is UNKNOWN else found
 
-    def _matches(self, arguments: Sequence[exp.Expression]) -> Bounds:
-        """Return the bounds that follow from the literal prefix of a REGEXP_LIKE pattern.
+    def _matches(self, node: exp.Expression) -> Bounds:
+        """Return the bounds for REGEXP_LIKE: the matching namespaces, or the times with the pattern's prefix.
 
-        The pattern must have no alternatives, and the call must have no flags.
+        A prefix is used only if the pattern has no alternatives and the call has no flags.
         """
+        arguments = node.expressions
         pattern = self._folder.fold(arguments[1]) if len(arguments) == 2 else None
         prefix = _REGEXP_PREFIX.fullmatch(pattern.value) if isinstance(pattern, Text) else None
-        return UNKNOWN if prefix is None else self._starts_with(arguments[0], prefix[1])
+        found = UNKNOWN if prefix is None else self._starts_with(arguments[0], prefix[1])
+        return self._match_namespaces(node) if found is UNKNOWN else found
+
+    def _match_namespaces(self, condition: exp.Expression) -> Bounds:
+        """Return bounds that contain the existing namespaces for which ``condition`` is TRUE.
+
+        Return `UNKNOWN` if the condition depends on any column other than the namespace.
+        """
+        if not self._values.can_list_namespaces or condition.find(exp.Query) is not None:
+            return UNKNOWN
+        roles = {self._role(column) for column in condition.find_all(exp.Column)}
+        if not roles or not roles <= {(NAMESPACE, True), (NAMESPACE, False)}:
+            return UNKNOWN
+        on_name = condition.transform(lambda node: exp.column("name") if type(node) is exp.Column else node)
+        names = self._folder.find_namespaces(on_name)
+        return UNKNOWN if names is None else replace(self._named(names), exact=roles == {(NAMESPACE, True)})
 
     def _find_in_set(self, arguments: Sequence[exp.Expression]) -> Bounds:
         """Return the bounds for ``FIND_IN_SET(namespace, 'a,b')``, which are the listed namespaces."""
@@ -436,7 +461,9 @@ class Predicates:
             subject_name, own = subject
             found = UNKNOWN if constant is None else self._constrain(subject_name, operator, constant)
             if subject_name == NAMESPACE and constant is None and operator == "=":
-                return self._named(self._values.names(right))
+                # In a join, both sides are namespace columns, and either one may have known values.
+                sides = (right,) if self._subject(right) is None else (right, left)
+                return self._named(next(filter(None, map(self._values.names, sides)), None))
             if found is not UNKNOWN or subject_name in (NAMESPACE, ID):
                 return found if own else replace(found, exact=False)
         for side, other, compared in ((left, right, operator), (right, left, _FLIPPED[operator])):
@@ -588,11 +615,21 @@ def _choices(node: exp.Expression) -> list[Choice]:
 
 
 def _is_never_null(node: exp.Expression) -> bool:
+    """Return whether ``node`` is a NOT NULL column that no outer join or summary row can set to NULL."""
     column = get_column(node)
-    if column is None or column.table.optional or column.table.definition is None:
+    if column is None or column.table.optional:
         return False
-    definition = column.table.definition.column(column.name)
-    return definition is not None and not definition.nullable
+    table = column.table
+    if node.parent_select is not table.block.select and not table.block.is_transparent:
+        # The column belongs to an enclosing query, which may evaluate this subquery for a summary row.
+        return False
+    if table.definition is not None:
+        definition = table.definition.column(column.name)
+        return definition is not None and not definition.nullable
+    is_recursive = table.with_table is not None and table.with_table.recursive
+    if is_recursive or len(table.result_blocks) != 1 or not table.result_blocks[0].is_transparent:
+        return False
+    return _is_never_null(table.result_blocks[0].items[table.columns.index(column.name)])
 
 
 def _truth_choices(node: exp.Expression) -> list[Choice]:

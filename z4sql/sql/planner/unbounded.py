@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from operator import itemgetter
 from typing import Final
@@ -10,20 +10,16 @@ from typing import Final
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import Join, TableReference
-from z4sql.sql.catalog.z4_tables import TASKS, VIEWS
-from z4sql.sql.errors import SqlError, Unbounded
+from z4sql.sql.catalog.z4_tables import MAX_VIEW_ROWS, TASKS, VIEWS
+from z4sql.sql.errors import Unbounded
 from z4sql.sql.parser.nodes import SOURCE_SPAN
-from z4sql.sql.planner.enclosure import FIRST, PERIOD
-from z4sql.sql.planner.fold import ConstantFolder
 from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
-from z4sql.sql.values.temporal import DAY_US, naive_text
 
-_EXAMPLES: Final = {
-    NAMESPACE: "{}namespace = 'my_namespace'",
-    DELIVER_AT: "{0}deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW()",
-}
-_DAYS_BEFORE: Final = 15 * 366
-_DAYS_AFTER: Final = 5 * 366
+_EXAMPLES: Final = {NAMESPACE: "namespace LIKE '%'", DELIVER_AT: "deliver_at >= '1900-01-01'"}
+"""The condition to suggest for each column that lacks a filter.
+
+Every task satisfies these conditions, so the suggested query returns the rows that the user asked for.
+"""
 _MAX_STATEMENT_CHARS: Final = 400
 _CONTEXT_CHARS: Final = 120
 _MAX_REPORTED_REFERENCES: Final = 4
@@ -40,15 +36,11 @@ class UnboundedReference:
     Attributes:
         missing: The names of the columns that lack a filter.
         branches: The SQL text of the OR branches that lack a filter.
-        time: A condition on `deliver_at` to suggest in the error message, or None if none could be inferred
-            from the query. It is a format string, in which ``{0}`` stands for a table qualifier such as
-            ``t.``.
     """
 
     table: TableReference
     missing: Sequence[str]
     branches: Sequence[str] = ()
-    time: str | None = None
 
     @property
     def display_name(self) -> str:
@@ -64,8 +56,7 @@ class UnboundedReference:
         """
         is_single_table = inside or len(self.table.block.tables) == 1
         prefix = "" if is_single_table else f"{self.table.alias}."
-        examples = _EXAMPLES if self.time is None else {**_EXAMPLES, DELIVER_AT: self.time}
-        return " AND ".join(examples[column].format(prefix) for column in self.missing)
+        return " AND ".join(prefix + _EXAMPLES[column] for column in self.missing)
 
     @property
     def hint(self) -> str:
@@ -76,80 +67,14 @@ class UnboundedReference:
         return f'"{"AND" if has_where else "WHERE"} {self.addition()}"'
 
 
-def suggest_time_bounds(
-    folder: ConstantFolder, conditions: Sequence[exp.Expression], is_time: Callable[[exp.Column], bool]
-) -> str | None:
-    """Suggest deliver_at bounds for conditions that restrict the time in a way the planner cannot use.
-
-    The conditions are evaluated for each day from about 15 years ago to 5 years ahead. A day satisfies a
-    compound condition, such as OR, if it satisfies any part that restricts the time. If several separate date
-    ranges match, the one closest to today is used.
-
-    Returns:
-        A SQL condition with ``{0}`` placeholders for a table prefix, or None if all days or no days match.
-    """
-    today_us = folder.now(0).naive_us // DAY_US * DAY_US
-    days = [today_us + day * DAY_US for day in range(-_DAYS_BEFORE, _DAYS_AFTER)]
-    matches = [True] * len(days)
-    for node in conditions:
-        parts = [_evaluate_days(folder, part, days) for part in _find_time_conditions(node, is_time)]
-        restrictions = [part for part in parts if part is not None and not all(part)]
-        if restrictions:
-            matches = [
-                before and any(day_results)
-                for before, *day_results in zip(matches, *restrictions, strict=True)
-            ]
-    if all(matches) or not any(matches):
-        return None
-    first = last = min(
-        (at for at, is_match in enumerate(matches) if is_match), key=lambda at: abs(at - _DAYS_BEFORE)
-    )
-    while first > 0 and matches[first - 1]:
-        first -= 1
-    while last + 1 < len(matches) and matches[last + 1]:
-        last += 1
-    since = f"{{0}}deliver_at >= '{naive_text(days[first])[:10]}'" if first else ""
-    until = f"{{0}}deliver_at < '{naive_text(days[last] + DAY_US)[:10]}'"
-    return " AND ".join(filter(None, (since, until if last + 1 < len(matches) else "")))
-
-
-def _evaluate_days(folder: ConstantFolder, node: exp.Expression, days: Sequence[int]) -> list[bool] | None:
-    """Return whether a condition on deliver_at can be TRUE at noon on each of ``days``.
-
-    Return None if the engine cannot evaluate the condition.
-    """
-    moment = exp.column(FIRST, table=PERIOD)
-    try:
-        can_hold = folder.compile_period_test(
-            node.transform(lambda each: moment.copy() if isinstance(each, exp.Column) else each)
-        )
-        return None if can_hold is None else can_hold([(day + DAY_US // 2, day + DAY_US) for day in days])
-    except SqlError:
-        return None
-
-
-def _find_time_conditions(
-    node: exp.Expression, is_time: Callable[[exp.Column], bool], *, negated: bool = False
-) -> list[exp.Expression]:
-    """Return the largest subexpressions of a condition that depend only on deliver_at."""
-    columns = list(node.find_all(exp.Column))
-    if columns and node.find(exp.Query) is None and all(map(is_time, columns)):
-        return [exp.Not(this=exp.Paren(this=node.copy())) if negated else node]
-    if isinstance(node, (exp.And, exp.Or, exp.Paren, exp.Not)):
-        negated = negated != isinstance(node, exp.Not)
-        return [
-            part
-            for each in node.iter_expressions()
-            for part in _find_time_conditions(each, is_time, negated=negated)
-        ]
-    return []
-
-
-def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
+def unbounded(
+    references: Sequence[UnboundedReference], text: str, *, allowed_preview_rows: int | None = None
+) -> Unbounded:
     """Return the error (1104) for a statement that lacks a required namespace or time filter.
 
     The message describes what each of ``references`` is missing and, if possible, suggests a corrected
-    version of the statement ``text``.
+    version of the statement ``text``. If the statement is a table preview, pass the largest preview that the
+    server allows as ``allowed_preview_rows``.
     """
     first = references[0]
     message = f"Query on {first.display_name} requires a filter on {' and '.join(first.missing)}"
@@ -161,8 +86,11 @@ def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
         message += f"; and for {other.display_name} {other.hint}"
     if len(references) > _MAX_REPORTED_REFERENCES:
         message += f"; and for {len(references) - _MAX_REPORTED_REFERENCES} more"
+    message += ". Narrower filters are faster"
+    if allowed_preview_rows is not None:
+        message += f". A LIMIT without filters may be at most Z4_SQL_PREVIEW_ROWS ({allowed_preview_rows})"
     if first.table.definition is TASKS and len(first.missing) > 1:
-        message += f". Views that require no filter: {', '.join(VIEWS)}"
+        message += f". Views of up to {MAX_VIEW_ROWS} tasks that require no filter: {', '.join(VIEWS)}"
     if len(references) > _MAX_REPORTED_REFERENCES:
         return Unbounded(message)
     corrected, display_name = _correct_statement(references, text)

@@ -25,6 +25,7 @@ from z4sql.sql.scan.column_cache import ReplicaView
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.state_index import NEVER, Gap, compute_distances, decode_headers
 from z4sql.sql.scan.store_scan import TaskSource
+from z4sql.sql.values.warnings import warn_once
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.keys import SUFFIX_BYTES, TASK, decode_suffix, namespace_prefix, time_bytes
 from z4sql.tasks.reader import TaskReader
@@ -39,6 +40,12 @@ _MAX_SKIPPED_TASKS: Final = 100_000
 """The total number of non-matching tasks that a store search may skip, shared by all namespaces."""
 _MIN_SKIPPED_TASKS: Final = 32
 """The number of non-matching tasks that a search may always skip, per namespace and direction."""
+_TRUNCATED: Final = 1265
+"""The code of MySQL's warning about truncated data (WARN_DATA_TRUNCATED)."""
+_TRUNCATED_MESSAGE: Final = (
+    "The result may be incomplete, because the view contains only the {} tasks whose {} is closest to now. "
+    "To search all tasks, query the table 'tasks'"
+)
 
 
 class NearestSource:
@@ -83,13 +90,19 @@ class NearestSource:
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
         """Return the view's rows as Arrow batches, closest to now first.
 
+        If the view omits tasks, the query receives warning 1265.
+
         Raises:
             SqlError: If a query limit is reached or the store cannot be read.
         """
         return self._tasks.with_translated_errors(self._rows(request))
 
     def _rows(self, request: ScanRequest) -> Generator[pa.RecordBatch, None, None]:
-        yield from self._tasks.to_batches(request, self._nearest() if self._spaces else [])
+        found = self._nearest() if self._spaces else []
+        # The number of tasks is known for each state, but the number of tasks that have failed is not.
+        if len(found) < sum(self._spaces.values()) and (len(found) == MAX_VIEW_ROWS or not self._view.failed):
+            warn_once(_TRUNCATED, _TRUNCATED_MESSAGE.format(len(found), self._view.time))
+        yield from self._tasks.to_batches(request, found)
 
     def _nearest(self) -> list[Item]:
         """Return the keys and records of the view's tasks, closest to now first."""

@@ -8,7 +8,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import fields, replace
 from heapq import heappush, heappushpop
-from itertools import accumulate, chain, islice, pairwise
+from itertools import accumulate, chain, groupby, islice, pairwise
 from operator import attrgetter, itemgetter
 from typing import Any, Final
 
@@ -264,12 +264,8 @@ class TaskSource:
     def _scan_ids(
         self, request: ScanRequest, ids: frozenset[str], clock: ClockSteps
     ) -> Generator[pa.RecordBatch, None, None]:
-        for namespace in dict.fromkeys(time_range.namespace for time_range in request.ranges):
-            intervals = [
-                (time_range.from_us, time_range.to_us)
-                for time_range in request.ranges
-                if time_range.namespace == namespace
-            ]
+        for namespace, ranges in groupby(request.ranges, attrgetter("namespace")):
+            intervals = [(time_range.from_us, time_range.to_us) for time_range in ranges]
             found = [item for task_id in sorted(ids) for item in self._find(namespace, task_id)]
             self._limits.check(len(found))
             found = [

@@ -366,4 +366,5 @@ class Session:
             max_scanned_rows=server.max_scanned_rows,
             max_result_bytes=server.max_result_bytes,
             select_limit=None if select_limit == SELECT_LIMIT_NONE else select_limit,
+            preview_rows=server.preview_rows,
         )

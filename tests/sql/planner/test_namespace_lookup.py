@@ -1,0 +1,174 @@
+"""Tests for queries that select namespaces by pattern or by subquery, table previews and view warnings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.sql.front_driver import rows_of
+from tests.sql.planner_tables import NOW_US
+from tests.sql.service import create_service
+from tests.tasks.stores import add_tasks, open_machine
+from z4sql.access.users import Grant, User, UserRole
+from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.context import ResourceLimits
+from z4sql.sql.errors import Unbounded
+from z4sql.sql.executor.result import ResultSet
+from z4sql.sql.scan import nearest
+from z4sql.sql.statements.server import Front
+from z4sql.sql.wire.connections import ConnectionRegistry
+from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.model import NewTask
+
+NAMES = ("Shop.eu", "mail", "shop.eu", "shop.us", "shop_x")
+SHOPS = ["shop.eu", "shop.us"]
+TIMES_US = (0, NOW_US, NOW_US + 10**15)
+ANY_TIME = "deliver_at > '1900-01-01'"
+USERS = {
+    "root": User("root", frozenset({UserRole.READ})),
+    "ann": User("ann", frozenset({UserRole.READ}), Grant(("shop.e*", "mail"))),
+}
+
+
+@dataclass
+class Server:
+    machine: TaskMachine
+    front: Front
+
+    def add(self, namespace: str) -> None:
+        add_tasks(self.machine, [NewTask(namespace, deliver_at_us=time_us) for time_us in TIMES_US])
+
+    async def run(self, *statements: str, user: str = "root") -> ResultSet:
+        session = self.front.open_session(1, user, "localhost", "z4", {})
+        for sql in statements:
+            result = await self.front.execute(session, sql)
+        assert isinstance(result, ResultSet)
+        return result
+
+    async def rows(self, *statements: str, user: str = "root") -> list[tuple[object, ...]]:
+        return await rows_of(await self.run(*statements, user=user))
+
+    async def scanned(self, sql: str, user: str = "root") -> list[str]:
+        """Return the namespaces that the plan of ``sql`` reads."""
+        steps = await self.rows(f"EXPLAIN {sql}", user=user)
+        return [name for name in NAMES if any(repr(name) in str(step[-1]) for step in steps)]
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Server]:
+    machine = open_machine(tmp_path / "state")
+    service, _ = create_service(machine)
+    users, limits = SimpleNamespace(by_name=USERS.get), ResourceLimits(preview_rows=20)
+    created = Server(
+        machine, Front(service, Z4Catalog(), ConnectionRegistry(), lambda: NOW_US, users=users, limits=limits)
+    )
+    for name in NAMES:
+        created.add(name)
+    yield created
+    service.close()
+    machine.close()
+
+
+@pytest.mark.parametrize(
+    ("clauses", "names"),
+    [
+        ("WHERE namespace LIKE 'shop.%'", SHOPS),
+        ("WHERE queue LIKE 'shop_%'", [*SHOPS, "shop_x"]),
+        ("WHERE namespace LIKE 'shop|_%' ESCAPE '|'", ["shop_x"]),
+        ("WHERE (namespace LIKE 'Shop%' OR namespace LIKE 'shop%')", ["Shop.eu", *SHOPS, "shop_x"]),
+        ("WHERE namespace LIKE 'SHOP.EU' COLLATE utf8mb4_0900_ai_ci", ["Shop.eu", "shop.eu"]),
+        ("WHERE namespace LIKE BINARY '%.us'", ["shop.us"]),
+        ("WHERE namespace REGEXP '^shop[.]'", SHOPS),
+        ("WHERE namespace LIKE 'none%'", []),
+        ("WHERE namespace IN (SELECT name FROM namespaces)", list(NAMES)),
+        ("WHERE namespace IN (SELECT name FROM namespaces WHERE name LIKE 'shop.%' AND NOT paused)", SHOPS),
+        ("WHERE namespace IN (SELECT name FROM z4.namespaces n WHERE n.tasks_dead > 0)", []),
+        ("JOIN namespaces n ON n.name = namespace WHERE LENGTH(n.name) = 4", ["mail"]),
+        ("JOIN namespaces n ON namespace = n.name WHERE n.name LIKE 'shop.%'", SHOPS),
+    ],
+)
+async def test_query_reads_only_the_matching_granted_namespaces(
+    server: Server, clauses: str, names: list[str]
+) -> None:
+    sql = f"SELECT namespace FROM tasks {clauses} AND {ANY_TIME}"
+    for user in USERS.values():
+        granted = list(filter(user.grant.allows, names))
+        assert sorted(await server.rows(sql, user=user.name)) == sorted([(name,) for name in granted] * 3)
+        assert await server.scanned(sql, user.name) == granted
+    with pytest.raises(Unbounded, match=r"filter on deliver_at\."):
+        await server.rows(f"SELECT namespace FROM tasks {clauses}")
+
+
+async def test_repeated_query_sees_new_namespaces_and_its_own_grant(server: Server) -> None:
+    sql = f"SELECT COUNT(*) FROM tasks WHERE namespace LIKE 'shop.%' AND {ANY_TIME}"
+    assert [await server.rows(sql) for _ in range(3)] == [[(6,)]] * 3
+    assert await server.rows(sql, user="ann") == [(3,)]
+    server.add("shop.uk")
+    assert await server.rows(sql) == [(9,)]
+
+
+async def test_suggested_query_finds_every_task(server: Server) -> None:
+    with pytest.raises(Unbounded) as caught:
+        await server.rows("SELECT COUNT(*) FROM tasks WHERE MONTH(deliver_at) > 0")
+    for zone in ("-12:00", "+13:00"):
+        assert await server.rows(f"SET time_zone = '{zone}'", caught.value.corrected) == [(15,)]
+
+
+@pytest.mark.parametrize("table", ["tasks", "(SELECT * FROM tasks) spark"])
+async def test_is_null_on_a_required_column_is_an_empty_branch(server: Server, table: str) -> None:
+    first_partition = "deliver_at < '2000-01-01' OR deliver_at IS NULL"
+    sql = f"SELECT COUNT(*) FROM {table} WHERE namespace = 'mail' AND ({first_partition})"
+    assert await server.rows(sql) == [(1,)]
+
+
+@pytest.mark.parametrize("outer", ["{}", "(SELECT t.id FROM {}) t"])
+async def test_is_null_finds_the_unmatched_rows_of_an_outer_join(server: Server, outer: str) -> None:
+    join = f"namespaces LEFT JOIN tasks t ON namespace = name AND namespace LIKE 's%' AND {ANY_TIME}"
+    assert await server.rows(f"SELECT COUNT(*) FROM {outer.format(join)} WHERE t.id IS NULL") == [(2,)]
+
+
+@pytest.mark.parametrize("table", ["tasks", "task_events"])
+async def test_preview_returns_the_first_granted_rows(server: Server, table: str) -> None:
+    assert len(await server.rows(f"SELECT t.* FROM z4.{table} t LIMIT 2, 10")) == 10
+    assert len(await server.rows("SET sql_select_limit = 1", f"SELECT * FROM {table}")) == 1
+    sql = f"SELECT namespace FROM {table} LIMIT 20"
+    assert len(await server.rows(sql)) == 15
+    assert set(await server.rows(sql, user="ann")) == {("mail",), ("shop.eu",)}
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT * FROM tasks",
+        "SELECT * FROM tasks LIMIT 21",
+        "SELECT * FROM tasks LIMIT 1, 20",
+        "SELECT * FROM tasks WHERE attempts = 9 LIMIT 1",
+        "SELECT * FROM tasks ORDER BY attempts LIMIT 1",
+        "SELECT COUNT(*) FROM tasks LIMIT 1",
+        "SELECT DISTINCT state FROM tasks LIMIT 1",
+        "SELECT ROW_NUMBER() OVER () FROM tasks LIMIT 1",
+        "SELECT 1 FROM tasks, namespaces LIMIT 1",
+        "SELECT 1 FROM tasks WHERE namespace NOT LIKE 'a%' AND deliver_at > NOW()",
+        "SELECT 1 FROM tasks WHERE namespace LIKE last_error AND deliver_at > NOW()",
+    ],
+)
+async def test_query_that_is_not_a_small_preview_is_rejected(server: Server, sql: str) -> None:
+    with pytest.raises(Unbounded):
+        await server.rows(sql)
+
+
+@pytest.mark.parametrize(
+    ("source", "count", "codes"),
+    [("due_next", 6, [1265]), ("due_next WHERE namespace LIKE 'shop.%'", 6, []), ("failing", 0, [])],
+)
+async def test_view_warns_if_it_omits_tasks(
+    server: Server, monkeypatch: pytest.MonkeyPatch, source: str, count: int, codes: list[int]
+) -> None:
+    monkeypatch.setattr(nearest, "MAX_VIEW_ROWS", 6)
+    result = await server.run(f"SELECT COUNT(*) FROM {source}")
+    assert await rows_of(result) == [(count,)]
+    assert [warning.code for warning in result.warnings.conditions] == codes

@@ -21,6 +21,7 @@ from zoneinfo import ZoneInfo
 import pymysql
 import pytest
 
+from tests.api_errors import raises_api_error
 from tests.system.idle_process import within
 from tests.waiting import wait_for
 from z4sql.cli import z4t
@@ -115,7 +116,7 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
         assert run(*wrong)[0] == 2
     code, _, err = run("task", "create", "lanes", "--priority", "10")
     assert code == 2 and "priority: must be between 0 and 9" in err
-    with pytest.raises(InvalidArgument, match="limit_key: cannot be combined with group"):
+    with raises_api_error(InvalidArgument, "INVALID_FIELD", "limit_key"):
         client.create("lanes", group="a", limit_key="b")
 
 
@@ -176,9 +177,9 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
 def test_invalid_limit_error_uses_the_client_parameter_name(
     client: Client, change: dict[str, float], problem: str
 ) -> None:
-    with pytest.raises(InvalidArgument, match=problem):
+    with raises_api_error(InvalidArgument, "INVALID_FIELD", next(iter(change)), match=problem):
         client.namespaces.set_limit("words", "key", **change)
-    with pytest.raises(InvalidArgument, match="priority: must not be negative"):
+    with raises_api_error(InvalidArgument, "INVALID_FIELD", "priority"):
         client.create("words", priority=-1)
 
 

@@ -16,6 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.api_errors import read_cause
 from tests.client.breaking_proxy import pin
 from z4sql.client import (
     AsyncClient,
@@ -71,6 +72,8 @@ def test_invalid_task_error_names_the_field(
     with pytest.raises(kind) as raised:
         NewTask(**({"namespace": "n"} | fields)).to_request()
     assert str(raised.value).startswith(field)
+    if kind is InvalidArgument:
+        assert read_cause(raised.value) == ("INVALID_FIELD", field.partition(":")[0])
 
 
 @pytest.mark.parametrize(
@@ -177,6 +180,8 @@ def test_invalid_argument_error_names_the_field(
     with pytest.raises(kind) as raised:
         _run(run_call())
     assert str(raised.value).startswith(field)
+    if kind is InvalidArgument:
+        assert read_cause(raised.value) == ("INVALID_FIELD", field.partition(":")[0])
 
 
 def test_batches_of_large_tasks_are_split_by_size() -> None:

@@ -134,7 +134,7 @@ def test_wait_returns_the_handler_result(cluster: TestCluster) -> None:
         with pytest.raises(TaskFailed, match="no such address") as ended:
             client.wait("results", ids[b"dead"])
     assert results == [b"made of text", b"made of later", b"x" * 65536, b'{"neither": "text"}']
-    assert ended.value.state == "dead"
+    assert ended.value.state == "dead" and "no such address" in ended.value.last_error
     assert [task.attempts for task in snoozed] == [1] * 3
     assert client.get("results", ids[b"later"]).attempts == 1
     with pytest.raises(NotFound):

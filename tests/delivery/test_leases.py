@@ -10,6 +10,7 @@ from itertools import count, pairwise
 import grpc
 import pytest
 
+from tests.api_errors import read_cause
 from tests.delivery.streams import ConsumeCall, wait_for
 from tests.rpc.plain_calls import call, create, create_in_batches
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -365,7 +366,7 @@ def test_a_message_settles_a_bounded_number_of_leases(channel: grpc.Channel, nam
         consumer.send(pb.ConsumeRequest(acks=[pb.Ack(lease_token=1)] * 10_001))
         assert consumer.ended.wait(60) and consumer.error is not None
         assert consumer.error.code() is grpc.StatusCode.INVALID_ARGUMENT
-        assert consumer.error.details().startswith("acks")
+        assert read_cause(consumer.error) == ("INVALID_FIELD", "acks")
 
 
 def lease(channel: grpc.Channel, *namespaces: str, **fields: object) -> list[pb.Delivery]:
@@ -495,7 +496,7 @@ def test_invalid_lease_or_settle_request_reports_its_field(
     with pytest.raises(grpc.RpcError) as rejected:
         call(channel, f"Queue/{method}", request_message)
     assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert rejected.value.details().startswith(f"{named}: ")
+    assert read_cause(rejected.value) == ("INVALID_FIELD", named)
 
 
 @pytest.mark.parametrize(
@@ -515,4 +516,4 @@ def test_invalid_consume_start_reports_its_field(
     with pytest.raises(grpc.RpcError) as rejected:
         list(consume(iter([request_message.SerializeToString()]), timeout=60))
     assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert rejected.value.details().startswith(named)
+    assert read_cause(rejected.value) == ("INVALID_FIELD", named)

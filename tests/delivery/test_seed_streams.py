@@ -13,6 +13,7 @@ from itertools import count
 import grpc
 import pytest
 
+from tests.api_errors import read_cause
 from tests.delivery.streams import ConsumeCall, TaskStream, wait_for
 from tests.rpc.plain_calls import call, create
 from tests.system.idle_process import within
@@ -216,7 +217,8 @@ def test_push_get_and_delete(channel: grpc.Channel, namespace: str) -> None:
             pb.TaskLookup(reference=pb.TaskReference(queue=namespace, task_id="short")),
         )
     assert malformed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert malformed.value.details().startswith("invalid task id")
+    assert read_cause(malformed.value) == ("INVALID_FIELD", "reference.task_id")
+    assert malformed.value.details().startswith("invalid task id"), "the text of the Go API"
 
 
 def test_f18_a_task_deleted_before_its_time_is_never_delivered(channel: grpc.Channel, namespace: str) -> None:

@@ -32,11 +32,13 @@ ADDRESS, NAMESPACE = sys.argv[1:]
 
 
 @contextmanager
-def raises(kind: type[Exception], prefix: str = "") -> Iterator[None]:
+def raises(kind: type[Exception], prefix: str = "", *, field: str = "") -> Iterator[None]:
     try:
         yield
     except kind as error:
         assert str(error).startswith(prefix), error
+        if field:
+            assert (error.reason, error.field) == ("INVALID_FIELD", field), error
     else:
         raise AssertionError(f"{kind.__name__} was not raised")
 
@@ -84,9 +86,9 @@ def check_invalid_arguments(client: Client) -> None:
         client.change_tasks(NAMESPACE, "cancel", states=[1])
     with raises(TypeError, "backoff_multiplier:"):
         client.namespaces.set(NAMESPACE, backoff_multiplier="2")
-    with raises(InvalidArgument, "max_attempts:"):
+    with raises(InvalidArgument, field="max_attempts"):
         client.namespaces.set(NAMESPACE, max_attempts=1 << 70)
-    with raises(InvalidArgument, "namespace:"):
+    with raises(InvalidArgument, field="namespace"):
         client.create("\ud800")
 
 

@@ -18,6 +18,7 @@ from h2rpc.grpc_app import GrpcApp
 from h2rpc.grpc_messages import MessageParser
 from h2rpc.listener import Listener
 from tests.access.access_files import CONTENT, TOKEN, replace_file
+from tests.api_errors import raises_api_error
 from z4sql.access.users import (
     User,
     UserRole,
@@ -52,7 +53,7 @@ def test_listing_keys_requires_read_access_to_whole_prefix(file: Path, method: s
     for prefix in ("welcome_", "welcome_emails"):
         _call(guard, f"/z4.KeyValue/{method}", pb.ListKeysRequest(prefix=prefix).SerializeToString())
     for prefix in ("", "welcome", "billing"):
-        with pytest.raises(CallError, match=f"lacks the role 'read' for keys with the prefix '{prefix}'"):
+        with raises_api_error(CallError, "ROLE_REQUIRED", match=f"'read' .* '{prefix}'"):
             _call(guard, f"/z4.KeyValue/{method}", pb.ListKeysRequest(prefix=prefix).SerializeToString())
 
 

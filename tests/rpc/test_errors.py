@@ -11,6 +11,7 @@ from grpc import StatusCode
 
 from h2rpc.grpc_messages import CallEnded, status_fields
 from raftcore.core.errors import NotLeader, RaftError, ReadFailed, StoreClosed
+from tests.api_errors import raises_api_error
 from z4sql.rpc.auth import token_required
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.methods import LocalCall, Methods, removed
@@ -66,28 +67,28 @@ async def test_invalid_task_in_handler_becomes_invalid_argument() -> None:
 
     methods = Methods()
     methods.unary("/read", read)
-    with pytest.raises(CallError, match="namespace: is required") as ended:
+    with raises_api_error(CallError, "INVALID_FIELD", "namespace") as ended:
         await methods.unary_calls["/read"](b"", LocalCall((), None))
     assert ended.value.code is StatusCode.INVALID_ARGUMENT
 
 
 @pytest.mark.parametrize(
-    ("problem", "reported"),
+    ("problem", "reason", "reported"),
     [
-        (StoreClosed("closed"), "Retry later or use another peer"),
-        (ReadFailed("the state is being replaced by a snapshot"), "replaced by a snapshot"),
-        (NotLeader(), "safe to retry"),
+        (StoreClosed("closed"), "STATE_REPLACED", "Retry later or use another peer"),
+        (ReadFailed("the state is being replaced by a snapshot"), "READ_FAILED", "replaced by a snapshot"),
+        (NotLeader(), "NO_LEADER", "safe to retry"),
     ],
 )
 async def test_read_during_shutdown_or_state_replacement_returns_unavailable(
-    problem: RaftError, reported: str
+    problem: RaftError, reason: str, reported: str
 ) -> None:
     async def read(_data: bytes, _context: object) -> bytes:
         raise problem
 
     methods = Methods()
     methods.unary("/read", read)
-    with pytest.raises(CallError, match=reported) as ended:
+    with raises_api_error(CallError, reason, match=reported) as ended:
         await methods.unary_calls["/read"](b"", LocalCall((), None))
     assert error_response(ended.value).status_code == 503
 

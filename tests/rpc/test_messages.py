@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from google.protobuf.message import Message
 
+from tests.api_errors import raises_api_error
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import MALFORMED, CallError
 from z4sql.rpc.messages import parse, varint
@@ -36,7 +37,7 @@ def test_request_with_too_many_fields_is_rejected_before_decoding(kind: type[Mes
 
     Decoding would be expensive: 16 kB of compressed data can hold eight million empty tasks.
     """
-    with pytest.raises(CallError, match="smaller requests"):
+    with raises_api_error(CallError, MALFORMED, match="smaller requests"):
         parse(kind, field * 600_000)
 
 
@@ -63,5 +64,5 @@ def test_nested_fields_are_counted_before_decoding(kind: type[Message], tags: by
 
 @pytest.mark.parametrize("end", [b"\xff" * 1_200_000, b"\x12", b"\x12\x7f"])
 def test_malformed_message_is_reported_as_invalid(end: bytes) -> None:
-    with pytest.raises(CallError, match="not a valid"):
+    with raises_api_error(CallError, MALFORMED, match=r"z4\.CreateTasksRequest"):
         parse(pb.CreateTasksRequest, b"\x12\x00" * 15_000 + b"\x0a\x7f" + b"x" * 127 + end)

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.api_errors import raises_api_error
 from z4sql.rpc.errors import CallError
 from z4sql.services import backups
 
@@ -23,5 +24,5 @@ class StalledReader:
 async def test_backup_is_aborted_when_client_stops_reading(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backups, "_READ_TIMEOUT_S", 0.01)
     client: Any = StalledReader()
-    with pytest.raises(CallError, match="backup timed out"):
+    with raises_api_error(CallError, "DEADLINE_EXCEEDED"):
         await backups._send(iter([b"part"] * 3), client)

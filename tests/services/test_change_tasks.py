@@ -10,10 +10,9 @@ from itertools import count
 import grpc
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
-from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
 from grpc import StatusCode
-from grpc_status import rpc_status
 
+from tests.api_errors import read_cause
 from tests.delivery.streams import ConsumeCall, Stream, wait_for
 from tests.rpc.plain_calls import call, create_in_batches
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -81,13 +80,7 @@ def call_for_error(channel: grpc.Channel, method: str, request: object) -> tuple
     """Make a call that must fail, and return its status code, message, reason and field."""
     with pytest.raises(grpc.RpcError) as error:
         call(channel, method, request)
-    status = rpc_status.from_call(error.value)
-    info, bad = ErrorInfo(), BadRequest()
-    for detail in status.details:
-        detail.Unpack(info)
-        detail.Unpack(bad)
-    field = bad.field_violations[0].field if bad.field_violations else ""
-    return error.value.code(), error.value.details(), info.reason, field
+    return error.value.code(), error.value.details(), *read_cause(error.value)
 
 
 def test_pages_hold_every_task_once_in_order(channel: grpc.Channel, namespace: str) -> None:
@@ -130,8 +123,8 @@ def test_an_update_is_guarded_by_its_etag(channel: grpc.Channel, namespace: str)
     request.update.metadata.pairs["k"] = "v"
     after = change(channel, request)
     assert (after.payload, dict(after.metadata)) == (b"new", {"k": "v"}) and after.etag != before.etag
-    code, message, reason, _ = call_for_error(channel, "Collection/ChangeTask", request)
-    assert (code, reason) == (StatusCode.FAILED_PRECONDITION, "WRONG_ETAG") and "etag" in message
+    code, _, reason, field = call_for_error(channel, "Collection/ChangeTask", request)
+    assert (code, reason, field) == (StatusCode.FAILED_PRECONDITION, "WRONG_ETAG", "etag")
 
 
 def test_retried_change_is_applied_once_with_request_id(channel: grpc.Channel, namespace: str) -> None:
@@ -335,9 +328,8 @@ def test_namespace_with_control_characters_is_rejected(channel: grpc.Channel, na
         ("Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace=name, max_attempts=3)),
         ("Collection/CreateTask", pb.CreateTaskRequest(namespace=name)),
     ):
-        code, message, reason, field = call_for_error(channel, method, request)
+        code, _, reason, field = call_for_error(channel, method, request)
         assert (code, reason, field) == (StatusCode.INVALID_ARGUMENT, "INVALID_FIELD", "namespace")
-        assert "control characters" in message
     assert not list_all(channel, name)
 
 
@@ -366,8 +358,8 @@ def test_out_of_range_nanoseconds_are_rejected(channel: grpc.Channel, namespace:
     (task_id,) = create_many(channel, namespace, 1, tts_seconds=600)
     change_request = build_request(namespace, task_id, "reschedule")
     change_request.reschedule.nanos = nanos
-    code, message, _, _ = call_for_error(channel, "Collection/ChangeTask", change_request)
-    assert code is StatusCode.INVALID_ARGUMENT and "nanos" in message
+    code, message, _, field = call_for_error(channel, "Collection/ChangeTask", change_request)
+    assert (code, field) == (StatusCode.INVALID_ARGUMENT, "deliver_at") and "nanos" in message
 
 
 def test_f20_out_of_range_settings_are_rejected(channel: grpc.Channel, namespace: str) -> None:

@@ -7,11 +7,10 @@ from collections.abc import Iterator
 
 import grpc
 import pytest
-from google.rpc.error_details_pb2 import BadRequest
 from grpc import StatusCode
 from grpc_health.v1 import health_pb2
-from grpc_status import rpc_status
 
+from tests.api_errors import read_cause
 from tests.rpc.plain_calls import call
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
@@ -81,12 +80,7 @@ def test_invalid_task_reports_its_field(
     with pytest.raises(grpc.RpcError) as rejection:
         call(channel, "Collection/CreateTask", Request(**({"namespace": "api"} | request_fields)))  # type: ignore[arg-type]
     assert rejection.value.code() is StatusCode.INVALID_ARGUMENT
-    assert rejection.value.details().startswith(named)
-    status = rpc_status.from_call(rejection.value)
-    violations = [detail for detail in status.details if detail.Is(BadRequest.DESCRIPTOR)]
-    bad = BadRequest()
-    violations[0].Unpack(bad)
-    assert bad.field_violations[0].field == named
+    assert read_cause(rejection.value) == ("INVALID_FIELD", named)
 
 
 @pytest.mark.parametrize("seconds", [-1, 253_402_300_800])
@@ -95,7 +89,8 @@ def test_times_outside_years_1970_to_9999_are_rejected(channel: grpc.Channel, se
     request.deliver_at.seconds = seconds
     with pytest.raises(grpc.RpcError) as rejection:
         call(channel, "Collection/CreateTask", request)
-    assert rejection.value.code() is StatusCode.INVALID_ARGUMENT and "deliver_at" in rejection.value.details()
+    assert rejection.value.code() is StatusCode.INVALID_ARGUMENT
+    assert read_cause(rejection.value) == ("INVALID_FIELD", "deliver_at")
 
 
 def test_limits_are_inclusive(channel: grpc.Channel) -> None:
@@ -134,7 +129,7 @@ def test_archive_with_invalid_position_or_oversized_field_is_rejected(channel: g
         with pytest.raises(grpc.RpcError) as rejection:
             set_archive(**{name: value})
         assert rejection.value.code() is StatusCode.INVALID_ARGUMENT, value
-        assert rejection.value.details().startswith(f"{name}: ")
+        assert read_cause(rejection.value) == ("INVALID_FIELD", name)
     read = call(channel, "Archives/ReadFinished", pb.ReadFinishedRequest(namespace="api"))
     after = pb.ReadFinishedResponse.FromString(read).after
     assert set_archive(after=after).after == after
@@ -157,6 +152,7 @@ def test_request_id_returns_same_task_and_rejects_different_content(channel: grp
     with pytest.raises(grpc.RpcError) as rejection:
         create(channel, request_id="once", payload=b"b", tts_seconds=60)
     assert rejection.value.code() is StatusCode.ALREADY_EXISTS and first.id in rejection.value.details()
+    assert read_cause(rejection.value) == ("REQUEST_ID_REUSED", "request_id")
 
 
 def test_tts_overrides_deliver_at_and_default_is_now(channel: grpc.Channel) -> None:
@@ -175,7 +171,7 @@ def test_batch_returns_result_per_item_and_can_be_retried(channel: grpc.Channel)
     again = pb.CreateTasksResponse.FromString(call(channel, "Collection/CreateTasks", batch))
     assert first == again
     assert [bool(result.status) for result in first.results] == [at == 7 for at in range(20)]
-    assert "namespace" in first.results[7].message
+    assert (first.results[7].reason, first.results[7].field) == ("INVALID_FIELD", "namespace")
     assert len({result.task_id for result in first.results}) == 20
 
 

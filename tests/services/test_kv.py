@@ -17,6 +17,7 @@ import grpc
 import pytest
 
 from raftcore.kv._pb import kv_pb2 as kv
+from tests.api_errors import raises_api_error
 from tests.cli.runner import run_cli
 from tests.delivery.streams import wait_for
 from tests.services.contexts import build_context
@@ -93,7 +94,9 @@ def test_conditional_write_requires_expected_version(port: int, client: Client) 
     assert ask(port, "/v1/kv/first", headers={"if-match": tag}, method="DELETE").status == 412
     found = client.keys.get("first")
     assert found is not None
-    with pytest.raises(PreconditionFailed, match=f"is at version {found.version}"):
+    with raises_api_error(
+        PreconditionFailed, "KEY_CHANGED", "expected_version", match=f"version {found.version}"
+    ):
         client.keys.delete("first", expected_version=found.version - 1)
     assert client.keys.delete("first", expected_version=found.version)
     assert not client.keys.delete("first")
@@ -235,11 +238,11 @@ def test_watcher_receives_full_state_when_store_was_recreated(port: int) -> None
 
 def test_batch_write_is_atomic(port: int, client: Client) -> None:
     client.keys.write({"batch/a": "1", "batch/b": "1"})
-    with pytest.raises(PreconditionFailed, match=r"conditions\[0\]: .*'batch/b'"):
+    with raises_api_error(PreconditionFailed, "KEY_CHANGED", "conditions[0]", match="'batch/b'"):
         client.keys.write({"batch/a": "2", "batch/c": "2"}, expected_versions={"batch/b": 0})
-    with pytest.raises(PreconditionFailed, match="lease not found: 'nobody'"):
+    with raises_api_error(PreconditionFailed, "LEASE_NOT_FOUND", "lease", match="'nobody'"):
         client.keys.write({"batch/a": "2"}, lease="nobody")
-    with pytest.raises(InvalidArgument, match=r"operations\[1\]\.key: "):
+    with raises_api_error(InvalidArgument, "INVALID_FIELD", "operations[1].key"):
         client.keys.write({"batch/a": "2", "": "2"})
     assert {key.key: key.value for key in client.keys.list("batch/")} == {"batch/a": b"1", "batch/b": b"1"}
     client.keys.write({"batch/a": None, "batch/b": "2"})
@@ -282,7 +285,7 @@ async def test_mirror_tracks_changes_and_keys_are_deleted_with_their_lease(peer:
                 while "mirror/mine" in mirror:
                     await asyncio.sleep(0.01)
         assert changes == [("mirror/before", b"1"), ("mirror/mine", b"2"), ("mirror/mine", None)]
-        with pytest.raises(InvalidArgument, match="ttl"):
+        with raises_api_error(InvalidArgument, "INVALID_FIELD", "ttl"):
             await client.keys.renew_lease("l", timedelta(0))
 
 

@@ -24,6 +24,7 @@ import pytest
 import yaml
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from tests.api_errors import raises_api_error
 from tests.system.peers import children_of, readiness, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import PeerProcess, free_ports
@@ -202,7 +203,7 @@ def test_grpc_fault_rejects_clients_until_the_peer_restarts(cluster: Running) ->
             lambda: next(stream),
             lambda: channel.unary_unary("/z4.Collection/CreateTask")(b"", timeout=60),
         ):
-            with pytest.raises(grpc.RpcError, match="peer. is rejecting client requests"):
+            with raises_api_error(grpc.RpcError, "FAULT_INJECTED", match=r"peer\d"):
                 refused()
         is_over.set()
     os.kill(cluster.pid(sick), signal.SIGKILL)

@@ -9,6 +9,7 @@ import grpc
 import pymysql
 import pytest
 
+from tests.api_errors import raises_api_error
 from tests.system.peers import readiness, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -49,7 +50,7 @@ def test_removed_peer_rejects_requests_and_rejoins_with_empty_directories(
         wait_for(lambda: readiness(third).startswith("removed: peer3 was removed"), 20, "it says so")
         with grpc.insecure_channel(third.service_address) as channel:
             for method in ("Admin/ListNamespaces", "Admin/GetClusterInfo", "Collection/CreateTask"):
-                with pytest.raises(grpc.RpcError, match="peer3 was removed from cluster"):
+                with raises_api_error(grpc.RpcError, "REMOVED", match="peer3"):
                     channel.unary_unary(f"/z4.{method}")(b"", timeout=60)
         wait_for(lambda: "peer3 was removed from cluster" in str(tasks(third)), 20, "SQL says so")
 

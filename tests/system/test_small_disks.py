@@ -17,6 +17,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from tests.api_errors import raises_api_error
 from tests.system.acknowledged import Ledger, Writer, create
 from tests.system.disks import SmallDisk
 from tests.system.peers import FaultyCluster, FaultyPeer, needs_root, wait_for
@@ -130,15 +131,15 @@ def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(clust
                     assert code in (grpc.StatusCode.RESOURCE_EXHAUSTED.value[0], 429), f"{way}: {code} {text}"
                     assert "DISK_LOW" in reason, way
                     assert f"{first.name} has 1" in text and "MB" in text, text
-            with pytest.raises(Overloaded, match="Purge tasks"):
+            with raises_api_error(Overloaded, "DISK_LOW", match="Purge tasks"):
                 create(client, "refused")
-            with pytest.raises(Overloaded, match="cannot create or update tasks"):
+            with raises_api_error(Overloaded, "DISK_LOW"):
                 client.update("due", kept, payload=b"more")
             for peer in cluster.members:
                 # Followers learn about the low disk space later than the leader.
                 words = ["-t", peer.service_address, *_PROPOSED]
                 wait_for(lambda words=words: z4t.main(words) != 0, 10, f"{peer.name} refuses values")
-            with pytest.raises(Overloaded, match="cannot write values"):
+            with raises_api_error(Overloaded, "DISK_LOW"):
                 sessions.set("bob", "7")
             assert sessions.delete("ada")
             assert z4t.main(["-t", first.service_address, "status"]) == 1
@@ -178,7 +179,7 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
     disk, later = cluster.disks[peer.name], datetime(2100, 1, 1, tzinfo=UTC)
     with Client([peer.service_address]) as client:
         cluster.ledger.write(client, 20)
-        with pytest.raises(Overloaded, match="MB free"):
+        with raises_api_error(Overloaded, "DISK_LOW", match="MB free"):
             for _ in range(DISK * MIB // 200_000):
                 client.create_many(
                     NewTask("large", deliver_at=later, payload=os.urandom(20_000)) for _ in range(10)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -151,7 +150,7 @@ def test_settings_are_merged_and_conflicting_values_are_rejected(tmp_path: Path)
     second = settings_outcome(change(paused=False, retention_seconds=0, backoff_multiplier=1.5))
     assert (second.max_attempts, second.paused, second.retention_seconds) == (3, False, 0)
     assert second.created_at_us == START_US
-    with pytest.raises(InvalidTask, match="backoff") as rejected:
+    with pytest.raises(InvalidTask) as rejected:
         settings_outcome(change(min_backoff_ms=4_000_000))
     assert rejected.value.field == "min_backoff_ms"
     reader = TaskReader(machine.store)
@@ -197,8 +196,9 @@ def test_settings_change_is_idempotent_with_request_id(tmp_path: Path) -> None:
     for settings in ({"max_attempts": 6}, {"max_attempts": 5}, {"max_attempts": 5, "paused": False}):
         with pytest.raises(RequestIdReused):
             change("r", **settings)
-    with pytest.raises(InvalidTask, match="request_id"):
+    with pytest.raises(InvalidTask) as invalid:
         change("r" * 300, max_attempts=5)
+    assert invalid.value.field == "request_id"
     log.now_us += WINDOW_US
     assert change("r", max_attempts=6).max_attempts == 6, "the window is over"
     machine.close()
@@ -224,5 +224,6 @@ def test_settings_changes_applied_together_are_cumulative(tmp_path: Path) -> Non
 def test_out_of_range_setting_is_rejected_with_its_name(name: str) -> None:
     least, greatest = LIMITS[name]
     for value in (least - 1, greatest + 1, float("nan"), float("inf")):
-        with pytest.raises(InvalidTask, match=re.escape(name)):
+        with pytest.raises(InvalidTask) as invalid:
             TaskLog().builder.set_namespace("n", SettingsChange(**{name: value}))  # type: ignore[arg-type]
+        assert invalid.value.field == name

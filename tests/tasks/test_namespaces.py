@@ -52,8 +52,9 @@ def test_pattern_settings_apply_to_all_matching_namespaces(tmp_path: Path) -> No
     }
     # If a change conflicts with the settings of one matching namespace, no namespace changes.
     change("mail.b", max_backoff_ms=2_000)
-    with pytest.raises(InvalidTask, match="backoff"):
+    with pytest.raises(InvalidTask) as invalid:
         change("mail.*", min_backoff_ms=3_000)
+    assert invalid.value.field == "min_backoff_ms"
     assert change("*", max_attempts=9).max_attempts == attempts("m") == attempts("mail.eu.b") == 9
     machine.close()
 
@@ -61,11 +62,13 @@ def test_pattern_settings_apply_to_all_matching_namespaces(tmp_path: Path) -> No
 def test_pattern_is_rejected_for_tasks_limits_and_schedules() -> None:
     build = TaskLog().builder
     (rejected,) = build.create_tasks([NewTask("mail.*"), NewTask("mail.a")]).invalid.values()
-    assert str(rejected) == "namespace: 'mail.*' is a pattern; specify a single namespace"
-    with pytest.raises(InvalidTask, match="is a pattern"):
+    assert rejected.field == "namespace" and "specify a single namespace" in rejected.problem
+    with pytest.raises(InvalidTask) as invalid:
         build.set_limit("mail.*", "key", max_concurrency=1)
-    with pytest.raises(InvalidTask, match="is a pattern"):
+    assert invalid.value.field == "namespace"
+    with pytest.raises(InvalidTask) as invalid:
         ScheduleCommands(build).set("mail.*", "s", validate_plan(pb.Schedule(every_ms=5_000), None, 0))
+    assert invalid.value.field == "namespace"
 
 
 def test_deleting_namespace_removes_all_its_keys(tmp_path: Path) -> None:

@@ -212,8 +212,9 @@ def test_ended_schedule_can_be_set_again_only_with_same_timing() -> None:
     over_us = us("2026-12-25T00:00")
     again = pb.Schedule(cron="0 9 * * *", last_day="2026-12-24", payload=b"of a new release")
     assert validate_plan(again, previous, over_us).payload == again.payload
-    with pytest.raises(InvalidTask, match="no future occurrences"):
+    with pytest.raises(InvalidTask) as invalid:
         validate_plan(pb.Schedule(cron="0 10 * * *", last_day="2026-12-24"), previous, over_us)
+    assert invalid.value.field == "last_day"
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.api_errors import raises_api_error
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.web import json_messages
@@ -52,7 +53,7 @@ def test_list_accepts_64_bit_integers_as_strings() -> None:
     assert read('{"held": ["18446744073709551615", 7]}', pb.LeaseRequest) == pb.LeaseRequest(
         held=[(1 << 64) - 1, 7]
     )
-    with pytest.raises(CallError, match="held: must be a list .* 64-bit integer"):
+    with raises_api_error(CallError, "INVALID_FIELD", "held", match="a list .* 64-bit integer"):
         read('{"held": ["1_0"]}', pb.LeaseRequest)
 
 
@@ -78,9 +79,9 @@ def test_response_json_is_accepted_in_request() -> None:
     schedule = pb.Schedule(namespace="a", name="b", payload=b"hello", next_times=[Timestamp(seconds=7)])
     text = b'{"schedule": ' + write_message(schedule) + b"}"
     assert read(text, pb.SetScheduleRequest) == pb.SetScheduleRequest(schedule=schedule)
-    with pytest.raises(CallError, match="schedule.payloadText: cannot be combined with payload"):
+    with raises_api_error(CallError, "INVALID_FIELD", "schedule.payloadText"):
         read(text.replace(b"hello", b"changed"), pb.SetScheduleRequest)
-    with pytest.raises(CallError, match="schedule.nextTimes: must be a list .* timestamp"):
+    with raises_api_error(CallError, "INVALID_FIELD", "schedule.nextTimes", match="a list .* timestamp"):
         read('{"schedule": {"nextTimes": "2026-12-24T18:00:00Z"}}', pb.SetScheduleRequest)
 
 
@@ -139,9 +140,8 @@ def test_responses_include_fields_with_default_values() -> None:
     ],
 )
 def test_invalid_field_error_states_name_and_expected_type(text: str, field: str, words: str) -> None:
-    with pytest.raises(CallError, match=f"^{field}: ") as rejected:
+    with raises_api_error(CallError, "INVALID_FIELD", field) as rejected:
         read(text)
-    assert rejected.value.field == field
     assert words in rejected.value.message
 
 
@@ -155,7 +155,7 @@ def test_invalid_field_error_states_name_and_expected_type(text: str, field: str
     + [(pb.ChangeTaskRequest, "cancel", value) for value in ("true", "[]", '""')],
 )
 def test_value_of_wrong_type_is_not_coerced(kind: type[Message], field: str, value: str) -> None:
-    with warnings.catch_warnings(), pytest.raises(CallError, match=f"^{field}: must be "):
+    with warnings.catch_warnings(), raises_api_error(CallError, "INVALID_FIELD", field):
         warnings.simplefilter("error")
         read(f'{{"{field}": {value}}}', kind)
 
@@ -185,9 +185,8 @@ def test_invalid_field_in_batch_is_reported_with_its_index(text: str, field: str
 @pytest.mark.parametrize("kind", [pb.ChangeTasksRequest, pb.ListTasksRequest])
 @pytest.mark.parametrize("given", ['"states": []', '"states": null', '"from": null', '"to": null'])
 def test_empty_selection_is_rejected_instead_of_selecting_all(kind: type[Message], given: str) -> None:
-    with pytest.raises(CallError, match="must not be empty") as rejected:
+    with raises_api_error(CallError, "INVALID_FIELD", given.split('"')[1]):
         read(f'{{"namespace": "a", {given}}}', kind)
-    assert rejected.value.field == given.split('"')[1]
 
 
 def test_empty_list_that_is_not_a_filter_is_accepted() -> None:
@@ -225,7 +224,7 @@ def test_change_request_accepts_only_one_kind_of_change() -> None:
     )
     assert read('{"cancel": {}}', pb.ChangeTaskRequest).WhichOneof("change") == "cancel"  # type: ignore[arg-type]
     assert read('{"update": {}}', pb.ChangeTaskRequest).WhichOneof("change") == "update"  # type: ignore[arg-type]
-    with pytest.raises(CallError, match="remove: cannot be combined with cancel"):
+    with raises_api_error(CallError, "INVALID_FIELD", "remove"):
         read('{"cancel": {}, "remove": {}}', pb.ChangeTaskRequest)
 
 
@@ -254,7 +253,7 @@ def test_number_of_values_in_request_is_bounded(
         (b'{"tasks":[%b]}' % lists, 100_000),
     ):
         read_values = 0
-        with pytest.raises(CallError, match="smaller requests"):
+        with raises_api_error(CallError, "MALFORMED", match="smaller requests"):
             read_message(text, pb.CreateTasksRequest(), count)
         assert read_values == most
 

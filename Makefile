@@ -160,9 +160,10 @@ sql-corpus: $(STAMP)
 bench: $(STAMP)
 	$(BIN)/python -m benchmarks.writes $(ARGS)
 
-## Benchmark queries against MySQL.
+## Benchmark queries and metadata searches against MySQL.
 bench-reads: $(STAMP) $(MYSQL)
 	$(BIN)/python -m benchmarks.reads $(ARGS)
+	$(BIN)/python -m benchmarks.search $(SEARCH_ARGS)
 
 ## Benchmark searches in an archive of five million tasks.
 bench-archive: $(STAMP)

@@ -98,6 +98,7 @@ nav:
           - how-to/test-your-application.md
       - Inspect and manage tasks:
           - how-to/query-tasks-with-sql.md
+          - how-to/find-tasks-by-metadata.md
           - how-to/connect-sql-clients.md
           - how-to/use-the-command-line.md
           - how-to/call-the-http-api.md

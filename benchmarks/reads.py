@@ -15,6 +15,8 @@ CPU time is what the SQL process or MySQL used for one run. Wall time also depen
 ``--stored N`` and ``--idle-stored N`` instead check that narrow queries do not slow down as tasks accumulate.
 The former measures warm queries with N/10 and with N tasks. The latter measures the first query on a peer
 whose SQL replica is idle.
+
+`benchmarks.search` measures searches by metadata value among many more tasks.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ MARGIN_MB = 96
 
 It allows for parsing and planning the statement, and for allocators that reserve memory in large blocks.
 """
-BACKSTOP_MB = 768
+BACKSTOP_MB = 1_024
 TASKS = "tasks WHERE namespace = 'n' AND deliver_at > '2000-01-01'"
 MEGABYTE = "(SELECT CONCAT(REPEAT('a', 1000000), RAND() < 2) AS s) long_"
 SHARED = "COALESCE(NULLIF(LEFT(id, 0), ''), s)"

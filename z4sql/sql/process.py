@@ -52,10 +52,10 @@ _OOM_SCORE: Final = 300
 The peer then restarts the process. See proc(5).
 """
 _MAX_OOM_SCORE: Final = 1000
-_OVERHEAD_BYTES: Final = 768 << 20
+_OVERHEAD_BYTES: Final = 1_024 << 20
 """The memory, in bytes, that the process may use in addition to the memory limit for queries.
 
-It covers the store's write buffers, the caches, the connections and the thread stacks.
+It covers the store's write buffers, the caches, the search index, the connections and the thread stacks.
 """
 _SHUTDOWN_GRACE_S: Final = 2.0
 _REPORT_INTERVAL_S: Final = 1.0

@@ -26,7 +26,7 @@ Each row below shows the first byte, the purpose, and the layout as ``key fields
 ``z``  Revoked leases: lease token -> lease (`z4sql.tasks.table.RevokedLeases`)
 ``x``  Request IDs and unique keys by age: timestamp | ``r`` or ``u`` key -> empty
 ``m``  Metadata: name -> applied index, leader clock or member addresses
-0xff   Column cache of the SQL process: number -> decoded columns (not replicated or hashed)
+0xff   Column cache and search index of the SQL process (not replicated or hashed)
 =====  ==========================================================================
 
 A *lane* is a group, a limit key or a batch (`z4sql.tasks.lanes`).
@@ -78,6 +78,7 @@ EXPIRY = b"x"
 REVOKED = b"z"
 META = b"m"
 COLUMNS = b"\xff"
+SEARCH_INDEX = COLUMNS + b"\xff"
 
 BIAS = 1 << 63
 SUFFIX_BYTES = 16

@@ -27,7 +27,7 @@ storage:
   size: 20Gi
   class: ""
 
-# The SQL process uses up to about 1 GB, plus the memory that queries need for sorting and grouping.
+# The SQL process uses up to about 1.3 GB, plus the memory that queries need for sorting and grouping.
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 4Gi}

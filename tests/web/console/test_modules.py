@@ -10,6 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from z4sql.sql.binder.bind import bind
+from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.context import StatementContext
+from z4sql.sql.parser.grammar import parse
+from z4sql.sql.planner.plan import Planner
+from z4sql.tasks.model import MAX_DELIVER_AT_US
+
 NODE = shutil.which("node")
 pytestmark = pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
 MODULES = Path(__file__).parents[3] / "z4sql" / "web" / "console"
@@ -101,3 +108,21 @@ def test_search_covers_all_namespaces_beyond_one_page(module_dir: Path) -> None:
     for count in (0, 10_000, 23_456):
         found = run_script(module_dir, "search.js", searched, count)
         assert found == [count, count, "n000006" if count else ""]
+
+
+def test_find_searches_all_time_through_the_search_index(module_dir: Path) -> None:
+    planned = """
+        const plan = (q) => module.planSearch(new URLSearchParams({ ns: "a,b", q }));
+        return Promise.all(given.map(plan)).then((plans) =>
+          plans.map(({ parts: [{ where, params }] }) => module.inlineParams(where, params)));
+    """
+    inputs = [
+        *("ana@example.com", "user_id:ana@example.com", 'user_id:"Ana B"', "order:1234567", "1234567"),
+        *("error:refused", "owner:mailer-2", "region:eu user_id:ana", "50%_off", 'say "hi"', "Müller"),
+    ]
+    for text, where in zip(inputs, run_script(module_dir, "search.js", planned, inputs), strict=True):
+        sql = f"SELECT id FROM tasks WHERE {where}"
+        planner = Planner(bind(parse(sql), Z4Catalog(), "z4"), sql, StatementContext(0))
+        (plan,) = planner.plan().references.values()
+        assert plan.search, text
+        assert all(one.from_us == 0 and one.to_us > MAX_DELIVER_AT_US - 1_000 for one in plan.ranges)

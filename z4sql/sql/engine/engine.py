@@ -93,6 +93,12 @@ class Engine:
         with self._cursor() as cursor:
             yield MemberExtractor(cursor)
 
+    def evaluate(self, sql: str, rows: pa.Table) -> pa.ChunkedArray:
+        """Run an internal query that reads ``rows`` as the table ``input``, and return its first column."""
+        with self._cursor() as cursor:
+            cursor.register("input", rows)
+            return cursor.sql(sql).to_arrow_table().column(0)
+
     def close(self) -> None:
         self._connection.close()
 

@@ -61,9 +61,8 @@ class Projection:
         needles = _exact_needles(table)
         if needles is None or bool(needles) != bool(self.needles):
             return None
-        return replace(
-            self, request=replace(self.request, ranges=table.ranges, needles=table.needles), needles=needles
-        )
+        request = replace(self.request, ranges=table.ranges, needles=table.needles, search=table.search)
+        return replace(self, request=request, needles=needles)
 
     @property
     def is_small(self) -> bool:

@@ -49,10 +49,12 @@ from z4sql.sql.planner.requests import (
     MAX_TIMESTAMP_US,
     MIN_TIMESTAMP_US,
     ScanRequest,
+    SearchClause,
     TimeRange,
     TopN,
     member_column,
 )
+from z4sql.sql.planner.search_terms import MAX_SEARCH_CLAUSES, find_search_clauses
 from z4sql.sql.planner.unbounded import UnboundedReference, unbounded
 from z4sql.sql.values.json_paths import path_legs
 from z4sql.sql.values.temporal import from_utc_us, naive_text
@@ -97,6 +99,8 @@ class TablePlan:
     """The query's ORDER BY and LIMIT if the scan may omit rows beyond the limit, otherwise None."""
     finished_us: tuple[int, int] = ANY_TIME
     """For archived tasks, a half-open range that contains the ``finished_at`` of every matching row."""
+    search: tuple[SearchClause, ...] = ()
+    """The clauses to look up in the search index. Every row that satisfies the conditions matches them."""
 
     @property
     def has_both_ends(self) -> bool:
@@ -117,6 +121,7 @@ class TablePlan:
             self.batch_rows,
             first=self.first,
             finished_us=self.finished_us,
+            search=self.search,
         )
 
 
@@ -287,6 +292,8 @@ class Planner:
         if bounds.ids is None:
             self._read[table] = ranges
         needles = [needle(condition, table) for condition in table_conditions]
+        searched = table_conditions if table.definition.name == "tasks" and bounds.ids is None else []
+        search = [clause for condition in searched for clause in find_search_clauses(condition, table)]
         return TablePlan(
             name,
             table.definition,
@@ -299,6 +306,7 @@ class Planner:
             and all(item.exact or pattern is not None for item, pattern in zip(found, needles, strict=True)),
             implied=tuple(at for at, item in enumerate(found) if item.exact and item.ids is None),
             finished_us=self._bound_finished_at(table, table_conditions),
+            search=tuple(dict.fromkeys(search))[:MAX_SEARCH_CLAUSES],
         )
 
     def _bound_finished_at(
@@ -495,7 +503,13 @@ def _table(table: TablePlan, context: StatementContext) -> list[tuple[str, str]]
     if table.finished_us != ANY_TIME:
         first, last = (_format_timestamp(time_us, context) for time_us in table.finished_us)
         steps.append((f"partitions {table.alias}", f"days with finished_at in [{first}, {last})"))
+    steps += [(f"index {table.alias}", _describe_search(clause)) for clause in table.search]
     return steps + [(f"filter {table.alias}", f"metadata contains {needle!r}") for needle in table.needles]
+
+
+def _describe_search(clause: SearchClause) -> str:
+    terms = [f"an error with {text!r}" if is_in_error else repr(text) for text, is_in_error in sorted(clause)]
+    return f"search for {' or '.join(terms)}"
 
 
 def _describe_range(time_range: TimeRange, table: TablePlan, context: StatementContext) -> str:

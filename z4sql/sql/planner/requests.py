@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
@@ -50,6 +50,31 @@ class TopN:
         return self.column == "deliver_at"
 
 
+INDEXED_COLUMNS: Final = (
+    *("request_id", "unique_key", "group_name", "limit_key", "batch", "after_batch", "lease_owner"),
+)
+"""The columns of `tasks` whose values the search index covers, in addition to the metadata."""
+ID_SUFFIX_CHARACTERS: Final = 6
+"""The number of characters at the end of a task ID that the search index covers."""
+
+
+class SearchTerm(NamedTuple):
+    """A string to look up in the search index.
+
+    Attributes:
+        text: A metadata value, the value of one of `INDEXED_COLUMNS`, or the end of a task ID. A value is cut
+            off before the first character that JSON escapes.
+        is_in_error: If True, `text` is instead a part of the task's last error, in lowercase ASCII.
+    """
+
+    text: str
+    is_in_error: bool = False
+
+
+SearchClause = frozenset[SearchTerm]
+"""A set of alternative search terms. A task matches the clause if it has at least one of them."""
+
+
 @dataclass(slots=True, frozen=True)
 class ScanRequest:
     """A request to read rows from a table that is scanned by namespace and time range.
@@ -67,6 +92,7 @@ class ScanRequest:
             more.
         finished_us: The half-open range of ``finished_at`` outside of which the caller needs no rows. Only a
             scan of the archive uses it, to skip the files of other days.
+        search: The clauses that a wanted row matches. The scan may omit any row that fails one of them.
     """
 
     ranges: tuple[TimeRange, ...]
@@ -77,6 +103,7 @@ class ScanRequest:
     batch_rows: int = 16_384
     first: TopN | None = None
     finished_us: tuple[int, int] = ANY_TIME
+    search: tuple[SearchClause, ...] = ()
 
     def of(self, columns: tuple[str, ...]) -> ScanRequest:
         """Return a copy of this request that reads ``columns`` instead."""

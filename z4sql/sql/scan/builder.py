@@ -3,7 +3,7 @@
 The builder reads recently queried namespaces first, then the largest ones. It pauses as soon as a query
 starts and slows down while the store is being written to. It never evicts segments that queries cached, and
 it stops when its share of the cache is full. Segments that have been unchanged for a while are saved to disk
-for the next SQL process.
+for the next SQL process. The builder also builds, refreshes and saves the search index.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import ExtractorSource
+from z4sql.sql.scan.search_index import IndexSegment
 from z4sql.tasks.keys import namespace_prefix
 from z4sql.tasks.reader import TaskReader
 
@@ -39,6 +40,10 @@ _MIN_FREE_DISK_DIVISOR: Final = 10
 """The free disk space needed to save the column cache, as a divisor: 1/N of the disk must be free."""
 _MAX_INDEX_CHUNKS: Final = 16
 """The maximum number of chunks of tasks that one `SegmentBuilder.visit` loads into the state index."""
+_MAX_INDEX_SEGMENTS: Final = 16
+"""The maximum number of search index segments that one `SegmentBuilder.visit` builds or saves."""
+_RECENT_SEARCH_S: Final = 900.0
+"""How long after a search, in seconds, the search index is maintained even at a high write rate."""
 _REREAD_GROWTH_FACTOR: Final = 2
 """The factor by which a namespace without recent queries must grow before it is read again."""
 
@@ -124,7 +129,7 @@ class _BackgroundLimits(QueryLimits):
 
 
 class SegmentBuilder:
-    """A background worker that fills the column cache and the state index.
+    """A background worker that fills the column cache, the state index and the search index.
 
     It runs in a dedicated thread between `start` and `stop`. Each call of `visit` does one bounded unit of
     work.
@@ -150,6 +155,7 @@ class SegmentBuilder:
         self._changes = (0.0, 0)
         self._flushed = (time.monotonic(), 0)
         self._rate = 0.0
+        self._save_index_at_s = 0.0
 
     @property
     def is_stopped(self) -> bool:
@@ -183,7 +189,7 @@ class SegmentBuilder:
         return max_wait_s
 
     def visit(self) -> bool:
-        """Do one unit of background work: load the state index, save segments or prefetch columns.
+        """Do one unit of background work: load the indexes, save segments or prefetch columns.
 
         Returns:
             True if there was work to do, so that the caller should call again soon.
@@ -193,6 +199,7 @@ class SegmentBuilder:
                 cache = view.segments
                 if cache is not self._cache:
                     self._cache, self._passes, self._sized_at = cache, {}, -1
+                    self._save_index_at_s = time.monotonic() + self.settings.save_after_s
                 parts = 0
                 while parts < _MAX_INDEX_CHUNKS and cache.load_state_index(view.store):
                     parts += 1
@@ -200,7 +207,9 @@ class SegmentBuilder:
                     return True
                 if cache.saves and self._save(view.store, cache):
                     return True
-                return cache.can_prefetch and self._prefetch(view.store, cache)
+                self._update_write_rate(cache)
+                has_indexed = self._index(view.store, cache)
+                return (cache.can_prefetch and self._prefetch(view.store, cache)) or has_indexed
         except (ReplicaUnavailable, Interrupted):
             return False
 
@@ -222,26 +231,57 @@ class SegmentBuilder:
                 self._stopped.wait(elapsed_s * self.settings.rest / (1 - self.settings.rest))
 
     def _save(self, store: Store, cache: SegmentCache) -> bool:
-        """Save the cached columns that have not changed recently to disk, and flush the store if needed.
+        """Save the search index and the cached columns that have not changed recently to disk.
 
-        Return True if any rows were saved.
+        Flush the store if needed, and return True if anything was saved.
         """
         disk = shutil.disk_usage(store.path)
         if disk.free < disk.total // _MIN_FREE_DISK_DIVISOR:
             return False
         rows, now_s = cache.save(self.settings.save_after_s, self.settings.max_rows), time.monotonic()
         flushed_s, changes = self._flushed
-        if rows or (cache.changes != changes and now_s - flushed_s > self.settings.flush_s):
+        has_saved = rows > 0
+        # Saving is followed by a flush, so save the index in intervals unless a backlog remains.
+        if now_s >= self._save_index_at_s:
+            count = 0
+            while count < _MAX_INDEX_SEGMENTS and cache.save_search_segment():
+                count += 1
+            has_saved = has_saved or count > 0
+            if count < _MAX_INDEX_SEGMENTS:
+                self._save_index_at_s = now_s + self.settings.save_after_s
+        if has_saved or (cache.changes != changes and now_s - flushed_s > self.settings.flush_s):
             self._flushed = now_s, cache.changes
             store.flush()
-        return rows > 0
+        return has_saved
+
+    def _index(self, store: Store, cache: SegmentCache) -> bool:
+        """Build missing or outdated segments of the search index, and return True if there were any."""
+        index = cache.search_index
+        is_busy = self._rate > self.settings.busy_writes_per_s
+        if is_busy and time.monotonic() - index.searched_s > _RECENT_SEARCH_S:
+            return False
+        for count in range(_MAX_INDEX_SEGMENTS):
+            with cache.reading():
+                bounds = None if cache.retired else index.start_build()
+                if bounds is None:
+                    return count > 0
+                items = store.scan(*bounds)
+            built = None
+            try:
+                built = IndexSegment.build(*bounds, items, self._extractors)
+            finally:
+                items.close()
+                with cache.reading():
+                    index.finish_build(built)
+            if not self.activity.idle_s or self.is_stopped:
+                break
+        return True
 
     def _prefetch(self, store: Store, cache: SegmentCache) -> bool:
         """Prefetch part of one namespace, and return True if there was anything to read.
 
         Recently queried namespaces are tried first, then the largest ones.
         """
-        self._update_write_rate(cache)
         busy = self._rate > self.settings.busy_writes_per_s
         if self._sized_at != cache.changes and not busy:
             self._sized_at = cache.changes

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -61,6 +62,7 @@ from z4sql.sql.scan.record_columns import (
     stored_column,
     trimmed,
 )
+from z4sql.sql.scan.search_index import Candidates, IndexSearch
 from z4sql.sql.scan.store_scan import BATCH_BYTES, MAX_BATCH_ROWS, MAX_OPEN_RANGES, TaskSource
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.keys import COUNTER, SUFFIX_BYTES, TASK, namespace_prefix
@@ -79,6 +81,7 @@ _KEY_CHUNK_ROWS: Final = 2_048
 """The number of keys that a keys-only scan reads between two checks of the query limits."""
 _NO_LENGTHS: Final = np.empty(0, np.int64)
 _STATE: Final = "state"
+_UNCACHED: Final = frozenset({"payload", "events"})
 _UNITS: Final = frozenset({MINUTE, QUARTER_HOUR})
 
 _KEY: Final = itemgetter(0)
@@ -93,8 +96,10 @@ def is_selective(request: ScanRequest) -> bool:
 
     This applies to ORDER BY ... LIMIT requests. It also applies to requests with a metadata filter that need
     a large column, such as the payload, or that start with a small batch. Such a scan cannot return
-    individual metadata keys as columns.
+    individual metadata keys as columns. A search that needs the payload also returns whole records.
     """
+    if request.search and not _UNCACHED.isdisjoint(request.columns):
+        return True
     narrow = all(map(is_narrow, request.columns))
     prefers_lookup = not narrow or request.batch_rows < MAX_BATCH_ROWS
     return request.first is not None or (bool(request.needles) and prefers_lookup)
@@ -130,7 +135,7 @@ class UncachedPiece:
     hi: bytes
     segments: list[Segment]
     cacheable: bool = True
-    walk: Scan | Keys | None = None
+    walk: Scan | Keys | Generator[Item, None, None] | None = None
     cache_fill: CacheFill | None = None
 
 
@@ -180,6 +185,8 @@ class ScanState:
         self.settings = settings
         self.clock = clock
         self.is_prefetch = is_prefetch
+        self.search: IndexSearch | None = None
+        """The scan's search of the index, or None if the request has no search terms."""
         self.size = max(1, min(request.batch_rows, settings.max_rows))
         """The number of rows to read in the next batch."""
         self.first = TopNSelector(request.first) if request.first is not None and not is_prefetch else None
@@ -415,7 +422,10 @@ _MAX_FETCH_ROWS: Final = 1_024
 _MAX_OUTSIDE_ROWS: Final = 1_024
 _OUTSIDE_SAMPLE_ROWS: Final = 32
 
-_UNCACHED: Final = frozenset({"payload", "events"})
+_PREFERRED_INDEX_SHARE: Final = 1 / 256
+"""The fraction of a range up to which reading it through the search index beats the column cache."""
+_MAX_INDEX_SHARE: Final = 1 / 4
+"""The fraction of a range up to which reading it through the search index beats a sequential read."""
 _MAX_SPECULATIVE_MEMBERS: Final = 4
 """The maximum number of metadata keys to cache as columns before any query has requested them."""
 _MIN_ROWS_PER_VALUE: Final = 2
@@ -447,7 +457,7 @@ class CachedSource(TaskSource):
         """Return True if the column cache can speed up `request`."""
         if request.ids is not None or (request.first is not None and request.first.is_by_time):
             return False  # The store finds these rows directly by key.
-        is_selective = bool(request.needles) or request.first is not None
+        is_selective = bool(request.needles or request.search) or request.first is not None
         return is_selective or _UNCACHED.isdisjoint(request.columns)
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
@@ -463,6 +473,11 @@ class CachedSource(TaskSource):
         first, others = ranges[:_MAX_RANGES], ranges[_MAX_RANGES:]
         with self.translate_errors(), self._cache.reading():
             scan_state = ScanState(request, self._cache.settings, read_clock(self._store))
+            if request.search:
+                scan_state.search = IndexSearch(
+                    request.search, self._extractors, descending=request.descending
+                )
+                self._cache.search_index.searched_s = time.monotonic()
             counts_states = scan_state.grouping == _BY_STATE and not request.needles
             tallies = {entry: self._tally(entry) for entry in first} if counts_states else {}
             opened = [self._open_range(scan_state, entry) for entry in first if tallies.get(entry) is None]
@@ -565,12 +580,17 @@ class CachedSource(TaskSource):
 
     def _open_range(self, scan_state: ScanState, entry: TimeRange, *, cached: bool = True) -> OpenedRange:
         lo, hi = task_bounds(entry.namespace, entry.from_us, entry.to_us)
+        candidates = self._search(scan_state, lo, hi)
         space = namespace_prefix(entry.namespace.encode())
         skipped = len(TASK) + len(space)
         lo, hi = lo[skipped:], hi[skipped:]
         found: list[Piece] = [UncachedPiece(lo, hi, [], cacheable=False)]
-        if cached:
+        can_use_cache = cached and (scan_state.filters or not scan_state.is_selective)
+        if can_use_cache and (candidates is None or candidates.share > _PREFERRED_INDEX_SHARE):
             found = self._pieces(scan_state, space, lo, hi)
+        if candidates is not None and any(isinstance(piece, UncachedPiece) for piece in found):
+            searched = UncachedPiece(lo, hi, [], cacheable=False, walk=candidates.items)
+            return OpenedRange(entry.namespace, [searched], None)
         walk = self._store.keys if scan_state.keys_only else self._store.scan
         prefix = TASK + space
         for piece in found:
@@ -583,6 +603,14 @@ class CachedSource(TaskSource):
             for piece in found
         )
         return OpenedRange(entry.namespace, found, self._store.snapshot() if is_selective else None)
+
+    def _search(self, scan_state: ScanState, lo: bytes, hi: bytes) -> Candidates | None:
+        """Return the tasks in ``[lo, hi)`` that may match, or None if the search index rules out too few."""
+        if scan_state.search is None:
+            return None
+        with self._cache.reading():
+            found = scan_state.search.open(self._cache.search_index, self._store, lo, hi)
+        return found if found is not None and found.share <= _MAX_INDEX_SHARE else None
 
     def _pieces(self, scan_state: ScanState, space: bytes, lo: bytes, hi: bytes) -> list[Piece]:
         """Return the cached and uncached pieces of the key range ``[lo, hi)``, in scan order."""
@@ -677,7 +705,7 @@ class CachedSource(TaskSource):
     ) -> Generator[pa.RecordBatch, None, None]:
         assert piece.walk is not None
         try:
-            if scan_state.needles and piece.cache_fill is None:
+            if (scan_state.needles or scan_state.search) and piece.cache_fill is None:
                 # These rows will not be cached, so only the matching records need to be decoded.
                 for found in self.parts(scan_state.request, piece.walk):
                     yield from self._emit_filtered(scan_state, namespace, found)

@@ -35,6 +35,7 @@ from z4sql.sql.scan.counted_rows import GroupCounts, Grouping
 from z4sql.sql.scan.first_rows import MinMax
 from z4sql.sql.scan.record_columns import decode_timestamps, stored_column
 from z4sql.sql.scan.saved_columns import SavedColumns, SavedSegment
+from z4sql.sql.scan.search_index import IndexSegment, SearchIndex
 from z4sql.sql.scan.state_index import Gap, StateIndex
 from z4sql.tasks.keys import BIAS, BUCKET_BYTES, SUFFIX_BYTES, TIME_BYTES, get_buckets, namespace_prefix
 
@@ -227,10 +228,11 @@ class _Change(NamedTuple):
 
 
 class CacheContents(NamedTuple):
-    """The cached columns and the state index, which stay in memory when an idle SQL replica is deleted."""
+    """The cached columns and the indexes, which stay in memory when an idle SQL replica is deleted."""
 
     segments: list[Segment]
     states: StateIndex
+    index_segments: list[IndexSegment]
 
 
 class SegmentCache:
@@ -258,6 +260,8 @@ class SegmentCache:
         self.retired = False
         self.states = StateIndex()
         """The in-memory index of tasks by state. Access it only inside a ``with cache.reading()`` block."""
+        self.search_index = SearchIndex()
+        """The index of tasks by metadata value. Access it only inside a ``with cache.reading()`` block."""
         self._saved: SavedColumns | None = None
         self._changed: dict[bytes, _Change] = {}
         """The latest write to each 71-minute `deliver_at` interval of each namespace, most recent last."""
@@ -314,6 +318,7 @@ class SegmentCache:
                 self._invalidate(task_keys)
             if self._saved is not None:
                 self._saved.delete_pending()
+            self.search_index.changing(task_keys)
             self.states.changing(task_keys)
             self.changes += len(task_keys)
             change = _Change(time.monotonic(), self.changes)
@@ -482,7 +487,7 @@ class SegmentCache:
             self._evict()
 
     def restore(self, store: Store) -> None:
-        """Load the cache entries that an earlier process saved in `store`.
+        """Load the cache entries and the search index that an earlier process saved in `store`.
 
         After this call, `save` writes cache entries to the same store.
 
@@ -490,6 +495,7 @@ class SegmentCache:
             StorageError: If the store cannot be read.
         """
         with self._lock:
+            self.search_index.restore(store)
             self._saved = SavedColumns(store)
             for key, saved_segment in self._saved.read():
                 space = self._spaces.get(saved_segment.space)
@@ -506,7 +512,7 @@ class SegmentCache:
         No query may use this cache afterward.
         """
         with self._lock:
-            contents = CacheContents(list(self._used), self.states)
+            contents = CacheContents(list(self._used), self.states, list(self.search_index.segments))
             self.states = StateIndex()
         return contents
 
@@ -521,6 +527,7 @@ class SegmentCache:
         with self._lock:
             self.states = contents.states
             self.states.reload(changed)
+            self.search_index.adopt(contents.index_segments, changed)
             for segment in contents.segments:
                 self._add(Segment(segment.space, segment.lo, segment.hi, segment.suffixes, segment.columns))
             for bucket in changed:
@@ -562,6 +569,15 @@ class SegmentCache:
                 break
         return rows
 
+    def save_search_segment(self) -> bool:
+        """Save one segment of the search index to the store, and return False if none needs saving.
+
+        Raises:
+            StorageError: If the write fails.
+        """
+        with self._lock:
+            return self.search_index.save()
+
     def find_merge_columns(self, cache_fill: CacheFill, lo: bytes, hi: bytes, rows: int) -> list[str] | None:
         """Return the columns that newly read rows must have to be merged into an adjacent cache entry.
 
@@ -597,6 +613,7 @@ class SegmentCache:
         with self._lock:
             self.retired = True
             self._saved = None
+            self.search_index = SearchIndex()
             self.clear()
 
     def _invalidate(self, task_keys: Collection[bytes]) -> None:

@@ -505,9 +505,11 @@ MEMBER_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
 
 
 class ExtractorSource(Protocol):
-    """A provider of an `Extractor` for use by one thread. The query engine implements it."""
+    """The part of the query engine that scans use to derive values from tasks."""
 
     def members(self) -> AbstractContextManager[Extractor]: ...
+
+    def evaluate(self, sql: str, rows: pa.Table) -> pa.ChunkedArray: ...
 
 
 class Extractor(Protocol):

@@ -15,10 +15,9 @@ import pyarrow as pa
 
 from raftcore import Batch, Store
 from z4sql.tasks.clock_steps import read_clock
-from z4sql.tasks.keys import COLUMNS, SUFFIX_BYTES
+from z4sql.tasks.keys import COLUMNS, SEARCH_INDEX, SUFFIX_BYTES
 
 _NUMBER_BYTES: Final = 8
-_END: Final = COLUMNS + b"\xff" * _NUMBER_BYTES
 _SUFFIXES_COLUMN: Final = "places"
 """The name of the saved column that holds the key suffixes. No task column has this name."""
 _READ_OPTIONS: Final = pa.ipc.IpcReadOptions(use_threads=False)
@@ -62,7 +61,7 @@ class SavedColumns:
             StorageError: If the store cannot be read.
         """
         clock = read_clock(self._store).encode()
-        for key, data in self._store.scan(COLUMNS, _END):
+        for key, data in self._store.scan(COLUMNS, SEARCH_INDEX):
             self._numbers = count(int.from_bytes(key[-_NUMBER_BYTES:], "big") + 1)
             batch = pa.ipc.open_stream(data, options=_READ_OPTIONS).read_next_batch()
             metadata = batch.schema.metadata

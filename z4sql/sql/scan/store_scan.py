@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_right
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import fields, replace
 from heapq import heappush, heappushpop
@@ -197,7 +197,7 @@ class TaskSource:
             finally:
                 iterator.close()
 
-    def parts(self, request: ScanRequest, iterator: Scan | Keys) -> Iterator[list[Any]]:
+    def parts(self, request: ScanRequest, iterator: Iterable[Any]) -> Iterator[list[Any]]:
         """Read `iterator` in batches of growing size, and yield each batch as a list.
 
         The items are keys or (key, record) pairs, depending on the iterator. Records that do not contain
@@ -215,7 +215,7 @@ class TaskSource:
                 if request.needles:
                     records = [record for _, record in part]
                     part = [part[row] for row in find_matching_rows(request.needles, records)]
-                if isinstance(iterator, Scan):
+                if not isinstance(iterator, Keys):
                     read_bytes += sum([len(record) for _, record in part])
                 found += part
             size = min(

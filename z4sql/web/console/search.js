@@ -9,6 +9,9 @@ export const STATES = ["scheduled", "failing", "leased", "done", "dead", "expire
 const MAX_NAMESPACES_PER_QUERY = 200,
   PAGE_SIZE = 10_000,
   MAX_SPLIT_WORDS = 5;
+// The range of due times that includes every task, in milliseconds since the epoch.
+export const EARLIEST = 0,
+  LATEST = Date.UTC(9999, 11, 31, 23, 59, 59, 999);
 const ID = /^[0-9A-HJKMNP-TV-Z]{26}$/i;
 export const escapeLike = (text) => text.replace(/[\\%_]/g, "\\$&");
 
@@ -59,7 +62,9 @@ const allOf = (...conditions) => [
   conditions.flatMap(([, values]) => values),
 ];
 
-function matchAnyField(input, isQuoted = false) {
+// Unless the input has wildcards, the search index supports every alternative below. A single unsupported alternative
+// would make the server read all tasks, so the namespace is compared only if it is one of the searched `names`.
+function matchAnyField(names, input, isQuoted = false) {
   const { text, isPartial } = isQuoted ? { text: input } : parseWildcards(input),
     encoded = JSON.stringify(text),
     end = /^…?([0-9A-HJKMNP-TV-Z]{6,25})$/i.exec(text);
@@ -75,14 +80,14 @@ function matchAnyField(input, isQuoted = false) {
     ["unique_key = ?", [text]],
     ["batch = ?", [text]],
     ["after_batch = ?", [text]],
-    ["namespace = ?", [text]],
+    ...(names.includes(text) ? [["namespace = ?", [text]]] : []),
     ["lease_owner = ?", [text]],
     ...(end && /\d/.test(text) ? [["id LIKE ?", [`%${end[1].toUpperCase()}`]]] : []),
   );
 }
 
-function termCondition({ key, text: value, isQuoted }) {
-  if (key === undefined) return matchAnyField(value, isQuoted);
+function termCondition(names, { key, text: value, isQuoted }) {
+  if (key === undefined) return matchAnyField(names, value, isQuoted);
   if (key === "error") return ["last_error LIKE ?", [`%${escapeLike(value)}%`]];
   if (key === "owner") return ["lease_owner = ?", [value]];
   const path = `metadata->>'$.${JSON.stringify(key).replace(/\\/g, "\\\\").replace(/'/g, "''")}'`;
@@ -100,19 +105,19 @@ function termCondition({ key, text: value, isQuoted }) {
   const parts = words.slice(1, MAX_SPLIT_WORDS).map((_, index) => [words.slice(0, index + 1), words.slice(index + 1)]);
   return anyOf(
     valueEquals(value),
-    matchAnyField(`${key}:${value}`),
-    ...parts.map(([first, rest]) => allOf(valueEquals(first.join(" ")), matchAnyField(rest.join(" ")))),
+    matchAnyField(names, `${key}:${value}`),
+    ...parts.map(([first, rest]) => allOf(valueEquals(first.join(" ")), matchAnyField(names, rest.join(" ")))),
   );
 }
 
 // Pasted text can look like search syntax, so also search for it literally.
-function searchCondition(typed) {
+function searchCondition(names, typed) {
   const text = typed.trim(),
     terms = parseTerms(text),
-    combined = allOf(...terms.map(termCondition));
+    combined = allOf(...terms.map((term) => termCondition(names, term)));
   return terms.length === 1 && terms[0].key === undefined && terms[0].text === text
     ? combined
-    : anyOf(combined, matchAnyField(text));
+    : anyOf(combined, matchAnyField(names, text));
 }
 
 const STATE_CONDITIONS = {
@@ -172,21 +177,20 @@ const NOT_PAUSED =
 export class Search {
   constructor(names, from, to, texts, filter) {
     Object.assign(this, { names, from, to, table: "tasks" });
-    const results = texts.map(searchCondition);
+    const results = texts.map((text) => searchCondition(names, text));
     this.where = `namespace IN (${placeholders(names)}) AND deliver_at >= ? AND deliver_at < ?${filter}${results.map(([item]) => ` AND ${item}`).join("")}`;
     this.params = [...names, toSqlTimestamp(from), toSqlTimestamp(to), ...results.flatMap(([, values]) => values)];
   }
 }
 
 // Plan a search as one query per batch of namespaces, largest first. On a large cluster, a search by state alone reads
-// only the tasks closest to now, unless `all` is set.
+// only the tasks closest to now, unless `all` is set. A search for text covers all time by default.
 export async function planSearch(query, { all: isExhaustive = false } = {}) {
   const now = Date.now(),
     texts = query.getAll("q").filter((text) => text.trim()),
-    isGlobal = texts.length && !query.get("ns"),
     filter = query.get("state") === "overdue" && !query.get("ns") ? NOT_PAUSED : "";
-  const from = parseTimeInput(query.get("from"), now) ?? now - (isGlobal ? 7 * 864e5 : 4 * 36e5);
-  const to = parseTimeInput(query.get("to"), now) ?? now + (isGlobal ? 7 * 864e5 : 36e5);
+  const from = parseTimeInput(query.get("from"), now) ?? (texts.length ? EARLIEST : now - 4 * 36e5);
+  const to = parseTimeInput(query.get("to"), now) ?? (texts.length ? LATEST : now + 36e5);
   const requested = query.get("ns") ? decodeList(query.get("ns")) : ["*"],
     known = requested.some((name) => name.endsWith("*")) ? await fetchNamespaces() : [],
     all = known.map(({ name }) => name);

@@ -7,7 +7,17 @@ import { actionButton, emptyState, h, stateIcon, stateBadge, table } from "./dom
 import { toCsv, download } from "./download.js";
 import { decodeList, encodeListItem, toNamespaces, toSql, toTask, toTasks, toTasksBetween } from "./links.js";
 import { AbortedError, QUERY_TIMEOUT, queryRows } from "./api.js";
-import { STATES, escapeLike, fetchNamespaces, stateFilter, planSearch, inlineParams, fetchTasks } from "./search.js";
+import {
+  EARLIEST,
+  LATEST,
+  STATES,
+  escapeLike,
+  fetchNamespaces,
+  stateFilter,
+  planSearch,
+  inlineParams,
+  fetchTasks,
+} from "./search.js";
 import {
   formatRelative,
   formatUtcAndLocal,
@@ -29,7 +39,10 @@ const PAGE_SIZE = 50,
   SEARCH_TIMEOUT_S = 30,
   ARCHIVE_PROGRESS_DELAY_MS = 500,
   MAX_EXPORTED_TASKS = 10_000,
-  MAX_SUGGESTIONS = 5000;
+  MAX_SUGGESTIONS = 5000,
+  MAX_BARS = 60,
+  CHART_MARGIN_MS = 1_800_000,
+  MONTH_S = 2_592_000;
 const STEPS_S = [1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10_800, 21_600, 86_400, 604_800];
 const COLUMNS =
   "namespace, id, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, finished_at, lateness_ms, group_name, limit_key, after_batch, progress";
@@ -113,12 +126,27 @@ export async function fetchPage(search, query, limit = PAGE_SIZE, options = {}) 
 
 // The URL for which the user requested the longer count timeout.
 let longTimeoutHash = null;
-const fetchCounts = (search, step_s) =>
-  queryRows(
-    `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${step_s} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM tasks WHERE ${search.where} GROUP BY slot, state, tried`,
-    search.params,
-    longTimeoutHash === location.hash ? { timeout_ms: 30_000, max_age_ms: 60_000 } : {},
+// Count the matching tasks by time slot and state. If the time range is open, the chart spans only the matching tasks.
+async function fetchCounts({ where, params, from, to }) {
+  const options = longTimeoutHash === location.hash ? { timeout_ms: 30_000, max_age_ms: 60_000 } : {};
+  if (from === EARLIEST || to === LATEST) {
+    const [{ earliest, latest }] = await queryRows(
+      `SELECT MIN(deliver_at) AS earliest, MAX(deliver_at) AS latest FROM tasks WHERE ${where}`,
+      params,
+      options,
+    );
+    if (!earliest) return { counts: [] };
+    [from, to] = [parseTimestamp(earliest) - CHART_MARGIN_MS, parseTimestamp(latest) + CHART_MARGIN_MS];
+  }
+  const minStep_s = (to - from) / 1000 / MAX_BARS,
+    step_s = STEPS_S.find((item) => item >= minStep_s) ?? Math.ceil(minStep_s / MONTH_S) * MONTH_S;
+  const counts = await queryRows(
+    `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${step_s} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM tasks WHERE ${where} GROUP BY slot, state, tried`,
+    params,
+    options,
   );
+  return { counts, chart: barsFromRows(counts, from, to, step_s) };
+}
 
 // Render a task table. `selectable` adds checkboxes. `keys` are the metadata columns, which `onSelect` can change.
 export function taskTable(
@@ -307,14 +335,13 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
   const navigate = (changes) => {
     location.hash = toTasks({ ...baseFilters, ...changes });
   };
-  const step_s = STEPS_S.find((item) => (to - from) / 1000 / item <= 60) ?? 2_592_000;
   // A search across namespaces stops once it has a full page. The chart is shown only if a single query can count it.
   const list = { results: [], text: "", params: [] };
   const countsPromise =
     isExhaustive &&
     parts.length === 1 &&
     (names.length <= MAX_CHARTED_NAMESPACES || filters.q.length || longTimeoutHash === location.hash)
-      ? fetchCounts(parts[0], step_s).catch(() => null)
+      ? fetchCounts(parts[0]).catch(() => null)
       : null;
   const activeAnchor = !force && anchor?.address === location.hash ? anchor : null;
   // The suffix "z" sorts after the ID itself, which makes the cursor inclusive.
@@ -354,7 +381,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
   }
   if (activeAnchor) list.ahead = activeAnchor.ahead;
   const similar = list.results.length ? null : await findSimilarNamespaces(filters.ns);
-  const counts = await countsPromise,
+  const { counts = null, chart } = (await countsPromise) ?? {},
     more = list.results.length > PAGE_SIZE,
     results = list.results.slice(0, PAGE_SIZE),
     newCount = await newer;
@@ -399,6 +426,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
       h("input", {
         name,
         value: toInputBound(value),
+        placeholder: filters.q.length ? "any time" : undefined,
         size: Math.max(8, toInputBound(value).length),
         oninput: ({ target }) =>
           target.setCustomValidity(
@@ -408,8 +436,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
           ),
       }),
     );
-  const isGlobal = filters.q.length && !filters.ns,
-    canSelect = hasRole("operate"),
+  const canSelect = hasRole("operate"),
     chosen = filters.state === undefined ? undefined : countInState(filters.state);
   const total =
     counts === null
@@ -455,7 +482,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
   return {
     title: [filters.ns, filters.state, ...filters.q].filter(Boolean).join(", ") || "Tasks",
     refreshInterval_s: 10,
-    share: toTasks({ ...filters, from: new Date(from).toISOString(), to: new Date(to).toISOString() }),
+    share: toTasks({ ...filters, ...toUrlRange(from, to) }),
     nodes: [
       h(
         "div",
@@ -489,8 +516,8 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
           }),
           h("datalist", { id: "namespaces" }),
         ),
-        timeField("Due from", "from", filters.from ?? (isGlobal ? "-7d" : "-4h")),
-        timeField("to", "to", filters.to ?? (isGlobal ? "+7d" : "+1h")),
+        timeField("Due from", "from", filters.from ?? (filters.q.length ? "" : "-4h")),
+        timeField("to", "to", filters.to ?? (filters.q.length ? "" : "+1h")),
         h(
           "div",
           { class: "field grow" },
@@ -533,7 +560,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
           STATES.map((name) => tab(name, name, countInState(name))),
         ),
         counts?.length
-          ? taskHistogram(barsFromRows(counts, from, to, step_s), {
+          ? taskHistogram(chart, {
               height: 120,
               onSelect: (a, b) => {
                 location.hash = toTasksBetween(a, b, baseFilters);
@@ -602,6 +629,12 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
   };
 }
 
+// Convert a time range to URL parameters. An open end has no parameter.
+const toUrlRange = (from, to) => ({
+  from: from > EARLIEST ? new Date(from).toISOString() : undefined,
+  to: to < LATEST ? new Date(to).toISOString() : undefined,
+});
+
 // Load the namespace suggestions when the field receives focus.
 async function loadSuggestions({ target }) {
   const names = await fetchNamespaces().catch(() => []);
@@ -632,30 +665,27 @@ function noResults(filters, names, from, to, baseFilters, similar) {
       similar.length ? "?" : ".",
     );
   const where = filters.ns ? filters.ns : `${plural(names.length, "namespace")}`,
-    wider = {
-      ...baseFilters,
-      from: new Date(from - 7 * 864e5).toISOString(),
-      to: new Date(to + 7 * 864e5).toISOString(),
-    };
+    bounds = [from > EARLIEST && `from ${formatDateTime(from)}`, to < LATEST && `to ${formatDateTime(to)}`],
+    range = bounds.filter(Boolean).join(" ");
   const [typed, ...others] = filters.q,
     part = typed && !others.length && /^[^":*][^:*]{2,}$/.test(typed) && `*${typed}*`;
+  const suggestions = [
+    part && [`Search for values that contain ${typed}`, { ...baseFilters, q: part }],
+    range &&
+      (typed
+        ? ["Search all time", { ...baseFilters, from: undefined, to: undefined }]
+        : [
+            "Widen the time range by a week in each direction",
+            { ...baseFilters, ...toUrlRange(from - 7 * 864e5, to + 7 * 864e5) },
+          ]),
+    (typed || filters.state) && [
+      range ? "Show all tasks in this time range" : "Show recent tasks",
+      { ns: filters.ns, from: filters.from, to: filters.to },
+    ],
+  ];
   return emptyState(
     "No matching tasks",
-    `Searched ${where} for tasks due from ${formatDateTime(from)} to ${formatDateTime(to)}. `,
-    part && [h("a", { href: toTasks({ ...baseFilters, q: part }) }, `Search for values that contain ${typed}`), ", "],
-    h(
-      "a",
-      { href: toTasks(wider) },
-      part ? "widen the time range by a week in each direction" : "Widen the time range by a week in each direction",
-    ),
-    (typed || filters.state) && [
-      ", or ",
-      h(
-        "a",
-        { href: toTasks({ ns: filters.ns, from: filters.from, to: filters.to }) },
-        "show all tasks in this time range",
-      ),
-    ],
-    ".",
+    `Searched ${where} for tasks due ${range || "at any time"}.`,
+    suggestions.filter(Boolean).map(([text, target]) => [" ", h("a", { href: toTasks(target) }, text), "."]),
   );
 }

@@ -1,0 +1,184 @@
+"""Measures how long it takes to find one user's tasks among ten million, in any namespace and at any time.
+
+``python -m benchmarks.search [--tasks N] [--z4-only] [--directory PATH]``
+
+z4 uses its search index. MySQL has an index on a generated column that holds the user ID. The targets are
+100 ms once the index is loaded, and 2 s for the first query after a restart. The files of both servers remain
+in the page cache during a restart.
+
+``--directory`` accepts a directory that an earlier run or ``benchmarks.reads --idle-stored`` has filled.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import statistics
+import tempfile
+import time
+from datetime import datetime
+from pathlib import Path
+from typing import Final
+
+import uvloop
+
+from benchmarks.reads import (
+    START,
+    STORED_BATCH,
+    STORED_INTERVAL,
+    Server,
+    build_mysql_rows,
+    create_tasks,
+    fill_peer,
+    mysql_server,
+    run_once,
+    shift_range_end,
+    wait_until_idle,
+    z4_server,
+)
+from benchmarks.reference import Reference
+from tests.sql.reference.reference_server import server_program
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
+from z4sql.client import NewTask
+
+NAMESPACES: Final = ("bench", "emails", "invoices")
+USER: Final = f"ana{time.time_ns()}@example.com"
+"""A user who is new in each run, so that a reused directory holds no earlier tasks of that user."""
+USER_TASKS: Final = 30
+SELECT: Final = (
+    f"SELECT namespace, id, state, deliver_at FROM tasks WHERE namespace IN {NAMESPACES}"
+    " AND deliver_at >= '1970-01-01' AND deliver_at < '9999-01-01' AND "
+)
+ONE_USER: Final = f"{SELECT}metadata->>'$.user_id' = '{USER}'"
+QUERIES: Final = {
+    "one user": ONE_USER,
+    "unknown user": f"{SELECT}metadata->>'$.user_id' = 'unknown@example.com'",
+    "1 task in 5,000": f"{SELECT}metadata->>'$.user_id' = 'user77@example.com'",
+}
+FIND: Final = (
+    f"""{SELECT}(metadata LIKE '%"{USER}"%' COLLATE utf8mb4_0900_ai_ci OR last_error LIKE '%{USER}%'"""
+    f" OR request_id = '{USER}' OR unique_key = '{USER}') ORDER BY deliver_at DESC, id DESC LIMIT 51"
+)
+"""A query like that of the console's Find box. MySQL cannot use its index for it."""
+ADD_INDEX: Final = (
+    "ALTER TABLE tasks ADD user_id VARCHAR(255) COLLATE utf8mb4_bin AS (metadata->>'$.user_id'),"
+    " ADD INDEX (user_id)"
+)
+WARM_RUNS: Final = 21
+QUIET_S: Final = 12
+"""How long the SQL process must be idle, in seconds, before its index counts as built and saved."""
+QUIET_CPU_MS: Final = 50
+"""The CPU time per second up to which the SQL process counts as idle."""
+
+
+def list_user_tasks(count: int) -> list[tuple[str, datetime]]:
+    """Return the namespace and due time of each task of `USER`, spread evenly among `count` other tasks."""
+    return [
+        (NAMESPACES[n % len(NAMESPACES)], START + count * n // USER_TASKS * STORED_INTERVAL)
+        for n in range(USER_TASKS)
+    ]
+
+
+def measure_warm(server: Server, name: str, queries: dict[str, str]) -> None:
+    """Print the median time of each query. Every run has a different text, so no cached result is used."""
+    with server.connect() as connection:
+        for title, query in queries.items():
+            runs = [run_once(server, connection, shift_range_end(query, n)) for n in range(WARM_RUNS)]
+            median_ms = statistics.median(run.wall_ms for run, _ in runs)
+            print(f"{name:<6} {title:<32} {median_ms:8.1f} ms, {runs[0][1]} rows", flush=True)
+    print(f"{name:<6} {'memory':<32} {server.resident_mb():8} MB", flush=True)
+
+
+def measure_first(server: Server, name: str, title: str, since_s: float) -> None:
+    """Print the time of the first query, and the total time since `since_s` on the monotonic clock."""
+    with server.connect() as connection:
+        run, rows = run_once(server, connection, ONE_USER)
+    assert rows == USER_TASKS, f"expected {USER_TASKS} rows, got {rows}"
+    print(f"{name:<6} {title:<32} {run}, {time.monotonic() - since_s:.1f} s including startup", flush=True)
+
+
+def wait_until_indexed(server: Server) -> None:
+    """Wait until the SQL process has finished its background work, and print the CPU time that it used."""
+    quiet_s, cpu_ms = 0, server.cpu_ms()
+    while quiet_s < QUIET_S:
+        time.sleep(1)
+        before_ms, cpu_ms = cpu_ms, server.cpu_ms()
+        quiet_s = quiet_s + 1 if cpu_ms - before_ms <= QUIET_CPU_MS else 0
+    print(f"{'z4':<6} {'startup and background work':<32} {cpu_ms / 1000:8.1f} s of CPU", flush=True)
+
+
+def measure_z4(directory: Path, count: int) -> None:
+    with LocalCluster(directory, free_ports(1)) as cluster:
+        (peer,) = cluster.peers
+        peer.environment["Z4_SQL_IDLE_SECONDS"] = "0"
+        if not peer.directory.exists():
+            fill_peer(cluster, count)
+        cluster.form()
+        tasks = (
+            NewTask(namespace=name, deliver_at=at, metadata={"user_id": USER})
+            for name, at in list_user_tasks(count)
+        )
+        uvloop.run(create_tasks(peer.service_address, tasks))
+        server = z4_server(cluster)
+        wait_until_indexed(server)
+        measure_warm(server, "z4", {**QUERIES, "one user, console's Find": FIND})
+        started_s = time.monotonic()
+        measure_first(server.restart(), "z4", "after killing the SQL process", started_s)
+        cluster.stop()
+        peer.environment["Z4_SQL_IDLE_SECONDS"] = str(QUIET_S)
+        started_s = time.monotonic()
+        cluster.form()
+        measure_first(z4_server(cluster), "z4", "after restarting the peer", started_s)
+        wait_until_idle(peer.log, 1)
+        measure_first(z4_server(cluster), "z4", "after idling", time.monotonic())
+
+
+def measure_mysql(directory: Path, count: int) -> None:
+    program = server_program()
+    if program is None:
+        print("MySQL is not installed, so the comparison is skipped")
+        return
+    user_rows = (
+        (name, f"user{n:022d}", f"{at:%Y-%m-%d %H:%M:%S.%f}", f'{{"user_id": "{USER}"}}', "", "scheduled")
+        for n, (name, at) in enumerate(list_user_tasks(count))
+    )
+    reference = Reference(program, directory)
+    try:
+        reference.create()
+        reference.load(itertools.chain(build_mysql_rows(range(count), STORED_INTERVAL), user_rows), directory)
+        with reference.connect() as connection, connection.cursor() as cursor:
+            cursor.execute(ADD_INDEX)
+            cursor.execute("ANALYZE TABLE tasks")
+        server = mysql_server(reference)
+        measure_warm(server, "MySQL", QUERIES)
+        started_s = time.monotonic()
+        measure_first(server.restart(), "MySQL", "after a restart", started_s)
+    finally:
+        reference.stop()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--tasks",
+        type=int,
+        default=10_000_000,
+        help=f"number of tasks, a multiple of {STORED_BATCH} (default: %(default)s)",
+    )
+    parser.add_argument("--z4-only", action="store_true", help="skip the comparison with MySQL")
+    parser.add_argument(
+        "--directory",
+        type=Path,
+        help="z4's data directory, whose tasks later runs reuse (default: a temporary directory)",
+    )
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="z4-bench-") as temporary:
+        measure_z4(options.directory or Path(temporary), options.tasks)
+        if not options.z4_only:
+            measure_mysql(Path(temporary), options.tasks)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,164 @@
+"""Derives search terms from a query's conditions, so that a scan can use the search index.
+
+The terms of a condition are necessary but not sufficient: every task that satisfies the condition has them.
+A condition yields no terms if a task could satisfy it in another way. For example, ``metadata->>'$.n' = 7``
+yields none, because the strings '7.0' and '7 days' both equal 7 in a numeric comparison.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from itertools import islice, product
+from typing import Final
+
+from sqlglot import exp
+
+from z4sql.sql.binder.bind import TableReference, table_column
+from z4sql.sql.parser.nodes import conjuncts, function_name, strip_parentheses
+from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause, SearchTerm
+from z4sql.sql.values.json_paths import path_legs
+
+MAX_SEARCH_CLAUSES: Final = 8
+_MAX_TERMS: Final = 1_000
+_ESCAPED: Final = r'"\\\x00-\x1f\ud800-\udfff'
+"""The characters that JSON escapes. The index splits stored text at them, so no term may contain them."""
+_TERM: Final = re.compile(rf"[^{_ESCAPED}]*")
+_QUOTED_PATTERN: Final = re.compile(rf'%"((?:[^%_{_ESCAPED}]|\\[%_])*)(?:"|\\\\)')
+"""Matches the start of a LIKE pattern that searches JSON text for a whole string, such as ``%"ana"%``."""
+_ID_PATTERN: Final = re.compile(rf"%[0-9A-Z]*([0-9A-Z]{{{ID_SUFFIX_CHARACTERS}}})")
+_NOT_PLAIN_ASCII: Final = re.compile(r"[^ -~]|[%_\\]")
+
+
+def find_search_clauses(condition: exp.Expression, table: TableReference) -> list[SearchClause]:
+    """Return the clauses that every task must match in order to satisfy ``condition``.
+
+    Args:
+        condition: A condition of the query.
+        table: The reference to the `tasks` table that is scanned.
+
+    Returns:
+        The clauses, or an empty list if the search index cannot rule out any task.
+    """
+    node = strip_parentheses(condition)
+    if isinstance(node, exp.And):
+        return [clause for part in conjuncts(node) for clause in find_search_clauses(part, table)]
+    if isinstance(node, exp.Or):
+        # (a AND b) OR c implies both (a OR c) and (b OR c).
+        arms = [find_search_clauses(arm, table) for arm in conjuncts(node, exp.Or)]
+        clauses = [SearchClause().union(*chosen) for chosen in islice(product(*arms), MAX_SEARCH_CLAUSES)]
+    else:
+        clauses = _TermFinder(table).find_clauses(node)
+    return [clause for clause in clauses if len(clause) <= _MAX_TERMS]
+
+
+class _TermFinder:
+    """Recognizes the single predicates on one table reference that the search index supports."""
+
+    def __init__(self, table: TableReference) -> None:
+        self._table = table
+
+    def find_clauses(self, node: exp.Expression) -> list[SearchClause]:
+        """Return the search clauses that the predicate ``node`` implies, if there are any."""
+        if isinstance(node, (exp.EQ, exp.NullSafeEQ)):
+            left, right = node.this, node.expression
+            return self._equality(left, [right]) or self._equality(right, [left])
+        if isinstance(node, exp.In):
+            return self._equality(node.this, node.expressions)
+        if isinstance(node, exp.Like) and not node.args.get("negate") and not node.args.get("escape"):
+            return self._like(self._column_name(node.this), node.expression)
+        if isinstance(node, exp.JSONArrayContains) and self._is_in_metadata(node.expression):
+            return _any_of([_string(node.this)])
+        if function_name(node) == "JSON_CONTAINS" and len(node.expressions) > 1:
+            document, candidate, *_ = node.expressions
+            values = _json_strings(candidate) if self._is_in_metadata(document) else []
+            return [clause for value in values for clause in _any_of([value])]
+        return []
+
+    def _equality(self, operand: exp.Expression, values: Sequence[exp.Expression]) -> list[SearchClause]:
+        """Return the search clauses for the condition that ``operand`` equals one of ``values``."""
+        text = _strip_collation(operand)
+        if isinstance(text, exp.JSONValue):
+            has_options = any(value for name, value in text.args.items() if name not in ("this", "path"))
+            is_indexed = not has_options and self._is_member([text.this, text.args["path"]])
+        elif function_name(text) == "JSON_UNQUOTE" and len(text.expressions) == 1:
+            is_indexed = self._is_member(_extract_arguments(text.expressions[0]))
+        else:
+            # COLLATE would turn a JSON value into text with quotes, so it is not stripped in that case.
+            is_indexed = self._is_member(_extract_arguments(operand))
+            is_indexed = is_indexed or self._column_name(text) in INDEXED_COLUMNS
+        return _any_of([_string(value) for value in values]) if is_indexed else []
+
+    def _like(self, column: str, node: exp.Expression) -> list[SearchClause]:
+        """Return the search clauses for the condition that ``column`` matches the LIKE pattern ``node``."""
+        pattern = _string(node)
+        if pattern is None or "\0" in pattern:
+            return []
+        if column == "metadata" and (quoted := _QUOTED_PATTERN.match(pattern)):
+            return _any_of([quoted[1].replace("\\", "")])
+        if column == "id" and (suffix := _ID_PATTERN.fullmatch(pattern)):
+            return _any_of([suffix[1]])
+        if column == "last_error" and not isinstance(strip_parentheses(node), exp.Collate):
+            longest = max(_NOT_PLAIN_ASCII.split(pattern), key=len)
+            return [SearchClause({SearchTerm(longest.lower(), is_in_error=True)})]
+        return []
+
+    def _is_member(self, arguments: Sequence[exp.Expression]) -> bool:
+        """Return whether ``arguments`` are the task's metadata and the JSON path of one top-level key."""
+        if len(arguments) != 2 or self._column_name(arguments[0]) != "metadata":
+            return False
+        path = _string(arguments[1])
+        return path is not None and [type(leg) for leg in path_legs(path)] == [str]
+
+    def _is_in_metadata(self, node: exp.Expression) -> bool:
+        """Return whether ``node`` is the task's metadata or JSON that is extracted from it."""
+        document, *_ = _extract_arguments(node) or [node]
+        return self._column_name(document) == "metadata"
+
+    def _column_name(self, node: exp.Expression) -> str:
+        """Return the name of the scanned table's column that ``node`` refers to, or "" if there is none."""
+        column = table_column(strip_parentheses(node), self._table)
+        return column.name if column is not None and column.table is self._table else ""
+
+
+def _any_of(values: Sequence[str | None]) -> list[SearchClause]:
+    """Return one clause that matches any of ``values``, or no clause if a value is unknown (None)."""
+    found = [None if value is None else _TERM.match(value) for value in values]
+    terms = SearchClause(SearchTerm(match[0]) for match in found if match is not None)
+    return [terms] if terms and None not in found else []
+
+
+def _json_strings(node: exp.Expression) -> list[str | None]:
+    """Return the strings that a document must have in order to contain the JSON candidate ``node``.
+
+    An item is None for a value that is not a string literal.
+    """
+    node = strip_parentheses(node)
+    if function_name(node) == "JSON_QUOTE":
+        return [_string(argument) for argument in node.expressions]
+    if function_name(node) == "JSON_OBJECT" and len(node.expressions) == 2:
+        return [_string(node.expressions[1])]
+    try:
+        candidate = json.loads(_string(node) or "")
+    except (ValueError, RecursionError):
+        return []
+    values = candidate.values() if isinstance(candidate, dict) else [candidate]
+    return [value for value in values if isinstance(value, str)]
+
+
+def _extract_arguments(node: exp.Expression) -> list[exp.Expression]:
+    """Return the arguments of a JSON_EXTRACT call, or an empty list if ``node`` is something else."""
+    node = strip_parentheses(node)
+    return node.expressions if function_name(node) == "JSON_EXTRACT" else []
+
+
+def _strip_collation(node: exp.Expression) -> exp.Expression:
+    node = strip_parentheses(node)
+    return strip_parentheses(node.this) if isinstance(node, exp.Collate) else node
+
+
+def _string(node: exp.Expression) -> str | None:
+    """Return the value of a string literal, which may have a COLLATE clause, or None for any other node."""
+    node = _strip_collation(node)
+    return node.name if isinstance(node, exp.Literal) and node.is_string else None

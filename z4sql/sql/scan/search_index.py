@@ -1,0 +1,388 @@
+"""The search index, which lets a scan skip the tasks that cannot have a given metadata value.
+
+The index divides the task keys into *segments*, and each segment into *blocks* of 16 consecutive tasks. For
+each block, it stores a digest of every *term*. Terms are the strings in the metadata, the values of
+`INDEXED_COLUMNS` and the end of the task ID. They are folded to ignore case, accents and trailing spaces, so
+strings that are equal under any collation have the same digest. The index only rules blocks out. The engine
+still evaluates the query's conditions on every task that the scan reads.
+
+A write does not invalidate a segment. The segment remembers the written key, and searches read that task
+until the segment is rebuilt. Key ranges without a segment are read in full.
+
+A segment contains tasks of only one namespace, so the cost of a search reveals nothing about other
+namespaces.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from importlib.metadata import version
+from itertools import chain
+from operator import attrgetter, itemgetter, methodcaller
+from typing import Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from raftcore import Batch, Store, StoreCursor
+from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause
+from z4sql.sql.scan.record_columns import ExtractorSource, JoinedRecords, Rows, join_key_suffixes
+from z4sql.tasks.keys import SEARCH_INDEX, SUFFIX_BYTES, TASK
+
+_BLOCK_ROWS: Final = 16
+_BLOCK_MASK: Final = np.uint32(1_023)
+"""The bits of an index entry that hold the block number. The other 22 bits hold the digest of a term."""
+_HAS_ERROR: Final = np.uint32(0)
+"""The digest under which a segment lists the blocks in which a task has an error."""
+_MAX_SEGMENT_ROWS: Final = _BLOCK_ROWS * (int(_BLOCK_MASK) + 1)
+_MAX_RECORD_BYTES: Final = 8 << 20
+"""The total size of task records, in bytes, after which a new segment ends early."""
+_MAX_ERROR_CHARACTERS: Final = 64 << 10
+_MAX_INDEX_BYTES: Final = 256 << 20
+_MIN_SEARCHED_BLOCKS: Final = 4
+"""The number of blocks that a key range must exceed before a search is faster than reading the range."""
+_MAX_WRITES: Final = 2_048
+"""The number of written tasks above which a segment is dropped, which limits the memory for their keys."""
+_TOLERATED_WRITES: Final = 1_024
+"""The number of written tasks in the whole index up to which no segment is rebuilt."""
+_MIN_REBUILD_WRITES: Final = 8
+
+_DIGEST: Final = "(hash(rtrim(term, ' ')) >> 42 << 10)::uinteger"
+_TERM_DIGESTS: Final = f"select {_DIGEST} from (select my_ci(text) as term from input)"  # noqa: S608
+_AS_JSON: Final = ", ".join(f"to_json({name})" for name in INDEXED_COLUMNS)
+_ENTRIES: Final = f"""
+    select {_DIGEST} | block from (
+        select block, unnest(string_split(replace(my_ci(text), '\\', '"'), '"')) as term from (
+            select block, concat(metadata, {_AS_JSON}, '"', right(id, {ID_SUFFIX_CHARACTERS})) as text
+            from input))
+    union all select {_HAS_ERROR} | block from input where last_error is not null
+"""  # noqa: S608 - built from constants
+_ERRORS: Final = "select coalesce(string_agg(distinct my_ci(last_error)), '') from input"
+_ENGINE_VERSION: Final = version("duckdb")
+"""The version of the engine that computes the digests. Segments saved by another version are discarded."""
+
+_SAVED_SEGMENT: Final = SEARCH_INDEX + b"s"
+_SAVED_WRITE: Final = SEARCH_INDEX + b"w"
+_SAVED_SCHEMA: Final = pa.schema(
+    {
+        "bounds": pa.list_(pa.binary()),
+        "entries": pa.list_(pa.uint32()),
+        "errors": pa.string(),
+        "is_full": pa.bool_(),
+        "engine": pa.string(),
+    }
+)
+_AFTER_KEYS: Final = b"\xff" * (SUFFIX_BYTES + 256)
+"""A byte string that, appended to a key prefix, sorts after all task keys with that prefix."""
+_LO: Final = attrgetter("lo")
+_AS_BYTES: Final = methodcaller("as_py")
+
+_Item = tuple[bytes, bytes]
+_KeyRange = tuple[bytes, bytes]
+
+
+@dataclass(eq=False)
+class IndexSegment:
+    """The part of the search index that covers one contiguous range of task keys.
+
+    Attributes:
+        bounds: The key at which each block starts, followed by the key at which the last block ends.
+        entries: The sorted entries. Each combines the digest of a term with the number of a block.
+        errors: The distinct errors of the tasks as one folded string, or None if that would be too long.
+        is_full: Whether the segment reached its maximum size.
+        written: The keys of the tasks that were created, changed or deleted after the segment was built.
+        is_saved: Whether the segment has been saved in the store.
+    """
+
+    bounds: pa.Array
+    entries: NDArray[np.uint32]
+    errors: str | None
+    is_full: bool
+    written: set[bytes] = field(default_factory=set)
+    is_saved: bool = False
+
+    def __post_init__(self) -> None:
+        self.lo: bytes = self.bounds[0].as_py()
+        self.hi: bytes = self.bounds[-1].as_py()
+        self.size_bytes: int = self.bounds.nbytes + self.entries.nbytes + len(self.errors or "")
+
+    @classmethod
+    def build(cls, lo: bytes, hi: bytes, items: Iterable[_Item], engine: ExtractorSource) -> IndexSegment:
+        """Index the tasks at the start of the key range ``[lo, hi)``.
+
+        The segment ends before `hi` if it becomes full or reaches the end of a namespace.
+
+        Args:
+            items: The keys and records of the tasks in the range, in key order.
+        """
+        keys: list[bytes] = []
+        records: list[bytes] = []
+        size_bytes, is_full = 0, False
+        for key, record in items:
+            if not keys:
+                hi = min(hi, key[:-SUFFIX_BYTES] + _AFTER_KEYS[: SUFFIX_BYTES + 1])
+            is_full = key < hi and (len(keys) == _MAX_SEGMENT_ROWS or size_bytes > _MAX_RECORD_BYTES)
+            if is_full or key >= hi:
+                hi = min(hi, key)
+                break
+            keys.append(key)
+            records.append(record)
+            size_bytes += len(record)
+        bounds = pa.array([lo, *keys[_BLOCK_ROWS::_BLOCK_ROWS], hi], pa.binary())
+        if not keys:
+            return cls(bounds, np.empty(0, np.uint32), "", is_full)
+        rows = Rows("", join_key_suffixes(keys), JoinedRecords.of(records))
+        columns = {name: rows.column(name) for name in ("id", "metadata", "last_error", *INDEXED_COLUMNS)}
+        table = pa.table({**columns, "block": np.arange(len(keys), dtype=np.uint32) // _BLOCK_ROWS})
+        entries = np.sort(engine.evaluate(_ENTRIES, table).to_numpy())
+        entries = entries[np.append(True, entries[1:] != entries[:-1])]  # Ten times as fast as `np.unique`.
+        errors = engine.evaluate(_ERRORS, table)[0].as_py()
+        return cls(bounds, entries, errors if len(errors) <= _MAX_ERROR_CHARACTERS else None, is_full)
+
+    def find_overlapping_blocks(self, lo: bytes, hi: bytes) -> range:
+        """Return the numbers of the blocks that overlap the key range ``[lo, hi)``."""
+        first = 0 if lo <= self.lo else bisect_right(self.bounds, lo, key=_AS_BYTES) - 1
+        last = len(self.bounds) - 1 if hi >= self.hi else bisect_left(self.bounds, hi, key=_AS_BYTES)
+        return range(first, last)
+
+    def find_matching_blocks(self, digests: NDArray[np.uint32], error_parts: Sequence[str]) -> set[int]:
+        """Return the blocks that may have a term with one of `digests`, or an error with one of the parts."""
+        if any(self.errors is None or part in self.errors for part in error_parts):
+            digests = np.append(digests, _HAS_ERROR)
+        starts = self.entries.searchsorted(digests).tolist()
+        ends = self.entries.searchsorted(digests | _BLOCK_MASK, "right").tolist()
+        found = (self.entries[start:end] for start, end in zip(starts, ends, strict=True) if start < end)
+        return {block for entries in found for block in (entries & _BLOCK_MASK).tolist()}
+
+
+class SearchIndex:
+    """The segments of the search index for one store.
+
+    The index is not thread-safe. The column cache owns it, and its lock must be held during every call.
+
+    Attributes:
+        segments: The segments in key order. They do not overlap, but there may be gaps between them.
+        searched_s: When a query last searched the index, in `time.monotonic` seconds.
+    """
+
+    def __init__(self) -> None:
+        self.segments: list[IndexSegment] = []
+        self.searched_s = float("-inf")
+        self._store: Store | None = None
+        self._pending: dict[bytes, bytes | None] = {}
+        """The changes to the saved index that have not been written yet. None marks a deletion."""
+        self._written_during_build: list[bytes] | None = None
+
+    def find(self, lo: bytes, hi: bytes) -> list[IndexSegment]:
+        """Return the segments that overlap the key range ``[lo, hi)``."""
+        first = max(bisect_right(self.segments, lo, key=_LO) - 1, 0)
+        found = self.segments[first : bisect_left(self.segments, hi, key=_LO)]
+        return [segment for segment in found if segment.hi > lo]
+
+    def changing(self, task_keys: Collection[bytes]) -> None:
+        """Record that tasks are about to be written. `task_keys` holds their keys without the first byte.
+
+        The saved index is updated first. A crash preserves a prefix of the writes to the store, so the saved
+        index never misses a stored task.
+
+        Raises:
+            StorageError: If the saved index cannot be updated. The tasks must not be written in that case.
+        """
+        if self._written_during_build is not None:
+            self._written_during_build += task_keys
+        for task_key in task_keys:
+            if not self.segments:
+                break
+            key = TASK + task_key
+            segment = self.segments[bisect_right(self.segments, key, key=_LO) - 1]
+            if segment.lo <= key < segment.hi and key not in segment.written:
+                segment.written.add(key)
+                if segment.is_saved:
+                    self._pending[_SAVED_WRITE + key] = b""
+                if len(segment.written) > _MAX_WRITES:
+                    self._drop(segment)
+        self._write_pending()
+
+    def start_build(self) -> _KeyRange | None:
+        """Choose the key range to index next, and record writes until `finish_build` is called.
+
+        Gaps between segments are filled first, as far as memory permits. Return None if there is no work.
+        """
+        starts = [TASK, *(segment.hi for segment in self.segments)]
+        ends = [*map(_LO, self.segments), TASK + _AFTER_KEYS]
+        ranges = [(lo, hi) for lo, hi in zip(starts, ends, strict=True) if lo < hi]
+        if not ranges or sum(segment.size_bytes for segment in self.segments) > _MAX_INDEX_BYTES:
+            writes = [len(segment.written) for segment in self.segments]
+            if sum(writes) <= _TOLERATED_WRITES or max(writes) < _MIN_REBUILD_WRITES:
+                return None
+            stale = self.segments[writes.index(max(writes))]
+            ranges = [(stale.lo, stale.hi)]
+        lo, hi = ranges[0]
+        self._written_during_build = []
+        # Merge with the next segment if it has free capacity, so that small segments do not accumulate.
+        return lo, next((after.hi for after in self.find(hi, hi + b"\0") if not after.is_full), hi)
+
+    def finish_build(self, built: IndexSegment | None) -> None:
+        """Add the segment that was built after `start_build`, or pass None if the build failed.
+
+        Raises:
+            StorageError: If the saved index cannot be updated.
+        """
+        written, self._written_during_build = self._written_during_build, None
+        if built is not None:
+            for segment in self.find(built.lo, built.hi):
+                self._drop(segment)
+            self.segments.insert(bisect_left(self.segments, built.lo, key=_LO), built)
+            self.changing(written or ())
+
+    def adopt(self, segments: Iterable[IndexSegment], changed: Collection[bytes]) -> None:
+        """Fill this empty index with the `segments` of an earlier copy of the store that are still valid.
+
+        Args:
+            changed: The key prefixes, without the first byte, under which tasks were written since then.
+        """
+        self.segments = [replace(old, written=set(old.written), is_saved=False) for old in segments]
+        for prefix in changed:
+            for segment in self.find(TASK + prefix, TASK + prefix + _AFTER_KEYS):
+                self._drop(segment)
+
+    def restore(self, store: Store) -> None:
+        """Load the index that an earlier process saved in `store`, and make `save` write to that store.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
+        self._store, outdated = store, []
+        for _, data in store.scan(_SAVED_SEGMENT, _SAVED_SEGMENT + _AFTER_KEYS):
+            batch = pa.ipc.read_record_batch(pa.py_buffer(data), _SAVED_SCHEMA)
+            bounds, entries, errors, is_full, engine = (column[0] for column in batch.columns)
+            segment = IndexSegment(bounds.values, entries.values.to_numpy(), errors.as_py(), is_full.as_py())
+            keys = store.keys(_SAVED_WRITE + segment.lo, _SAVED_WRITE + segment.hi)
+            segment.written, segment.is_saved = {key.removeprefix(_SAVED_WRITE) for key in keys}, True
+            self.segments.append(segment)
+            if engine.as_py() != _ENGINE_VERSION:
+                outdated.append(segment)
+        for segment in outdated:
+            self._drop(segment)
+
+    def save(self) -> bool:
+        """Save one segment in the store for the next SQL process. Return False if there is none to save.
+
+        Raises:
+            StorageError: If the write fails. The next write to the saved index then includes the segment.
+        """
+        segment = next((segment for segment in self.segments if not segment.is_saved), None)
+        if segment is None or self._store is None:
+            return False
+        row = [segment.bounds], [segment.entries], [segment.errors], [segment.is_full], [_ENGINE_VERSION]
+        data = pa.record_batch(list(row), schema=_SAVED_SCHEMA).serialize().to_pybytes()
+        self._pending[_SAVED_SEGMENT + segment.lo] = data
+        self._pending.update((_SAVED_WRITE + key, b"") for key in segment.written)
+        segment.is_saved = True
+        self._write_pending()
+        return True
+
+    def _drop(self, segment: IndexSegment) -> None:
+        self.segments.remove(segment)
+        if segment.is_saved:
+            self._pending[_SAVED_SEGMENT + segment.lo] = None
+            self._pending.update((_SAVED_WRITE + key, None) for key in segment.written)
+
+    def _write_pending(self) -> None:
+        if self._store is None or not self._pending:
+            return
+        batch = Batch()
+        for key, value in self._pending.items():
+            if value is None:
+                batch.delete(key)
+            else:
+                batch.put(key, value)
+        self._store.write(batch)
+        self._pending.clear()
+
+
+class Candidates(NamedTuple):
+    """The tasks of a key range that the search index could not rule out.
+
+    Attributes:
+        items: The keys and records of the tasks in scan order, as they were at the time of the search.
+        share: The fraction of the range's indexed blocks that must be read.
+    """
+
+    items: Generator[_Item, None, None]
+    share: float
+
+
+class IndexSearch:
+    """A search of the index for the tasks that may match all of `clauses`, on behalf of one scan."""
+
+    def __init__(self, clauses: Sequence[SearchClause], engine: ExtractorSource, *, descending: bool) -> None:
+        self._clauses = clauses
+        self._engine = engine
+        self._descending = descending
+
+    @cached_property
+    def _lookups(self) -> list[tuple[NDArray[np.uint32], list[str]]]:
+        """The digests of the whole terms and the parts of errors that each clause searches for."""
+        lookups = []
+        for clause in self._clauses:
+            texts = pa.array([term.text for term in clause if not term.is_in_error], pa.string())
+            digests = self._engine.evaluate(_TERM_DIGESTS, pa.table({"text": texts})).to_numpy()
+            lookups.append((digests, [term.text for term in clause if term.is_in_error]))
+        return lookups
+
+    def open(self, index: SearchIndex, store: Store, lo: bytes, hi: bytes) -> Candidates | None:
+        """Search the key range ``[lo, hi)``. No task may be written during this call.
+
+        Return None if the index covers too few tasks of the range to be useful.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
+        segments = index.find(lo, hi)
+        overlapping = [segment.find_overlapping_blocks(lo, hi) for segment in segments]
+        total = sum(map(len, overlapping))
+        if total <= _MIN_SEARCHED_BLOCKS:
+            return None
+        parts: list[Iterable[_KeyRange]] = []
+        at, matches = lo, 0
+        for segment, blocks in zip(segments, overlapping, strict=True):
+            found = set.intersection(*(segment.find_matching_blocks(*lookup) for lookup in self._lookups))
+            numbers = [number for number in found if number in blocks]
+            parts += [(at, segment.lo)], self._sorted_ranges(segment.bounds, numbers, list(segment.written))
+            at, matches = segment.hi, matches + len(numbers)
+        parts.append([(at, hi)])
+        ranges = chain.from_iterable(reversed(parts) if self._descending else parts)
+        clipped = ((max(first, lo), min(last, hi)) for first, last in ranges)
+        return Candidates(self._read(store.cursor(), clipped), matches / total)
+
+    def _sorted_ranges(self, bounds: pa.Array, blocks: list[int], keys: list[bytes]) -> Iterator[_KeyRange]:
+        """Yield the key ranges of a segment's `blocks` and of single `keys`, in scan order."""
+        ranges = [(bounds[block].as_py(), bounds[block + 1].as_py()) for block in blocks]
+        ranges += [(key, key + b"\0") for key in keys]
+        yield from sorted(ranges, key=itemgetter(int(self._descending)), reverse=self._descending)
+
+    def _read(self, cursor: StoreCursor, ranges: Iterable[_KeyRange]) -> Generator[_Item, None, None]:
+        """Yield the tasks in `ranges`, which are in scan order but may be empty or overlap.
+
+        The cursor never moves back, so it returns each task once and skips each deleted task only once.
+        """
+        item: _Item | None = (_AFTER_KEYS if self._descending else b"", b"")
+        step = cursor.previous if self._descending else cursor.next
+        for lo, hi in ranges:
+            if item is None:
+                return
+            if lo >= hi:
+                continue
+            if self._descending and item[0] >= hi:
+                item = cursor.seek_before(hi)
+                item = step() if item is not None and item[0] == hi else item
+            elif not self._descending and item[0] < lo:
+                item = cursor.seek(lo)
+            while item is not None and lo <= item[0] < hi:
+                yield item
+                item = step()

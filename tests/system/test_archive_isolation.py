@@ -83,6 +83,18 @@ def test_peer_rejects_foreign_files_and_archiver_stays_in_the_folder(
     assert file.parents[2] == tmp_path / "root"
 
 
+def test_delta_archiver_commits_no_file_behind_a_link(peer: PeerProcess, tmp_path: Path) -> None:
+    root, outside = tmp_path / "root", tmp_path / "outside"
+    planted = plant(outside)
+    (root / "_staging").mkdir(parents=True)
+    (root / "_staging" / "namespace=linked").symlink_to(outside)
+    finish(peer, "linked", "unlinked")
+    set_archive(peer, "linked", f"file://{root}", f"namespace=linked/{DAY}/_a.part")
+    assert run_archiver(peer, root, "--once", "--format", "delta", "linked", "unlinked") == 1
+    assert len(list(root.glob("day=*/*.parquet"))) == 1
+    assert [path for path in outside.rglob("*") if path.is_file()] == planted
+
+
 def test_archiver_follows_neither_links_nor_the_stored_location(peer: PeerProcess, tmp_path: Path) -> None:
     root, outside = tmp_path / "root", tmp_path / "outside"
     planted = plant(outside, outside / "namespace=moved")

@@ -8,10 +8,12 @@ from __future__ import annotations
 import asyncio
 import csv
 import json
+import os
 import subprocess
 import sys
 import time
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -25,11 +27,13 @@ from deltalake import DeltaTable
 
 from tests.cli.runner import run_cli
 from tests.system.idle_process import within
+from z4sql.archive import archiver
 from z4sql.archive.archiver import Archiver
 from z4sql.archive.delta import DeltaDestination
 from z4sql.archive.destination import Destination
+from z4sql.cli import z4
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
-from z4sql.client import Client, NewTask
+from z4sql.client import Client, NewTask, Z4Error
 from z4sql.client.connection import Access, ClusterConnection
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
@@ -88,7 +92,7 @@ class Dying(Archiver):
 def finish_some(client: Client, number: int) -> Counter[str]:
     """Create and cancel tasks, some of them twice, and return how many times each one finished."""
     later = datetime.now(UTC) + timedelta(days=1 + number)
-    made = client.create_many([NewTask(NAMESPACE, later, payload=b"x" * 5000) for _ in range(20)])
+    made = client.create_many([NewTask(NAMESPACE, later, payload=b"x" * 5000) for _ in range(6)])
     ids = [one for one in made if isinstance(one, str)]
     for task_id in ids:
         client.cancel(NAMESPACE, task_id)
@@ -135,18 +139,21 @@ def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_p
             return sum(1 for _ in client.list(NAMESPACE, states="all"))
 
         asyncio.run(archive(Life(1000)))
-        for steps in range(32):
-            if steps % 2 == 0:
-                expected += finish_some(client, steps)
+        # Writing one file takes 14 steps. The run that recovers from each kill is killed too.
+        for steps in range(14):
+            expected += finish_some(client, steps)
             cluster.clock.advance(hours=5)
-            with suppress(Killed):
-                asyncio.run(archive(Life(steps % 16)))
+            with pytest.raises(Killed):
+                asyncio.run(archive(Life(steps)))
+            for recovery_steps in (steps % 5, 1000):
+                with suppress(Killed):
+                    asyncio.run(archive(Life(recovery_steps)))
             FORMATS[kind](str(tmp_path)).compact()
         expected += finish_some(client, 99)
         cluster.clock.advance(hours=5)
         # These tasks are past their retention period, but must not be deleted until they are archived.
         unarchived = (expected - archived(tmp_path)).keys()
-        assert len(unarchived) >= 20
+        assert len(unarchived) >= 6
         assert unarchived <= {task.id for task in client.list(NAMESPACE, states="all")}
         asyncio.run(archive(Life(1000)))
         assert archived(tmp_path) == expected
@@ -154,6 +161,116 @@ def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_p
         with within(30, "retention, which goes on"):
             while left():
                 time.sleep(0.05)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster() as started:
+        yield started
+
+
+def finish(cluster: TestCluster, namespace: str, **options: Any) -> str:
+    """Create and cancel a task, and return its ID."""
+    task_id = cluster.client.create(namespace, delay=timedelta(days=99), **options)
+    cluster.client.cancel(namespace, task_id)
+    return task_id
+
+
+def run_archiver(cluster: TestCluster, location: Path, *words: str) -> int:
+    return z4.main(["archive", "-t", cluster.address, "--to", str(location), *words])
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+def test_archiving_resumes_after_the_stored_rows_when_it_is_enabled_again(
+    cluster: TestCluster, tmp_path: Path, kind: str
+) -> None:
+    name, location = f"007/{kind}" + "%" * 200, tmp_path / "a b+ü"
+    ids = []
+    for flags in (["--format", kind], [], []):
+        ids.append(finish(cluster, name, batch="b"))
+        assert run_archiver(cluster, location, "--once", *flags, name) == 0
+        assert run_archiver(cluster, location, "--disable", name) == 0
+    other, column = ("parquet", "namespace") if kind == "delta" else ("delta", "namespace_name")
+    assert run_archiver(cluster, location, "--once", "--format", other, name) != 0
+    found = select(location, f"id, {column}, batch, after_batch, progress")
+    assert sorted(found) == sorted((task_id, name, "b", None, None) for task_id in ids)
+    assert run_archiver(cluster, location, "--erase", "false") == (0 if kind == "delta" else 2)
+
+
+def test_erased_rows_do_not_return_when_archiving_is_enabled_again(
+    cluster: TestCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    kept = finish(cluster, "erased", metadata={"user": "ann"})
+    assert run_archiver(cluster, tmp_path, "--once", "--format", "delta", "erased") == 0
+    finish(cluster, "erased", metadata={"user": "bob"})
+    assert run_archiver(cluster, tmp_path, "--once", "erased") == 0
+    erase = ("--erase", "metadata->>'user' = 'bob'")
+    for words in ((*erase, "--dry-run"), erase, ("--disable", "erased"), ("--once", "erased")):
+        assert run_archiver(cluster, tmp_path, *words) == 0
+    assert "would erase 1 row\nerased 1 row\n" in capsys.readouterr().out
+    assert select(tmp_path, "id") == [(kept,)]
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+def test_stalled_archiver_does_not_delete_the_file_of_its_successor(
+    cluster: TestCluster, tmp_path: Path, kind: str
+) -> None:
+    """An archiver stalls after its first update, and a second one records a file but does not publish it."""
+    name = f"rivals-{kind}"
+    task_id = finish(cluster, name)
+
+    class Stalled(Archiver):
+        async def _set(self, archive: pb.Archive) -> pb.Archive:
+            stored = await super()._set(archive)
+            successor = Dying(self._connection, FORMATS[kind](str(tmp_path)), Life(1000))
+            Life(0).guard(successor.destination, "publish")
+            with pytest.raises(Killed):
+                await successor.archive(name, lambda *_: None)
+            return stored
+
+    async def stall() -> None:
+        connection = ClusterConnection([cluster.address], Access("", None))
+        try:
+            await Stalled(connection, FORMATS[kind](str(tmp_path))).archive(name, lambda *_: None)
+        finally:
+            await connection.close()
+
+    with pytest.raises(Z4Error) as rejected:
+        asyncio.run(stall())
+    assert rejected.value.reason == "ARCHIVE_CHANGED"
+    assert run_archiver(cluster, tmp_path, "--once", name) == 0
+    assert select(tmp_path, "id") == [(task_id,)]
+    assert not list(tmp_path.rglob("*.part"))
+
+
+def test_archiver_does_not_list_days_that_are_completely_archived(
+    cluster: TestCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for _ in range(2):
+        cluster.clock.advance(days=3)
+        finish(cluster, "days")
+        assert run_archiver(cluster, tmp_path, "--once", "days") == 0
+    old, new = sorted(map(str, tmp_path.glob("*/day=*")))
+    listed, original = [], Destination._list
+
+    def record(self: Destination, folder: Any, **options: Any) -> Any:
+        listed.append(str(folder))
+        return original(self, folder, **options)
+
+    monkeypatch.setattr(Destination, "_list", record)
+    assert run_archiver(cluster, tmp_path, "--once", "days") == 0
+    assert new in listed and old not in listed
+
+
+def test_archiver_starts_a_new_file_at_the_size_limit(
+    cluster: TestCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = [finish(cluster, "large", payload=os.urandom(1 << 20)) for _ in range(4)]  # Two pages.
+    monkeypatch.setattr(archiver, "MAX_BYTES", 1 << 20)
+    monkeypatch.setattr("z4sql.archive.parquet.ROW_GROUP_BYTES", 1)
+    assert run_archiver(cluster, tmp_path, "--once", "large") == 0
+    assert len(list(tmp_path.rglob("*.parquet"))) > 1
+    assert sorted(select(tmp_path, "id")) == sorted((task_id,) for task_id in ids)
 
 
 @pytest.mark.long
@@ -201,7 +318,7 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
         cluster.client.cancel("other", cluster.client.create("other", delay=timedelta(hours=1)))
         assert run("z4", "archive", "--to", str(tmp_path / "file" / "no"), "--once", "other").returncode == 1
         elsewhere = run("z4", "archive", "--to", str(tmp_path / "other"), "--once")
-        assert elsewhere.returncode == 1 and "'mail' is already archived to file://" in elsewhere.stderr
+        assert elsewhere.returncode == 1 and "'mail' is already archived to 'file://" in elsewhere.stderr
         assert "1 task in namespace=other/day=" in elsewhere.stdout
         mail, new = cluster.client.namespaces.get("mail"), cluster.client.namespaces.set("new")
         assert mail.archive == f"file://{tmp_path}/archive" and (new.archive, new.archived_until) == (

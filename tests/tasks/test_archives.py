@@ -12,6 +12,9 @@ import pytest
 from tests.tasks.audit import audit
 from tests.tasks.life_history import NAMESPACES, History
 from tests.tasks.task_log import TaskLog, opened
+from z4sql.delivery.consumer import Delivery
+from z4sql.proto import z4_pb2
+from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import SET
 from z4sql.tasks.commands import LifecycleCommands
@@ -25,9 +28,9 @@ from z4sql.tasks.lifecycle import (
     range_outcome,
 )
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, id_key, task_key_range
+from z4sql.tasks.model import NewTask, Task, id_key, task_key_range
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FINISHED
+from z4sql.tasks.record import FINISHED, Record
 
 pytestmark = pytest.mark.fast
 
@@ -53,12 +56,16 @@ def archive(history: History, machine: TaskMachine, namespace: str, limit: int) 
     assert history.log.carry_out(machine, touched) == SET
     assert history.log.carry_out(machine, touched) != SET, "a stale revision must be rejected"
     found, end = reader.finishes(namespace, known.after, limit)
+    for _, task_id, *stored in found:
+        encoded = encode_task(Delivery(task_id, *stored, 0, reader.clock()))
+        decoded = Task.from_record(*stored, reader.clock())
+        assert z4_pb2.Task.FromString(encoded) == task_message(decoded, with_events=False)
     if found:
         now = reader.archive(namespace)
         assert now is not None
         moved = pb.Archive(after=end or found[-1].position)
         assert history.log.carry_out(machine, history.log.builder.set_archive(namespace, now.revision, moved))
-    return [(item.task.id, item.task.finished_at_us or 0) for item in found]
+    return [(item.task_id, Record(item.record).finished_at_us) for item in found]
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -148,7 +155,7 @@ class ArchivedNamespace:
         found, end = self.reader.finishes("a", known.after, limit)
         moved = pb.Archive(after=end or found[-1].position)
         assert self.apply(self.log.builder.set_archive("a", known.revision, moved)) == SET
-        return [item.task.payload for item in found]
+        return [item.payload for item in found]
 
     def get_usage(self) -> tuple[int, int]:
         (quota,) = self.reader.quotas()

@@ -25,7 +25,6 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import duckdb
 import pyarrow as pa
-import pyarrow.dataset
 from deltalake import CommitProperties, DeltaTable, Transaction, WriterProperties, write_deltalake
 from deltalake.exceptions import CommitFailedError, DeltaError, TableNotFoundError
 
@@ -97,7 +96,14 @@ class DeltaDestination(Destination):
     _parts_folder = "_staging"
 
     def __init__(self, location: str) -> None:
+        """Open a path, or a URL such as ``s3://bucket/prefix``. The table is created when it is first used.
+
+        Raises:
+            ArchiveError: If the location is invalid.
+        """
         super().__init__(location)
+        if "%" in str(self.root):  # The library would decode the path twice.
+            raise ArchiveError(f"invalid location {self.location}: a Delta Lake path must not contain %")
         self._secret_location = location
         self._table: DeltaTable | None = None
 
@@ -144,8 +150,7 @@ class DeltaDestination(Destination):
             ArchiveError: If the table cannot be read.
         """
         with self._translate_errors():
-            rows = self._scan(self._load(), day, [namespace])
-            return collect_finishes(rows.to_table(["id", "finished_at"]))
+            return collect_finishes(_scan(self._load(), day, [namespace], ["id", "finished_at"]).read_all())
 
     def compact(self) -> list[date]:
         """Merge the small files of each past day, and return the days whose files were merged.
@@ -194,7 +199,9 @@ class DeltaDestination(Destination):
             staged = self._list_staged_files()
 
             def erase_day(day: date, table: DeltaTable) -> int:
-                rows = database.from_arrow(self._scan(table, day, namespaces)).filter(condition)
+                rows = database.from_arrow(_scan(table, day, namespaces, _TABLE_SCHEMA.names)).filter(
+                    condition
+                )
                 keys = rows.project("namespace, id, finished_at").to_arrow_table()
                 if keys.num_rows and not dry_run:
                     _delete_rows(table, day, keys)
@@ -259,17 +266,6 @@ class DeltaDestination(Destination):
     def _list_staged_files(self) -> set[str]:
         return {entry.path for entry, _ in self._list_files(self.root / self._parts_folder, date.min)}
 
-    def _scan(self, table: DeltaTable, day: date, namespaces: Sequence[str]) -> pyarrow.dataset.Dataset:
-        """Return the rows that `table` has for `day` in `namespaces`, or in all namespaces if it is empty."""
-        rows = pyarrow.dataset.dataset(
-            [str(self.root / file.path) for file in _list_data_files(table) if file.day == day],
-            _TABLE_SCHEMA,
-            filesystem=self.files,
-            partitioning=pyarrow.dataset.partitioning(pa.schema([_DAY]), flavor="hive"),
-            partition_base_dir=str(self.root),
-        )
-        return rows.filter(pyarrow.dataset.field("namespace").isin(namespaces)) if namespaces else rows
-
     def _commit(self, change: Callable[[DeltaTable], T]) -> T:
         """Apply `change` to the table's current version, make it durable and return its result.
 
@@ -310,8 +306,8 @@ class DeltaDestination(Destination):
                 return self._table
         if any("=" in entry.base_name for entry in self._list(self.root)):
             raise ArchiveError(
-                f"cannot create a Delta Lake table in {self.location}: it holds plain Parquet files; "
-                "use another location"
+                f"cannot create a Delta Lake table in {self.location}: it already holds Parquet files; "
+                "use an empty location"
             )
         url, options = _translate_location(self._secret_location)
         self._table = DeltaTable.create(
@@ -339,6 +335,16 @@ def _list_data_files(table: DeltaTable) -> list[_DataFile]:
     actions = pa.table(table.get_add_actions(flatten=True))
     columns = (actions[name].to_pylist() for name in ("path", "partition.day", "size_bytes"))
     return list(map(_DataFile, *columns))
+
+
+def _scan(
+    table: DeltaTable, day: date, namespaces: Sequence[str], columns: list[str]
+) -> pa.RecordBatchReader:
+    """Stream `columns` of the rows for `day` in `namespaces`, or in all namespaces if that is empty."""
+    names = ", ".join("'{}'".format(name.replace("'", "''")) for name in namespaces)
+    rows = table.scan(columns, f"day = '{day}'" + (f" AND namespace IN ({names})" if names else ""))
+    # The library returns string views, which Arrow cannot compare with ordinary strings.
+    return pa.RecordBatchReader.from_stream(rows).cast(pa.schema(map(_TABLE_SCHEMA.field, columns)))
 
 
 def _name_transactions(namespace: str, cluster: str) -> list[str]:

@@ -7,15 +7,16 @@ from typing import Final
 from grpc import StatusCode
 
 from z4sql.archive.paths import format_folder_name, is_partial_file
+from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import time_left_s
-from z4sql.rpc.messages import parse, task_message
+from z4sql.rpc.messages import encode_task, parse, varint
 from z4sql.rpc.methods import Context, Methods, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.tasks._pb import command_pb2
-from z4sql.tasks.archives import SET, check_archive
+from z4sql.tasks.archives import SET, check_archive, position_us
 from z4sql.tasks.errors import InvalidTask
 from z4sql.urls import strip_credentials
 
@@ -24,6 +25,8 @@ MAX_PAGE_SIZE: Final = 1_000
 PAGE_BYTES: Final = 2 << 20
 """Target size of one page of finished tasks, in bytes. A page can exceed this size by at most one task."""
 _DAY_US: Final = 86_400_000_000
+_TASKS_TAG: Final = b"\x0a"
+"""The protobuf tag of the field ``tasks`` in a ReadFinishedResponse."""
 _SET: Final = ("location", "after", "file", "cluster_id")
 """The fields of the Archive message that the archiver can change through SetArchive."""
 
@@ -92,7 +95,10 @@ class Archives:
         return self._message(update.namespace)
 
     async def read(self, data: bytes, context: Context) -> bytes:
-        """Return the next page of finished tasks. All tasks in a page finished on the same UTC day."""
+        """Return the next page of finished tasks. All tasks in a page finished on the same UTC day.
+
+        The tasks are encoded directly from their stored records, as deliveries are, and have no events.
+        """
         request = parse(pb.ReadFinishedRequest, data)
         if request.page_size > MAX_PAGE_SIZE:
             raise invalid("page_size", f"must not exceed {MAX_PAGE_SIZE}")
@@ -100,22 +106,23 @@ class Archives:
         if forwarded_response is not None:
             return forwarded_response.data
         limit = request.page_size or PAGE_SIZE
+        reader = require_open(self._state.reader())
         try:
-            found, end = require_open(self._state.reader()).finishes(request.namespace, request.after, limit)
+            found, end = reader.finishes(request.namespace, request.after, limit)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
-        response = pb.ReadFinishedResponse(after=request.after)
-        day = None
+        clock, after, day = reader.clock(), request.after, None
+        parts: list[bytes] = []
         for item in found:
-            task_day = (item.task.finished_at_us or 0) // _DAY_US
+            task_day = clock.to_wall_clock(position_us(item.position)) // _DAY_US
             if day is not None and task_day != day:
                 end = None
                 break
-            response.tasks.append(task_message(item.task))
-            response.after, day = item.position, task_day
-        if end is not None:
-            response.after, response.is_end = end, True
-        return response.SerializeToString()
+            task = encode_task(Delivery(item.task_id, item.task_key, item.record, item.payload, 0, clock))
+            parts += (_TASKS_TAG, varint(len(task)), task)
+            after, day = item.position, task_day
+        rest = pb.ReadFinishedResponse(after=after if end is None else end, is_end=end is not None)
+        return b"".join((*parts, rest.SerializeToString()))
 
     def _check_namespace(self, namespace: str) -> None:
         """Check that `namespace` exists, so that a misspelled name is reported.

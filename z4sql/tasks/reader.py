@@ -95,10 +95,16 @@ def task_bounds(namespace: str, from_us: int, to_us: int) -> tuple[bytes, bytes]
 
 
 class FinishedTask(NamedTuple):
-    """A finished task. Its ``position`` is a sort key that orders tasks by finish time."""
+    """A finished task, with its stored key, record and payload.
+
+    Its ``position`` is a sort key that orders tasks by finish time.
+    """
 
     position: bytes
-    task: Task
+    task_id: str
+    task_key: bytes
+    record: bytes
+    payload: bytes
 
 
 class TaskReader:
@@ -242,7 +248,6 @@ class TaskReader:
         ns_prefix = namespace_prefix(validate_namespace(namespace))
         _, _, newest_us = self.applied()
         end = time_bytes(newest_us)
-        clock = self.clock()
         found: list[FinishedTask] = []
         size = 0
         for position, current_key, data in finishes(
@@ -251,16 +256,18 @@ class TaskReader:
             if size >= PAGE_BYTES:
                 return found, None
             record = Record(data)
-            payload = record.payload
+            payload, original_key = record.payload, get_id_key(current_key, record)
             if record.has_external_payload:
                 # Cluster version 3 did not copy the payload of a redriven task.
                 payload = (
                     self._store.get(RETAINED_PAYLOAD + ns_prefix + position)
-                    or self._store.get(PAYLOAD + get_id_key(current_key, record))
+                    or self._store.get(PAYLOAD + original_key)
                     or b""
                 )
-            found.append(FinishedTask(position, Task.from_record(current_key, data, payload, clock)))
-            size += _count_page_bytes(found[-1].task, data)
+            task_id = format_id(*decode_suffix(original_key[-SUFFIX_BYTES:]))
+            found.append(FinishedTask(position, task_id, current_key, data, payload))
+            # Each metadata entry has at least one colon, so the entries are counted without being parsed.
+            size += len(data) + len(payload) + _ELEMENT_BYTES * record.metadata.count(b":")
         return found, None if len(found) == limit else max(after, end)
 
     def count(self, namespace: str, from_us: int = 0, to_us: int = _MAX_TIMESTAMP_US) -> int:

@@ -65,7 +65,8 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     mode.add_argument(
         "--erase",
         metavar="CONDITION",
-        help="permanently remove the rows that match a SQL condition from a Delta Lake archive, then exit",
+        help="permanently remove the rows that match a SQL condition from a Delta Lake archive, then exit "
+        "(default: none)",
     )
     parser.add_argument(
         "--dry-run", action="store_true", help="with --erase, count the matching rows without removing them"

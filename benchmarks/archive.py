@@ -18,10 +18,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet
-from deltalake import WriterProperties, write_deltalake
+from deltalake import write_deltalake
 
 from tests.sql.service import create_service, run_query
 from tests.tasks.stores import open_machine
+from z4sql.archive.delta import DeltaDestination
 from z4sql.archive.parquet import ROW_GROUP_ROWS, SCHEMA
 
 DAYS: Final = 30
@@ -29,6 +30,7 @@ USERS: Final = 200_000
 START: Final = datetime(2026, 1, 1, tzinfo=UTC)
 SEARCHES: Final = {
     "one user": "metadata->>'$.user_id' = 'user777@example.com'",
+    "any case": "metadata->>'$.user_id' = 'USER777@example.com' COLLATE utf8mb4_0900_ai_ci",
     "one task": f"id = '{1_000:026}'",
 }
 
@@ -58,19 +60,16 @@ def write_archives(root: Path, tasks: int, files_per_day: int) -> None:
     """Write the same tasks to a plain Parquet archive and to a compacted Delta table below `root`."""
     for day in range(DAYS):
         rows, date = build_day(day, tasks // DAYS), (START + timedelta(days=day)).date()
-        write_deltalake(
-            root / "delta",
-            rows.append_column("day", pa.repeat(date, len(rows))),
-            mode="append",
-            partition_by=["day"],
-            writer_properties=WriterProperties(compression="ZSTD", max_row_group_size=ROW_GROUP_ROWS),
-        )
+        dated = rows.append_column("day", pa.repeat(date, len(rows)))
+        for part in (dated[:1], dated[1:]):  # A day is compacted only if it has several files.
+            write_deltalake(root / "delta", part, mode="append", partition_by=["day"])
         folder = root / "parquet" / "namespace=emails" / f"day={date}"
         folder.mkdir(parents=True)
         rows, size = rows.rename_columns({"namespace": "namespace_name"}), -(-len(rows) // files_per_day)
         for start in range(0, len(rows), size):
             path = folder / f"{start}.parquet"
             pyarrow.parquet.write_table(rows.slice(start, size), path, ROW_GROUP_ROWS, compression="zstd")
+    DeltaDestination(str(root / "delta")).compact()
 
 
 async def measure(root: Path) -> None:

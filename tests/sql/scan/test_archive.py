@@ -140,6 +140,8 @@ def random_condition(rng: random.Random, rows: list[Row]) -> str:
         f"{names()} AND {time()}",
         f"({names()} AND {time()} OR {names()} AND {time()} AND {time()})",
         f"{names()} AND id IN ({ids})",
+        f"namespace LIKE 'shop.%' AND {time()}",
+        f"namespace IN (SELECT name FROM namespaces WHERE name <> '007') AND {time()}",
     )
     filters = (
         "TRUE",
@@ -201,6 +203,22 @@ async def test_repeated_query_sees_new_files(
 
 
 @pytest.mark.parametrize("kind", ["delta"])
+async def test_searches_skip_rows_without_missing_a_match(service: QueryService, rows: list[Row]) -> None:
+    query = f"SELECT id FROM {{}} WHERE namespace LIKE '%' AND {ALWAYS} AND {{}} ORDER BY id"
+    searches = [
+        *(f"metadata->>'$.user_id' = {quote(user.upper())} COLLATE utf8mb4_0900_ai_ci" for user in USERS),
+        f"(id LIKE '%{rows[0]['id'][-8:]}' OR group_name = 'SÄM' OR last_error LIKE '%refused%')",
+    ]
+    for search in searches:
+        expected = await run_query(service, query.format("tasks", search))
+        assert expected and await run_query(service, query.format("archived_tasks", search)) == expected, (
+            search
+        )
+    few_rows = StatementContext(NOW_US, limits=ResourceLimits(max_scanned_rows=len(rows) // 2))
+    assert await run_query(service, query.format("archived_tasks", "group_name = 'none'"), few_rows) == []
+
+
+@pytest.mark.parametrize("kind", ["delta"])
 async def test_deleted_rows_of_a_delta_table_are_not_returned(service: QueryService, tmp_path: Path) -> None:
     DeltaTable(tmp_path).delete("namespace = 'shop.a'")
     query = f"SELECT DISTINCT namespace FROM archived_tasks WHERE namespace IN ('shop.a', '007') AND {ALWAYS}"
@@ -227,6 +245,9 @@ async def test_bounds_grants_and_limits_apply(service: QueryService, tmp_path: P
     assert await error_code("namespace = 'shop.a' AND finished_at > '2026-03-01'") == 1104
     assert await error_code(bounded, grant=Grant(("shop.b",))) == 1142
     assert await error_code(bounded, limits=ResourceLimits(max_scanned_rows=10)) == 1104
+    granted = StatementContext(NOW_US, grant=Grant(("shop.b",)))
+    pattern = f"SELECT DISTINCT namespace FROM archived_tasks WHERE namespace LIKE '%' AND {ALWAYS}"
+    assert await run_query(service, pattern, granted) == [("shop.b",)]
     shutil.rmtree(tmp_path)
     assert await error_code(bounded) == 1030
 

@@ -292,7 +292,8 @@ class Planner:
         if bounds.ids is None:
             self._read[table] = ranges
         needles = [needle(condition, table) for condition in table_conditions]
-        searched = table_conditions if table.definition.name == "tasks" and bounds.ids is None else []
+        is_searchable = table.definition.name in ("tasks", ARCHIVED_TASKS.name)
+        searched = table_conditions if is_searchable and bounds.ids is None else []
         search = [clause for condition in searched for clause in find_search_clauses(condition, table)]
         return TablePlan(
             name,
@@ -503,7 +504,8 @@ def _table(table: TablePlan, context: StatementContext) -> list[tuple[str, str]]
     if table.finished_us != ANY_TIME:
         first, last = (_format_timestamp(time_us, context) for time_us in table.finished_us)
         steps.append((f"partitions {table.alias}", f"days with finished_at in [{first}, {last})"))
-    steps += [(f"index {table.alias}", _describe_search(clause)) for clause in table.search]
+    method = "filter" if table.table is ARCHIVED_TASKS else "index"
+    steps += [(f"{method} {table.alias}", _describe_search(clause)) for clause in table.search]
     return steps + [(f"filter {table.alias}", f"metadata contains {needle!r}") for needle in table.needles]
 
 

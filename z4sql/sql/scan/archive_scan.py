@@ -14,7 +14,7 @@ import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import reduce
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.planner.requests import ScanRequest
+from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, ScanRequest, SearchClause
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.values.temporal import DAY_US, EPOCH
 from z4sql.sql.values.types import arrow_type
@@ -40,6 +40,9 @@ _TYPES: Final = {column.name: arrow_type(column.type) for column in ARCHIVED_TAS
 _BATCH_ROWS: Final = 8_192
 _LONG_BATCH_ROWS: Final = 128
 """The number of rows to read at a time if they include payloads or results, which can each have 1 MiB."""
+_MAX_SEPARATE_SEARCHES: Final = 4
+"""The number of substrings above which one regular expression is faster than a search for each."""
+_NOT_ASCII: Final = re.compile(r"[^ -~]")
 _STORED_COLUMNS: Final = {
     "namespace": ("namespace", "namespace_name"),
     "lateness_ms": ("deliver_at", "last_attempt_at"),
@@ -138,13 +141,13 @@ class _RowGroup:
         batch_rows = _LONG_BATCH_ROWS if needed & {"payload", "result"} else _BATCH_ROWS
         # A batch needs at least one column to have a length.
         stored = sorted(needed & self._positions.keys()) or ["deliver_at"]
+        schema = pa.schema([(name, _TYPES.get(name, pa.string())) for name in stored])
         batches = self._parquet.iter_batches(batch_rows, [self._index], stored, use_threads=False)
         while len(rows):
             self._limits.check(0)
             batch = next(batches)
             if count := np.searchsorted(rows, len(batch)):
-                schema = pa.schema([(name, _TYPES.get(name, pa.string())) for name in batch.schema.names])
-                converted = batch.cast(schema, safe=False)
+                converted = batch if batch.schema.types == schema.types else batch.cast(schema, safe=False)
                 yield converted if count == len(batch) else converted.take(rows[:count])
             rows = rows[count:] - len(batch)
 
@@ -222,14 +225,12 @@ class _Selection:
         """Yield the tests that a row must pass, the most selective first, each with the columns it reads."""
         if self._request.ids is not None:
             yield ["id"], lambda batch: pc.is_in(group.column(batch, "id"), pa.array(self._request.ids))
-        if self._request.needles:
-            yield ["metadata"], self._has_needles
-        yield ["namespace", "deliver_at"], lambda batch: self._is_in_ranges(group, batch)
-
-    def _has_needles(self, batch: pa.RecordBatch) -> pa.Array:
-        # Arrow searches twice as fast for a regular expression as for a substring.
-        patterns = [re.escape(needle.decode()) for needle in self._request.needles]
-        return reduce(pc.and_, [pc.match_substring_regex(batch["metadata"], pattern) for pattern in patterns])
+        for needle in self._request.needles:
+            yield ["metadata"], partial(_has_needle, needle.decode())
+        for clause in () if self._request.needles else self._request.search:
+            columns, texts = _plan_search(clause)
+            yield columns, partial(_may_match_search, texts)
+        yield ["namespace", "deliver_at"], partial(self._is_in_ranges, group)
 
     def _is_in_ranges(self, group: _RowGroup, batch: pa.RecordBatch) -> NDArray[np.bool_]:
         namespaces = group.column(batch, "namespace")
@@ -239,3 +240,47 @@ class _Selection:
             is_in_time = np.searchsorted(edges, times_us, "right") % 2 == 1
             found |= is_in_time & np.asarray(pc.is_in(namespaces, pa.array(names)))
         return found
+
+
+def _has_needle(needle: str, batch: pa.RecordBatch) -> NDArray[np.bool_]:
+    return _contains_any(batch["metadata"], [needle])
+
+
+@lru_cache(maxsize=16)
+def _plan_search(clause: SearchClause) -> tuple[list[str], list[str]]:
+    """Return the columns that a search clause covers, and the substrings to look for in them.
+
+    Each substring is the longest ASCII part of a term, in lowercase. An ASCII value that matches the term
+    contains that substring, whatever the collation.
+    """
+    has_id_suffix = any(len(term.text) == ID_SUFFIX_CHARACTERS for term in clause)
+    texts = {max(_NOT_ASCII.split(term.text), key=len).rstrip(" ").lower() for term in clause}
+    return ["metadata", "last_error", *INDEXED_COLUMNS, *["id"] * has_id_suffix], sorted(texts)
+
+
+def _may_match_search(texts: Sequence[str], batch: pa.RecordBatch) -> NDArray[np.bool_]:
+    """Return for each row whether any column contains one of ``texts``, in either case, or is not ASCII.
+
+    Only the engine can compare other characters, because a collation may treat them as ASCII letters.
+    """
+    found = np.zeros(len(batch), np.bool_)
+    for values in batch.columns:
+        if values.null_count < len(values):
+            found |= _contains_any(pc.ascii_lower(values), texts)
+            if not _concatenate(values).isascii():
+                found |= ~np.asarray(pc.string_is_ascii(values).fill_null(True))
+    return found
+
+
+def _contains_any(values: pa.Array, texts: Sequence[str]) -> NDArray[np.bool_]:
+    """Return for each string in ``values`` whether it contains one of ``texts``."""
+    # Most batches have no match, and one search of all their data is several times as fast as one per row.
+    data = _concatenate(values)
+    if len(texts) <= _MAX_SEPARATE_SEARCHES and not any(text.encode() in data for text in texts):
+        return np.zeros(len(values), np.bool_)
+    return np.asarray(pc.match_substring_regex(values, "|".join(map(re.escape, texts))).fill_null(False))
+
+
+def _concatenate(values: pa.Array) -> bytes:
+    """Return bytes that contain the UTF-8 encoding of every string in ``values``."""
+    return bytes(values.buffers()[2] or b"")

@@ -37,7 +37,6 @@ import {
 const PAGE_SIZE = 50,
   MAX_CHARTED_NAMESPACES = 50,
   SEARCH_TIMEOUT_S = 30,
-  ARCHIVE_PROGRESS_DELAY_MS = 500,
   MAX_EXPORTED_TASKS = 10_000,
   MAX_SUGGESTIONS = 5000,
   MAX_BARS = 60,
@@ -281,9 +280,8 @@ const countNewerTasks = async ([at, id], ahead, search, state) => {
   return n;
 };
 
-// Return a page of archived tasks that match a search, except for `liveTasks`, or null if the peer has no archive.
+// Return a page of archived tasks that match a search, except for `liveTasks`, and the query that found them.
 async function searchArchive(parts, state, liveTasks) {
-  if (!(await hasArchive().catch(() => false))) return null;
   const found = { tasks: [], sql: "" };
   for (const { where, params } of parts) {
     const text = `SELECT ${COLUMNS} FROM archived_tasks WHERE ${where}${stateFilter(state)} ORDER BY deliver_at DESC, id DESC LIMIT ${PAGE_SIZE + 1 + liveTasks.length}`,
@@ -301,27 +299,24 @@ let archiveSearch = null;
 // Render the archived tasks that match a search. They load asynchronously, so that they do not delay the live tasks.
 function archivedTasksPanel(parts, state, liveTasks, force) {
   if (force || archiveSearch?.address !== location.hash)
-    archiveSearch = { address: location.hash, result: searchArchive(parts, state, liveTasks) };
-  const node = h("section", { class: "panel spaced archived", hidden: true });
+    archiveSearch = { address: location.hash, isAvailable: hasArchive().catch(() => false) };
+  const search = archiveSearch,
+    node = h("div", { class: "archived" });
   const show = (content, sql) => {
-    const link = sql && h("a", { class: "button quiet", href: toSql(sql) }, "Open archive search as SQL");
-    node.replaceChildren(h("header", {}, h("h2", {}, "Archived tasks"), h("span", { class: "grow" }), link), ...content);
-    node.hidden = false;
+    const link = sql && h("a", { class: "button quiet", href: toSql(sql) }, "Open archive search as SQL"),
+      header = h("header", {}, h("h2", {}, "Archived tasks"), h("span", { class: "grow" }), link);
+    node.replaceChildren(h("section", { class: "panel spaced" }, header, content));
   };
-  const note = (text) => h("p", { class: "placeholder muted", role: "status" }, text);
-  const timer = setTimeout(() => show([note("Searching the archive...")]), ARCHIVE_PROGRESS_DELAY_MS);
-  archiveSearch.result
-    .finally(() => clearTimeout(timer))
-    .then(
-      (found) => {
-        if (!found) return node.remove();
-        const { tasks, sql } = found;
-        if (!tasks.length) return show([note("No other matching tasks in the archive.")]);
-        const more = tasks.length > PAGE_SIZE ? [note(`First ${PAGE_SIZE} tasks. Narrow the search to see others.`)] : [];
-        show([taskTable(tasks.slice(0, PAGE_SIZE)), ...more], sql);
-      },
-      (error) => show([note(`Cannot search the archive: ${error.message}`)]),
-    );
+  const note = (text) => h("p", { class: "placeholder muted" }, text);
+  const load = async () => {
+    if (!(await search.isAvailable)) return;
+    show(note("Searching the archive..."));
+    const { tasks, sql } = await (search.result ??= searchArchive(parts, state, liveTasks));
+    if (!tasks.length) return show(note("No other matching tasks in the archive."));
+    const more = tasks.length > PAGE_SIZE && note(`First ${PAGE_SIZE} tasks. Narrow the search to see others.`);
+    show([taskTable(tasks.slice(0, PAGE_SIZE)), more], sql);
+  };
+  load().catch((error) => show(note(`Cannot search the archive: ${error.message}`)));
   return node;
 }
 
